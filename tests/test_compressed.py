@@ -127,5 +127,21 @@ def test_a_real_worker_sends_as_few_bytes_and_its_run_can_be_replayed(
     wait_until(run.server.over, "the end")
     run.stop()
     trace, part = run.trace(), -(-BOWL.d // method.fragments)
-    assert float(trace.column("sent").max()) <= 8 * (math.ceil((part / 2 + 2) / 8) + 2)
+    assert float(trace.column("sent").max()) <= 8 * (math.ceil((part / 2 + 2) / 8) + 3)
     assert same(replay(trace, method, BOWL).x, run.x())
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_stochastic_rounding_has_no_bias(bits: int) -> None:
+    """The mean of 400 errors has a standard deviation of at most 1/40 of a level; rounding to nearest keeps its error."""
+    x = torch.randn(64, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    level = x.abs().max() / (2 ** (bits - 1) - 1)
+
+    def errors(code: Levels) -> torch.Tensor:
+        return torch.stack([code.decode(code.encode(x, serial), 64, x.dtype) - x for serial in range(400)]) / level
+
+    stochastic = errors(Levels(bits, block=64, stochastic=True))
+    assert stochastic.abs().max() < 1.02
+    assert stochastic.mean(0).abs().max() < 0.1
+    assert errors(Levels(bits, block=64)).mean(0).abs().max() > 0.4
+    assert torch.equal(stochastic, errors(Levels(bits, block=64, stochastic=True)))

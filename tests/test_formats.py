@@ -88,13 +88,13 @@ def renumber(path: Path, number: int) -> None:
     path.write_bytes(content.replace(formats.SNAPSHOT.encode(), f"offbeat snapshot {number}".encode(), 1))
 
 
-@pytest.mark.parametrize("number", [0, 2, 10])
+@pytest.mark.parametrize("number", [0, 1, 10])
 def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: int) -> None:
     """To resume from the one before it, or to start the run again, would silently lose progress."""
     old, new = (snapshot.write(tmp_path, n, {"x": torch.ones(3)}) for n in (1, 2))
     renumber(new, number)
     log_lines: list[str] = []
-    with pytest.raises(OtherVersion, match=f"'offbeat snapshot {number}', and offbeat .* knows 'offbeat snapshot 1'"):
+    with pytest.raises(OtherVersion, match=f"'offbeat snapshot {number}', and offbeat .* knows '{formats.SNAPSHOT}'"):
         snapshot.newest(tmp_path, make_logger(log_lines))
     assert log_lines == []
     new.write_bytes(b"offbeat snapshot two\n" * 9)  # this is damage
@@ -105,9 +105,9 @@ def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: in
 
 
 def test_resume_refuses_a_snapshot_of_another_version(tmp_path: Path) -> None:
-    renumber(snapshot.write(tmp_path / "snapshots", 1, {"x": torch.ones(3)}), 2)
+    renumber(snapshot.write(tmp_path / "snapshots", 1, {"x": torch.ones(3)}), 99)
     host = Host(RunConfig(), "", tmp_path, read, make_logger())
-    with pytest.raises(UsageError, match="offbeat snapshot 2"), usage_errors():
+    with pytest.raises(UsageError, match="offbeat snapshot 99"), usage_errors():
         host.resume()
     host.close()
 
@@ -117,7 +117,7 @@ def greeting(number: int) -> bytes:
     return f"offbeat protocol {number}".ljust(len(GREETING) - 1).encode() + b"\n" + bytes(NONCE)
 
 
-@pytest.mark.parametrize("number", [0, 2, 99_999])
+@pytest.mark.parametrize("number", [0, 1, 99_999])
 def test_a_worker_reports_that_its_host_has_another_protocol(number: int) -> None:
     """It must not take this for a lost connection, which it would try again for a minute."""
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
@@ -135,7 +135,7 @@ def test_a_worker_reports_that_its_host_has_another_protocol(number: int) -> Non
             HostLink(network, address, "the server")
         network.close()
     assert f"the server at {address} speaks 'offbeat protocol {number}', and" in str(refused.value)
-    assert str(refused.value).endswith("here 'offbeat protocol 1': install the same version of offbeat at both ends")
+    assert str(refused.value).endswith(f"here '{formats.PROTOCOL}': install the same version of offbeat at both ends")
 
 
 def test_a_host_refuses_a_worker_with_another_protocol_and_goes_on(serve: Callable[..., ServerThread]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import ClassVar
 
 import pytest
@@ -14,7 +14,7 @@ from talk import HostHarness
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.core.fragments import cut, join, join_shares, paste, piece_lengths, server_slice, share
+from offbeat.core.merge import Merge
 from offbeat.core.server import ParameterServer
 from offbeat.methods import ClippedMean, DecoupledDiLoCo, DiLoCo, Radial, StreamingDiLoCo, TrimmedMean, WeightedMean
 from offbeat.runtime.protocol import frames as f
@@ -34,29 +34,6 @@ MODULE = Module(d=10, noise=0.3)
 STEADY = ob.tasks.Quadratic(d=10)
 SGD = ob.SGD(0.05)
 ADAM = ob.AdamW(0.01)
-
-
-@pytest.mark.parametrize(("d", "fragments"), [(10, 1), (10, 3), (12, 4), (17, 5)])
-def test_shares_of_servers_make_up_the_model_and_have_a_part_of_each_fragment(d: int, fragments: int) -> None:
-    x, parts = torch.arange(d).double(), [server_slice(d, fragments, i, 2) for i in range(2)]
-    shares = [share(x, fragments, part) for part in parts]
-    assert torch.equal(join_shares(shares, fragments, d), x)
-    for k in range(fragments):
-        assert torch.equal(torch.cat([cut(one, k, fragments) for one in shares]), cut(x, k, fragments))
-        sizes = [piece_lengths([d - 3, 3], k, fragments, part) for part in parts]
-        assert [sum(one) for one in sizes] == [len(cut(one, k, fragments)) for one in shares]
-
-
-@pytest.mark.parametrize(("d", "fragments"), [(10, 1), (10, 3), (12, 4), (2, 5)])
-def test_fragments_make_up_the_model(d: int, fragments: int) -> None:
-    x = torch.arange(1.0, d + 1)
-    parts = [cut(x, k, fragments) for k in range(fragments)]
-    assert len({len(part) for part in parts}) == 1
-    assert torch.equal(join(parts, d), x)
-    y = torch.zeros(d)
-    for k, part in enumerate(parts):
-        y = paste(y, k, part)
-    assert torch.equal(y, x)
 
 
 # ---------------------------------------------------------------- laws
@@ -163,11 +140,11 @@ def test_a_radial_mean_is_taken_for_each_tensor_separately() -> None:
     method = DecoupledDiLoCo(SGD, fragments=2)
     server = ParameterServer.start(method, moves[0], shapes={"a": (2, 2), "b": (5,), "c": (3,)})
     for k, sizes in enumerate(([4, 2], [3, 3])):
-        offers = server.state.parts[k].offers
+        offers = server.state.parts[k].before.offers
         assert offers.sizes.tolist() == sizes
         for move in moves:
-            offers = Radial().add(offers, cut(move, k, 2), torch.tensor(1.0, dtype=torch.float64))
-        parts = zip(*(cut(move, k, 2).split(sizes) for move in moves), strict=True)
+            offers = Radial().add(offers, move.chunk(2)[k], torch.tensor(1.0, dtype=torch.float64))
+        parts = zip(*(move.chunk(2)[k].split(sizes) for move in moves), strict=True)
         separate = [merge_moves(Radial(), (a, 1.0), (b, 1.0)) for a, b in parts]
         assert same(Radial().mean(offers), torch.cat(separate))
 
@@ -249,7 +226,7 @@ def test_a_merge_waits_for_a_part_of_the_time_until_the_next_exchange() -> None:
 
     def offer(worker: int, by: float, seconds: float) -> dict[int, object]:
         step = torch.tensor(1.0, dtype=torch.float64)
-        msg = torch.full((2,), by, dtype=torch.float64), step, 0 * step
+        msg = torch.full((2,), by, dtype=torch.float64), step, 0 * step, 0 * step
         return server.elapse(seconds) | server.visit(worker, msg)
 
     assert offer(0, 1.0, 10.0) == {}
@@ -261,8 +238,28 @@ def test_a_merge_waits_for_a_part_of_the_time_until_the_next_exchange() -> None:
     assert set(server.elapse(15.0)) == {0, 1}
     assert server.x().tolist() == [-1.5, -1.5]
     assert server.due == float("inf")
-    assert set(offer(2, 4.0, 16.0)) == {2}  # too late: it goes on at once, and its move is part of the next merge
-    assert server.x().tolist() == [-1.5, -1.5]
+    assert set(offer(2, 4.0, 16.0)) == {2}  # too late: it goes on at once, and its move is added to the last merge
+    assert server.x().tolist() == [-7 / 3, -7 / 3]
+
+
+@pytest.mark.parametrize("merge", [WeightedMean(), Radial(), ClippedMean(), TrimmedMean()], ids=repr)
+def test_late_moves_give_the_same_model_as_if_the_server_had_waited_for_them(merge: Merge) -> None:
+    """Without grace, all moves of a round are late except the first."""
+    moves = torch.randn(5, 3, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    hasty, patient = (
+        ParameterServer.start(
+            DecoupledDiLoCo(SGD, period=1, fragments=1, merge=merge, grace=0.0, quorum=k), moves[0, 0]
+        )
+        for k in (1, 3)
+    )
+    for server, worker in product((hasty, patient), range(3)):
+        server.join(worker)
+    for step, offered in enumerate(moves, 1):
+        counts = torch.tensor([step, 0, 0], dtype=torch.float64)
+        for worker, move in enumerate(offered):
+            assert set(hasty.visit(worker, (move, *counts))) == {worker}
+            patient.visit(worker, (move, *counts))
+        assert torch.equal(hasty.x(), patient.x())
 
 
 def test_a_learner_that_leaves_is_no_longer_counted_among_those_that_wait() -> None:
@@ -270,7 +267,7 @@ def test_a_learner_that_leaves_is_no_longer_counted_among_those_that_wait() -> N
     method = StreamingDiLoCo(SGD, period=1, fragments=1)
     x, step = torch.zeros(2, dtype=torch.float64), torch.tensor(1.0, dtype=torch.float64)
     s, own, _ = method.admit(method.init_server(x))
-    s, own, _ = method.serve(s, own, (x + 1, step, 0 * step))
+    s, own, _ = method.serve(s, own, (x + 1, step, 0 * step, 0 * step))
     assert float(method.leave(s, own).offers) == 0
     merged = method.elapse(s, 1.0)
     assert float(merged.merges) == 1
@@ -282,7 +279,7 @@ def test_the_first_message_of_a_learner_counts_at_least_one_step() -> None:
     method = DecoupledDiLoCo(SGD, period=1, fragments=1, outer_lr=1.0, outer_momentum=0.0)
     server = ParameterServer.start(method, torch.zeros(2))
     _, step, turn = server.join(0)
-    server.visit(0, (torch.ones(2), step, turn))
+    server.visit(0, (torch.ones(2), step, turn, 0 * step))
     assert server.x().tolist() == [-1.0, -1.0]
 
 
@@ -291,7 +288,7 @@ def test_a_message_with_an_unknown_fragment_does_not_stop_the_server() -> None:
     server = ParameterServer.start(method, torch.zeros(2, dtype=torch.float64))
     server.join(0)
     step = torch.tensor(1.0, dtype=torch.float64)
-    assert set(server.visit(0, (torch.ones(1, dtype=torch.float64), step, step + 98))) == {0}
+    assert set(server.visit(0, (torch.ones(1, dtype=torch.float64), step, step + 98, 0 * step))) == {0}
     server.leave(0)
 
 
@@ -308,7 +305,7 @@ def test_a_refused_gradient_does_not_delay_other_learners() -> None:
     def push(worker: int, seconds: float, by: float) -> None:
         harness.now = seconds
         message = method.push(method.local(nodes[worker], torch.full((2,), by, dtype=torch.float64)))
-        harness.send("ab"[worker], f.Push(0, 1), harness.machine.sessions[worker].forms.push.pack(message))
+        harness.send("ab"[worker], f.Push(0, 1), harness.machine.sessions[worker].forms.push[0].pack(message))
 
     push(0, 10.0, 1.0)
     assert not harness.sent["a"]
@@ -338,6 +335,5 @@ def test_a_real_run_sends_one_fragment_at_a_time_and_can_be_replayed(
     wait_until(run.server.over, "the end")
     run.stop()
     trace = run.trace()
-    fragment = 8 * -(-MODULE.d // method.fragments)
-    assert {float(sent) for sent in trace.column("sent")} == {0.0, fragment + 16.0}
+    assert {float(sent) for sent in trace.column("sent")} == {0.0, 8 * (3 + 3), 8 * (1 + 3)}  # with three counts each
     assert same(replay(trace, method, MODULE).x, run.x())

@@ -29,7 +29,6 @@ from small import METHODS, PROBLEM, SGD, SPEEDS, Serve, config, error_message, k
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.core.fragments import join_shares
 from offbeat.core.tree import leaves
 from offbeat.experiment import rerun
 from offbeat.runtime.driver import train
@@ -178,7 +177,7 @@ def test_two_servers_merge_fragments_to_the_same_bits_as_one_server(serve: Serve
         servers = start_shards(serve, method, count, 36, 1)
         run_workers([rendezvous_of(servers, 0)], PROBLEM)
         wait_for_end(*servers)
-        return join_shares([run.x() for run in servers], method.fragments, PROBLEM.d) if count > 1 else servers[0].x()
+        return method.divide(PROBLEM.d).join_shares([run.x() for run in servers])
 
     assert torch.equal(trained(1), trained(2))
 

@@ -11,7 +11,6 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.core.fragments import server_slice, share
 from offbeat.core.method import Message, ServerMethod
 from offbeat.core.server import ParameterServer
 from offbeat.replica.parameters import Parameters
@@ -90,8 +89,8 @@ def test_workers_never_block_with_a_method_that_allows_several_servers(method: S
     assert all(RandomRun(method, seed).never_blocks() for seed in range(4)) == method.shared
 
 
-@pytest.mark.parametrize("fragments", [1, 3])
-def test_the_parts_of_several_hosts_make_up_the_state_dict(fragments: int) -> None:
+@pytest.mark.parametrize("method", [ob.ASGD(), ob.DecoupledDiLoCo(fragments=3, fragmentation=ob.Balanced())])
+def test_the_parts_of_several_hosts_make_up_the_state_dict(method: ob.ServerMethod) -> None:
     """Including frozen parameters, buffers and tied parameters, which are in the part of the first host."""
     model = nn.Sequential(nn.Linear(3, 5), nn.BatchNorm1d(5), nn.Linear(5, 3), nn.Linear(3, 5))
     model[3].weight = model[0].weight
@@ -101,9 +100,9 @@ def test_the_parts_of_several_hosts_make_up_the_state_dict(fragments: int) -> No
         ModelState(shared.account(), {k: shared.bytes_of(k) for k in range(len(shared.entries))}),
         Parameters(model).held,
     )
-    parts = []
+    parts, fragments = [], method.divide(len(d), dict(layout_of(model)))
     for k in range(2):
-        part = share(d, fragments, server_slice(len(d), fragments, k, 2))
+        part = fragments.share(d, k, 2)
         parts.append(file_content(part, layout_of(model), ModelState() if k else state, fragments))
     united, expected = unite_parts(parts), model.state_dict()
     assert united.keys() == expected.keys()

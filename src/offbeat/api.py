@@ -2,6 +2,7 @@
 
 from . import methods, tasks
 from .core.descent import SGD, Adam, AdamW, Rule
+from .core.fragments import Contiguous, Fragmentation, Fragments
 from .core.gossip import AveragingGossipMethod, GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
 from .core.master import Correction, Master, Uncorrected
 from .core.method import GradientServer, Local, Method, ServerMethod
@@ -48,6 +49,7 @@ __all__ = [
     "Comparison",
     "Complete",
     "Constant",
+    "Contiguous",
     "Correction",
     "Cosine",
     "Crash",
@@ -59,6 +61,8 @@ __all__ = [
     "Failure",
     "Fault",
     "Fixed",
+    "Fragmentation",
+    "Fragments",
     "Gamma",
     "GossipMethod",
     "GradientServer",

@@ -12,8 +12,8 @@ from . import __version__
 
 TRACE = "offbeat trace 1"
 COMPARISON = "offbeat comparison 1"
-SNAPSHOT = "offbeat snapshot 1"
-PROTOCOL = "offbeat protocol 1"
+SNAPSHOT = "offbeat snapshot 2"
+PROTOCOL = "offbeat protocol 2"
 
 
 class OtherVersion(ValueError):

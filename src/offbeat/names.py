@@ -7,6 +7,7 @@ from typing import Any
 
 from .core.code import Code
 from .core.descent import Rule
+from .core.fragments import Fragmentation
 from .core.master import Correction
 from .core.merge import Merge
 from .core.method import Method
@@ -21,7 +22,7 @@ from .simulator.processors import Machines
 from .simulator.speed import Speed
 from .tasks import TASKS
 
-KINDS = (Method, Correction, Merge, Code, Rule, Schedule, Topology, Speed, MemberEvent, Fault)
+KINDS = (Method, Correction, Merge, Code, Fragmentation, Rule, Schedule, Topology, Speed, MemberEvent, Fault)
 """Base classes of values that can be written as text. Their subclasses are known, a user's once they are imported."""
 
 

@@ -18,8 +18,9 @@ class Code(ABC):
         """The number of bytes for ``n`` numbers."""
 
     @abstractmethod
-    def encode(self, x: Tensor) -> Tensor:
-        """Encode ``x`` [n] as ``uint8 Tensor[size(n)]``."""
+    def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
+        """Encode ``x`` [n] as ``uint8 Tensor[size(n)]``. A code that needs random numbers derives them from ``serial``,
+        the number of the sender's earlier messages (0-dim, int64)."""
 
     @abstractmethod
     def decode(self, data: Tensor, n: int, dtype: torch.dtype) -> Tensor:

@@ -1,36 +1,146 @@
-"""Fragments: the parts of a flat vector that are exchanged in turn. They have the same length, by padding with zeros.
+"""Fragments: the parts of a model that are exchanged in turn. Each is a vector that consists of pieces of tensors.
 
-If several servers hold the model, each has a *share* of it: the same slice of every fragment. A model that is not
-exchanged in fragments counts as one fragment.
+If several servers hold the model, each has a *share* of it: a slice of every fragment. A model that is not exchanged in
+fragments counts as one fragment.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import accumulate, pairwise
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
+
+from .problem import Shapes
 
 
-def length(d: int, fragments: int) -> int:
-    """The length of each fragment of a vector [d]."""
-    return -(-d // fragments)
+class Piece(NamedTuple):
+    """A tensor of the model, or a contiguous part of one."""
+
+    name: str  # of the tensor
+    start: int  # position in the flat vector
+    size: int  # number of elements
 
 
-def piece_lengths(sizes: Sequence[int], k: int, fragments: int, part: slice | None = None) -> list[int]:
-    """The lengths of the pieces of a model's tensors that lie in fragment ``k``, or in the slice ``part`` of it.
+def tensors_of(shapes: Shapes, d: int) -> list[Piece]:
+    """The tensors of a vector [d]. If ``shapes`` do not describe that vector, it is one tensor with the name "x"."""
+    tensors, start = [], 0
+    for name, shape in shapes.items():
+        tensors.append(Piece(name, start, math.prod(shape)))
+        start += tensors[-1].size
+    return tensors if start == d else [Piece("x", 0, d)]
 
-    ``sizes`` are the lengths of all tensors, in the order in which they lie in the vector. Tensors outside the fragment
-    are left out. Padding counts as a part of the last piece.
-    """
-    size = length(sum(sizes), fragments)
-    begin, stop = (0, size) if part is None else (part.start, part.stop)
-    ends = [min(max(end - k * size, begin), stop) for end in accumulate(sizes, initial=0)]
-    parts = [end - start for start, end in pairwise(ends) if end > start] or [0]
-    parts[-1] += stop - begin - sum(parts)
-    return parts
+
+@dataclass(frozen=True)
+class Fragmentation(ABC):
+    """A rule that divides a model into fragments."""
+
+    @abstractmethod
+    def divide(self, tensors: Sequence[Piece], count: int) -> Fragments:
+        """``count`` fragments that together have each element of ``tensors`` once. Workers and servers call this by
+        themselves, so it must depend on its arguments only. Raises ``ValueError`` if the model does not suit it."""
+
+
+@dataclass(frozen=True)
+class Contiguous(Fragmentation):
+    """Consecutive parts of the flat vector, of equal length except at its end. Tensors at their borders are cut."""
+
+    def divide(self, tensors: Sequence[Piece], count: int) -> Fragments:
+        length = -(-sum(tensor.size for tensor in tensors) // count)
+        return Fragments.of(_within(tensors, slice(k * length, (k + 1) * length)) for k in range(count))
+
+
+@dataclass(frozen=True, repr=False)
+class Fragments(Fragmentation):
+    """The P fragments of one model of d parameters. As a rule, they divide this model in the same way again."""
+
+    pieces: tuple[tuple[Piece, ...], ...]
+    """The pieces of each fragment, in their order in its vector. A fragment may have none."""
+
+    @classmethod
+    def of(cls, fragments: Iterable[Iterable[tuple[str, int, int]]]) -> Fragments:
+        """The fragments with these pieces, without the empty ones."""
+        return cls(tuple(tuple(Piece(*piece) for piece in pieces if piece[2]) for pieces in fragments))
+
+    def __repr__(self) -> str:
+        return f"<fragments of {', '.join(map(str, self.sizes))} parameters>"
+
+    def divide(self, tensors: Sequence[Piece], count: int) -> Fragments:
+        return self
+
+    @cached_property
+    def sizes(self) -> list[int]:
+        """The length of each fragment."""
+        return [sum(piece.size for piece in pieces) for pieces in self.pieces]
+
+    def cover(self, d: int) -> bool:
+        """Whether the fragments have each element of a vector [d] exactly once."""
+        ranges = sorted(span for spans in self._spans for span in spans if span[0] != span[1])
+        return [0, *(stop for _, stop in ranges)] == [*(start for start, _ in ranges), d]
+
+    def cut(self, x: Tensor, k: int) -> Tensor:
+        """Fragment ``k`` of ``x`` [d]; a view if its pieces are adjacent. [sizes[k]]"""
+        return _concatenated([x[start:stop] for start, stop in self._spans[k]])
+
+    def paste(self, x: Tensor, k: int, part: Tensor) -> Tensor:
+        """A copy of ``x`` [d] with ``part`` [sizes[k]] as its fragment ``k``."""
+        x = x.clone()
+        for start, values in self._placed(k, part):
+            x[start : start + len(values)].copy_(values)
+        return x
+
+    def join(self, parts: Sequence[Tensor]) -> Tensor:
+        """The vector [d] whose fragments are ``parts``."""
+        placed = [entry for k, part in enumerate(parts) for entry in self._placed(k, part)]
+        return _concatenated([values for _, values in sorted(placed, key=lambda entry: entry[0])])
+
+    # several servers
+
+    def slices(self, server: int, servers: int) -> list[slice]:
+        """The slice of each fragment that number ``server`` of ``servers`` servers has."""
+        return [slice(*boundaries(size, servers)[server : server + 2]) for size in self.sizes]
+
+    def share(self, x: Tensor, server: int, servers: int) -> Tensor:
+        """The vector that a server has of ``x`` [d]: its `slices`, one after the other."""
+        return _concatenated([self.cut(x, k)[part] for k, part in enumerate(self.slices(server, servers))])
+
+    def of_share(self, server: int, servers: int) -> Fragments:
+        """The fragments of the vector that `share` returns."""
+        fragments, start = list[list[Piece]](), 0
+        for pieces, part in zip(self.pieces, self.slices(server, servers), strict=True):
+            fragments.append([])
+            for piece in _within(pieces, part):
+                fragments[-1].append(piece._replace(start=start))
+                start += piece.size
+        return Fragments.of(fragments)
+
+    def join_shares(self, shares: Sequence[Tensor]) -> Tensor:
+        """The vector [d] of which each server has a `share`, in new memory."""
+        parts = [share.split(self.of_share(i, len(shares)).sizes) for i, share in enumerate(shares)]  # type: ignore[no-untyped-call]
+        return self.join([torch.cat(slices) for slices in zip(*parts, strict=True)])
+
+    @cached_property
+    def _spans(self) -> list[list[tuple[int, int]]]:
+        """Where the pieces of each fragment start and stop. Adjacent ones are united, to save tensor operations."""
+        fragments = []
+        for pieces in self.pieces:
+            spans: list[tuple[int, int]] = []
+            for _, start, size in pieces:
+                adjacent = spans and spans[-1][1] == start
+                spans.append((spans.pop()[0] if adjacent else start, start + size))
+            fragments.append(spans or [(0, 0)])
+        return fragments
+
+    def _placed(self, k: int, part: Tensor) -> Iterable[tuple[int, Tensor]]:
+        """The spans of ``part``, which is fragment ``k``: the position of each in the flat vector, and its values."""
+        spans = self._spans[k]
+        values = torch.split(part, [stop - start for start, stop in spans]) if len(spans) > 1 else (part,)
+        return zip((start for start, _ in spans), values, strict=True)
 
 
 def boundaries(size: int, parts: int) -> list[int]:
@@ -38,37 +148,16 @@ def boundaries(size: int, parts: int) -> list[int]:
     return [round(i * size / parts) for i in range(parts + 1)]
 
 
-def server_slice(d: int, fragments: int, part: int, parts: int) -> slice:
-    """The slice of each fragment that server number ``part`` of ``parts`` servers has."""
-    return slice(*boundaries(length(d, fragments), parts)[part : part + 2])
+def _within(pieces: Sequence[Piece], part: slice) -> list[Piece]:
+    """What lies in the slice ``part`` of the vector that consists of ``pieces``."""
+    inside, offset = [], 0
+    for name, start, size in pieces:
+        first, stop = max(part.start - offset, 0), min(part.stop - offset, size)
+        if first < stop:
+            inside.append(Piece(name, start + first, stop - first))
+        offset += size
+    return inside
 
 
-def share(x: Tensor, fragments: int, part: slice) -> Tensor:
-    """The share of ``x`` [d] for the server with the slice ``part``, which `server_slice` returns."""
-    missing = fragments * length(len(x), fragments) - len(x)
-    return pad(x, (0, missing)).view(fragments, -1)[:, part].reshape(-1)
-
-
-def join_shares(shares: Sequence[Tensor], fragments: int, d: int) -> Tensor:
-    """The vector [d] that consists of ``shares``, those of all servers in order."""
-    return torch.cat([part.view(fragments, -1) for part in shares], 1).reshape(-1)[:d]
-
-
-def cut(x: Tensor, k: int, fragments: int) -> Tensor:
-    """Fragment ``k`` of ``x`` [d], padded with zeros if necessary."""
-    size = length(len(x), fragments)
-    part = x[k * size : (k + 1) * size]
-    return part if len(part) == size else pad(part, (0, size - len(part)))
-
-
-def paste(x: Tensor, k: int, part: Tensor) -> Tensor:
-    """A copy of ``x`` [d] with ``part`` as its fragment ``k``."""
-    x = x.clone()
-    place = x[k * len(part) : (k + 1) * len(part)]
-    place.copy_(part[: len(place)])
-    return x
-
-
-def join(parts: Sequence[Tensor], d: int) -> Tensor:
-    """The vector [d] that consists of ``parts``, all fragments in order."""
-    return parts[0] if len(parts) == 1 else torch.cat(tuple(parts))[:d]
+def _concatenated(parts: list[Tensor]) -> Tensor:
+    return parts[0] if len(parts) == 1 else torch.cat(parts)

@@ -32,7 +32,7 @@ class Merge(ABC):
 
     @abstractmethod
     def add(self, offers: Offers, delta: Tensor, weight: Tensor) -> Offers:
-        """``offers`` with one more, ``delta`` [d / P]. Its ``weight`` (0-dim) is the number of steps that led to it."""
+        """``offers`` with one more, ``delta`` [d / P]. Its ``weight`` (0-dim) counts the steps that led to it."""
 
     @abstractmethod
     def mean(self, offers: Offers) -> Tensor:

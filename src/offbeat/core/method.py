@@ -14,13 +14,14 @@ from __future__ import annotations
 import math
 import re
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, cast
+from dataclasses import dataclass, fields, replace
+from typing import Any, ClassVar, NamedTuple, Self, cast
 
 from torch import Tensor
 
 from .descent import SGD, Rule
-from .problem import Shapes
+from .fragments import Contiguous, Fragmentation, Fragments, tensors_of
+from .problem import UNNAMED, Shapes
 from .values import require_kind
 
 Message = Any
@@ -45,6 +46,10 @@ class Method(ABC):
 
     def check(self, n: int) -> None:
         """Raise ``ValueError`` if the method cannot run with ``n`` workers."""
+
+    def for_model(self, d: int, shapes: Shapes) -> Self:
+        """The method as engines run it on a model [d] with tensors of ``shapes``. Raises ``ValueError`` if it cannot."""
+        return self
 
     def moved(self, w: Any, x: Tensor, begins: bool) -> Any | None:
         """The worker's state after its script has set the parameters to ``x`` [d], for example to load or clip weights.
@@ -193,10 +198,35 @@ class ServerMethod(Method):
     """Gradients between two exchanges of the same parameters. A method that allows more than 1 makes it a field."""
     fragments: ClassVar[int] = 1
     """Number of parts of the model that are exchanged in turn. Only the first reply contains the whole model: the
-    vectors of all other messages have ceil(d / fragments) elements."""
+    vectors of any other message, and of the reply to it, are as long as one fragment."""
+    fragmentation: ClassVar[Fragmentation] = Contiguous()
+    """How the model is divided into fragments. A method that needs the names or sizes of the model's tensors makes it a
+    field. Engines set that field to the `Fragments` of the model before a run, and handlers get them from `divide`."""
 
-    def fragment(self, w: Any) -> int:
-        """The index of the part of the model that the worker's next message contains."""
+    def divide(self, d: int, shapes: Shapes = UNNAMED) -> Fragments:
+        """The fragments of a model [d] with tensors of ``shapes``. Raises ``ValueError`` if it cannot be divided."""
+        fragments = self.fragmentation.divide(tensors_of(shapes, d), self.fragments)
+        if fragments is not self.fragmentation and (len(fragments.sizes) != self.fragments or not fragments.cover(d)):
+            raise ValueError(
+                f"{self.fragmentation!r} makes {fragments!r}: it must make {self.fragments} fragments, which have each "
+                f"of the {d:,} parameters once"
+            )
+        return fragments
+
+    def with_fragments(self, fragments: Fragments) -> Self:
+        """The method for a model of these ``fragments``: see `fragmentation`."""
+        has_field = any(field.name == "fragmentation" for field in fields(self))
+        return replace(self, fragmentation=fragments) if has_field else self  # type: ignore[call-arg]
+
+    def for_model(self, d: int, shapes: Shapes) -> Self:
+        return self.with_fragments(self.divide(d, shapes))
+
+    def for_probe(self, d: int) -> Self:
+        """The method for a small vector [d] without tensors, on which an engine tries out what its handlers return."""
+        return self.with_fragments(Contiguous().divide(tensors_of(UNNAMED, d), self.fragments))
+
+    def fragment(self, msg: Message) -> int:
+        """The index of the fragment that a worker's message contains. It must follow from the 0-dim tensors."""
         return 0
 
     additive: ClassVar[bool] = False
@@ -230,6 +260,13 @@ class ServerMethod(Method):
         """The number of gradients that the worker computes before its next push. The server may set it in a reply."""
         return self.period // self.fragments
 
+    def counted(self, w: Any, tokens: float) -> Any | None:
+        """The worker's state with ``tokens`` more tokens or examples, those of the gradient that `local` gets next.
+
+        It is called only if the script or the problem counts them. Return None if the method has no use for them.
+        """
+        return None
+
     @abstractmethod
     def push(self, w: Any) -> Message:
         """The message that the worker sends after its last gradient before an exchange."""
@@ -241,14 +278,6 @@ class ServerMethod(Method):
     @abstractmethod
     def init_server(self, x: Tensor) -> Any:
         """The shared state of a run that starts at ``x`` [d], before any worker has joined."""
-
-    def lay_out(self, s: Any, shapes: Shapes) -> Any:
-        """The shared state of a new run, adapted to the shapes of the model's tensors.
-
-        It is called once, after `init_server`, but not if the server holds a part of the model only, or if the model is
-        one vector without named tensors.
-        """
-        return s
 
     @abstractmethod
     def admit(self, s: Any) -> tuple[Any, Any, Message]:

@@ -21,7 +21,9 @@ class Problem(Protocol):
     Every method is a pure function of its arguments and of the seed that the problem was built with. The same
     ``(x, worker, step)`` gives the same bits, in any order and in any process. Replays depend on this.
 
-    If the vector consists of named tensors, the problem may have a field ``shapes`` of type `Shapes`.
+    If the vector consists of named tensors, the problem may have a field ``shapes`` of type `Shapes`. If its
+    minibatches differ in size, it may have a method ``tokens(worker, step)`` that returns the size of one, above 0.
+    Methods that weigh workers by their data use it.
     """
 
     def x0(self) -> Tensor:

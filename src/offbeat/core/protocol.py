@@ -17,6 +17,7 @@ from torch import Tensor
 from .gossip import GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
 from .method import Local, Message, Method, ServerMethod
 from .periodic import OuterMethod, PeriodicMethod
+from .problem import Problem
 from .seeds import derive
 from .topology import Members
 
@@ -115,6 +116,18 @@ class Node:
     """Returns the members of a round, in ascending order. The engine sets it, and gives all nodes the same answer."""
     due: tuple[int, Mapping[int, float]] | None = None
     """The round whose messages the node has yet to receive and merge, and their weights by sender; None: no round."""
+
+    def count(self, tokens: float) -> bool:
+        """Count the ``tokens`` of the gradient that the loop gets next. Returns whether the method uses the number."""
+        state = self.method.counted(self.state, tokens) if isinstance(self.method, ServerMethod) else None
+        if state is not None:
+            self.state = state
+        return state is not None
+
+    def count_of(self, problem: Problem, step: int) -> None:
+        """`count` the tokens of this worker's minibatch number ``step``, if ``problem`` tells them."""
+        if hasattr(problem, "tokens"):
+            self.count(problem.tokens(self.id, step))
 
 
 @singledispatch

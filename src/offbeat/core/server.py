@@ -93,10 +93,8 @@ class ParameterServer:
         shapes: Shapes = UNNAMED,
     ) -> Self:
         """The server of a new run that starts at ``x`` [d]. ``shapes`` are the tensors of the model, if it has any."""
-        state = method.init_server(x)
-        if sum(map(math.prod, shapes.values())) == len(x):  # else it has a part of the model, or no tensors
-            state = method.lay_out(state, shapes)
-        return cls(method, state, handler=handler)
+        method = method.for_model(len(x), shapes)
+        return cls(method, method.init_server(x), handler=handler)
 
     def join(self, worker: int) -> Message:
         """Add ``worker`` and return its first reply. Raises ``ValueError`` if the first worker's states contain anything

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, Self
 
 from torch import Tensor
 
+from .fragments import Fragmentation, Fragments
 from .method import Message, ServerMethod
-from .problem import Shapes
 from .values import require_kind
 
 
@@ -34,8 +34,16 @@ class MethodWrapper(ServerMethod):
     def fragments(self) -> int:  # type: ignore[override]
         return self.method.fragments
 
-    def fragment(self, w: Any) -> int:
-        return self.method.fragment(w)
+    @property
+    def fragmentation(self) -> Fragmentation:  # type: ignore[override]
+        return self.method.fragmentation
+
+    def with_fragments(self, fragments: Fragments) -> Self:
+        method = self.method.with_fragments(fragments)
+        return self if method is self.method else replace(self, method=method)
+
+    def fragment(self, msg: Message) -> int:
+        return self.method.fragment(msg)
 
     def packed(self, size: int) -> int:
         return self.method.packed(size)
@@ -76,6 +84,9 @@ class MethodWrapper(ServerMethod):
     def length(self, w: Any) -> int:
         return self.method.length(w)
 
+    def counted(self, w: Any, tokens: float) -> Any | None:
+        return self.method.counted(w, tokens)
+
     def push(self, w: Any) -> Message:
         return self.method.push(w)
 
@@ -84,9 +95,6 @@ class MethodWrapper(ServerMethod):
 
     def init_server(self, x: Tensor) -> Any:
         return self.method.init_server(x)
-
-    def lay_out(self, s: Any, shapes: Shapes) -> Any:
-        return self.method.lay_out(s, shapes)
 
     def admit(self, s: Any) -> tuple[Any, Any, Message]:
         return self.method.admit(s)
@@ -141,14 +149,12 @@ class StatefulWrapper(MethodWrapper):
         state = self.method.moved(w.state, x, begins)
         return None if state is None else w._replace(state=state)
 
-    def fragment(self, w: Any) -> int:
-        return self.method.fragment(w.state)
+    def counted(self, w: Any, tokens: float) -> Any | None:
+        state = self.method.counted(w.state, tokens)
+        return None if state is None else w._replace(state=state)
 
     def length(self, w: Any) -> int:
         return self.method.length(w.state)
-
-    def lay_out(self, s: Any, shapes: Shapes) -> Any:
-        return s._replace(state=self.method.lay_out(s.state, shapes))
 
     def leave(self, s: Any, own: Any) -> Any:
         return s._replace(state=self.method.leave(s.state, own))

@@ -7,6 +7,7 @@ import inspect
 import pkgutil
 
 from ..core.code import Code
+from ..core.fragments import Fragmentation
 from ..core.master import Correction
 from ..core.merge import Merge
 from ..core.method import Method
@@ -14,13 +15,17 @@ from ..core.values import concrete_subclasses, unknown
 
 
 def _discover() -> dict[str, type]:
-    """Every public, concrete method, correction, merge and code that a module of this folder defines, by class name."""
+    """Every public, concrete method, or part of one such as a merge, that a module of this folder defines, by class name."""
     found: dict[str, type] = {}
     for info in sorted(pkgutil.iter_modules(__path__), key=lambda i: i.name):
         module = importlib.import_module(f"{__name__}.{info.name}")
         for name, cls in vars(module).items():
             public = inspect.isclass(cls) and cls.__module__ == module.__name__ and not name.startswith("_")
-            if public and issubclass(cls, Method | Correction | Merge | Code) and not inspect.isabstract(cls):
+            if (
+                public
+                and issubclass(cls, Method | Correction | Merge | Code | Fragmentation)
+                and not inspect.isabstract(cls)
+            ):
                 if name in found:
                     raise ImportError(
                         f"{module.__name__}.{name}: {found[name].__module__} defines {name} too; rename one"

@@ -30,6 +30,9 @@ from .diloco import DiLoCo as DiLoCo
 from .downpour import Downpour as Downpour
 from .easgd import EAMSGD as EAMSGD
 from .easgd import EASGD as EASGD
+from .fragmentations import Balanced as Balanced
+from .fragmentations import EmbeddingsApart as EmbeddingsApart
+from .fragmentations import Strided as Strided
 from .gap_aware import AppliedGapPenalty as AppliedGapPenalty
 from .gap_aware import DanaGA as DanaGA
 from .gap_aware import GapAware as GapAware
@@ -72,6 +75,7 @@ __all__ = [
     "AsyncLocalSGD",
     "BMUF",
     "BackupWorkers",
+    "Balanced",
     "ClippedMean",
     "Compressed",
     "DCASGD",
@@ -88,6 +92,7 @@ __all__ = [
     "DyLU",
     "EAMSGD",
     "EASGD",
+    "EmbeddingsApart",
     "FedBuff",
     "GEM",
     "GapAware",
@@ -118,6 +123,7 @@ __all__ = [
     "StalenessAware",
     "StalenessPenalty",
     "StreamingDiLoCo",
+    "Strided",
     "SyncPullGossip",
     "SyncPushGossip",
     "TrimmedMean",

@@ -1,20 +1,23 @@
 """Decoupled DiLoCo: learners do not wait for each other, and the server merges the moves that have arrived.
 
 server:  after the K-th move Delta_m of fragment p, wait for a part of the time until the next exchange, and merge all
-merge:   Delta = (sum w |Delta_m| / sum w) phi(sum w phi(Delta_m) / sum w),   phi(x) = x / |x|,   w = steps of learner m
+merge:   Delta = (sum w |Delta_m| / sum w) phi(sum w phi(Delta_m) / sum w),   phi(x) = x / |x|
+weight:  w = tokens^2 / steps of learner m since its last move of p; its steps, if tokens are not counted
+late:    the last outer step of p is taken again, with the late move among the others
 """
 
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from ..core.descent import axpy
+from ..core.descent import SGDState, axpy, count
 from ..core.merge import Merge, Offers
 from ..core.values import require, require_count
-from .streaming_diloco import LearnerState, StreamingDiLoCo, Synchronizer
+from .streaming_diloco import Fragment, LearnerState, StreamingDiLoCo, Synchronizer
 
 
 @dataclass(frozen=True)
@@ -55,6 +58,13 @@ def _spread(values: Tensor, offers: Offers) -> Tensor:
     return values.to(x.dtype).repeat_interleave(offers.sizes.long(), output_size=len(x))
 
 
+class RevisableFragment(NamedTuple):
+    x: Tensor  # parameters after the last outer step [d / P]
+    sgd: SGDState  # the outer optimizer's state after it
+    before: Fragment  # the state before the last outer step, with its moves; or before the next one, with the new moves
+    is_merged: Tensor  # 1 if ``before`` belongs to the last step, 0 if to the next, 0-dim
+
+
 @dataclass(frozen=True)
 class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     """DiLoCo without lockstep: a merge needs only a quorum of learners, so slow ones do not delay the others.
@@ -63,8 +73,9 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     notes on the paper and two public programs that cite it.
     Differences from the paper: a learner receives a fragment only in reply to its own move of that fragment, and not
     each time that the others' moves are merged. A slow learner therefore sends its move since it last received the
-    fragment. A move that arrives after its merge becomes part of the next one. All steps have the same weight, whatever
-    the size of their minibatch. A tensor that spans two fragments or two servers is merged as two tensors.
+    fragment. Learners count their own steps and drift apart, so many moves arrive after their merge. The paper drops
+    such a move. Here the server repeats its last outer step with it, for which it keeps the state before that step.
+    Embeddings are merged like all other tensors. A tensor that spans two fragments or servers is merged as two.
     Weight decay is part of the inner rule. Evaluation uses the server's point. A newcomer gets the whole model from the
     server. When a learner leaves, its steps since its last exchanges are lost.
     """
@@ -93,6 +104,21 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     @property
     def shared(self) -> bool:
         return self.quorum == 1  # with a larger quorum see `StreamingDiLoCo.shared`
+
+    def begun(self, x: Tensor, sizes: Tensor) -> RevisableFragment:
+        first = super().begun(x, sizes)
+        return RevisableFragment(x, first.sgd, first, count(x))
+
+    def offered(self, part: RevisableFragment, delta: Tensor, weight: Tensor, late: bool) -> RevisableFragment:
+        if part.is_merged and not late:  # the first move for the next step makes the last one final
+            before = Fragment(part.x, part.sgd, self.merge.clear(part.before.offers))
+            part = part._replace(before=before, is_merged=count(delta))
+        part = part._replace(before=super().offered(part.before, delta, weight, late))
+        return self.merged(part) if part.is_merged else part
+
+    def merged(self, part: RevisableFragment) -> RevisableFragment:
+        x, sgd, _ = super().merged(part.before)
+        return RevisableFragment(x, sgd, part.before, count(x) + 1)
 
     def merge_time(self, s: Synchronizer, own: LearnerState, k: int) -> Tensor:
         enough = s.offers[k] >= torch.clamp(s.workers, max=float(self.quorum))

@@ -16,17 +16,16 @@ import torch
 from torch import Tensor
 
 from ..core.descent import SGD, AdamW, Rule, SGDState, axpy, count
-from ..core.fragments import cut, join, paste, piece_lengths
+from ..core.fragments import Contiguous, Fragmentation
 from ..core.merge import Merge, Offers
 from ..core.method import ServerMethod
-from ..core.problem import Shapes
 from ..core.schedule import Rate, require_rate
 from ..core.values import require, require_count, require_kind
 
 
 @dataclass(frozen=True)
 class WeightedMean(Merge):
-    """The mean of the learners' moves, weighted by their steps.
+    """The mean of the learners' moves, weighted by their steps, or by their tokens if these are counted.
 
     Douillard et al. DiLoCo: Distributed Low-Communication Training of Language Models. arXiv:2311.08105.
     """
@@ -47,6 +46,7 @@ class Learner(NamedTuple):
     x: Tensor  # local parameters [d]
     rule: Any  # the inner rule's own state
     turn: Tensor  # the fragment that it sends next (p), 0-dim
+    tokens: Tensor  # tokens since it joined; 0 if they are not counted, 0-dim
 
 
 class Fragment(NamedTuple):
@@ -56,7 +56,7 @@ class Fragment(NamedTuple):
 
 
 class Synchronizer(NamedTuple):
-    parts: tuple[Fragment, ...]
+    parts: tuple[Any, ...]  # a `Fragment` for each, or what a subclass keeps
     offers: Tensor  # present learners that wait for the merge of each fragment [P]
     merges: Tensor  # merges of each fragment so far [P]
     merge_times: Tensor  # when each fragment is merged, in seconds of the run, or `NEVER` [P]
@@ -64,6 +64,7 @@ class Synchronizer(NamedTuple):
     step: Tensor  # steps of the learner that has taken the most, 0-dim
     now: Tensor  # seconds that the run has lasted, 0-dim
     size: Tensor  # parameters of the model (d), 0-dim
+    batch: Tensor  # tokens per step in the first move that had any, the unit of weights; 0 before, 0-dim
 
 
 class LearnerState(NamedTuple):
@@ -71,10 +72,11 @@ class LearnerState(NamedTuple):
     waits: Tensor  # 1 until the fragment that it last sent is merged, then 0, 0-dim
     merges: Tensor  # merges of each fragment when the learner last received it [P]
     steps: Tensor  # steps of the learner when it last sent each fragment [P]
+    tokens: Tensor  # its tokens then [P]
     seen: Tensor  # time of its last visit, in seconds of the run, 0-dim
 
 
-Offer = tuple[Tensor, Tensor, Tensor]  # the move since the last exchange, steps taken, the fragment that moved
+Offer = tuple[Tensor, Tensor, Tensor, Tensor]  # the move since the last exchange, steps, its fragment, tokens
 Reply = tuple[Tensor, Tensor, Tensor]  # parameters, steps taken, the fragment to send next
 
 
@@ -84,9 +86,9 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
 
     Douillard et al. Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch.
     arXiv:2501.18512.
-    Differences from the paper: a server takes the place of the all-reduce, and computes the same sums. A fragment is a
-    contiguous part of the flat vector, and all fragments have the same length. With one fragment, no overlap and alpha
-    = 0 the method is DiLoCo. Messages are not rounded; wrap the method in `Compressed` for that.
+    Differences from the paper: a server takes the place of the all-reduce, and computes the same sums. With one
+    fragment, no overlap and alpha = 0 the method is DiLoCo. Messages are not rounded; wrap the method in `Compressed`
+    for that. If tokens are counted, moves are weighted as in `DecoupledDiLoCo`.
     Weight decay is part of the inner rule. Evaluation uses the server's point. Inner schedules count a learner's own
     steps. A newcomer begins with the fragment that is due next, and the others wait for it there. When a learner
     leaves, its steps since its last exchanges are lost.
@@ -100,6 +102,8 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
     """Steps between two exchanges of the same fragment (H), at least 1: a multiple of ``fragments``."""
     fragments: int = 4  # type: ignore[misc]
     """Parts of the model that are exchanged in turn (P), at least 1."""
+    fragmentation: Fragmentation = Contiguous()  # type: ignore[misc]
+    """How the model is divided: Contiguous(), Balanced(), Strided() or EmbeddingsApart()."""
     overlap: int = 1
     """Steps that a learner takes during an exchange (tau), at least 0 (it waits), at most until its next exchange."""
     outer_lr: Rate = 0.4
@@ -114,6 +118,7 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
     def __post_init__(self) -> None:
         require_kind(self, "rule", Rule, "SGD(0.05)")
         require_kind(self, "merge", Merge, "WeightedMean()")
+        require_kind(self, "fragmentation", Fragmentation, "Balanced()")
         require_count(self, "fragments")
         require_count(self, "period")
         require(
@@ -139,7 +144,7 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
 
     def init(self, start: Reply) -> Learner:
         x, step, turn = start
-        return Learner(x, x, self.rule.init(x)._replace(step=step), turn)
+        return Learner(x, x, self.rule.init(x)._replace(step=step), turn, count(x))
 
     def params(self, w: Learner) -> Tensor:
         return w.x
@@ -151,21 +156,24 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
     def moved(self, w: Learner, x: Tensor, begins: bool) -> Learner:
         return w._replace(x=x)  # the next message includes this move, as it includes the learner's steps
 
-    def fragment(self, w: Learner) -> int:
-        return int(w.turn)
+    def counted(self, w: Learner, tokens: float) -> Learner:
+        return w._replace(tokens=w.tokens + tokens)
+
+    def fragment(self, msg: Offer) -> int:
+        return int(msg[2].nan_to_num()) % self.fragments  # a faulty worker may send any number
 
     def push(self, w: Learner) -> Offer:
-        k = int(w.turn)
-        return cut(w.start, k, self.fragments) - cut(w.x, k, self.fragments), w.rule.step, w.turn
+        k, fragments = int(w.turn), self.divide(len(w.x))
+        return fragments.cut(w.start, k) - fragments.cut(w.x, k), w.rule.step, w.turn, w.tokens
 
     def pull(self, w: Learner, reply: Reply | None) -> Learner:
         w = w._replace(turn=(w.turn + 1) % self.fragments)
         return w if reply is None else self.arrived(w, reply)
 
     def arrived(self, w: Learner, reply: Reply) -> Learner:
-        k, x = int(w.turn - 1) % self.fragments, reply[0]
-        mixed = torch.lerp(x, cut(w.x, k, self.fragments), self.alpha) if self.alpha else x
-        return w._replace(start=paste(w.start, k, x), x=paste(w.x, k, mixed))
+        k, x, fragments = int(w.turn - 1) % self.fragments, reply[0], self.divide(len(w.x))
+        mixed = torch.lerp(x, fragments.cut(w.x, k), self.alpha) if self.alpha else x
+        return w._replace(start=fragments.paste(w.start, k, x), x=fragments.paste(w.x, k, mixed))
 
     # server
 
@@ -173,23 +181,30 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
         """The outer rule."""
         return SGD(self.outer_lr, momentum=self.outer_momentum, nesterov=self.outer_momentum > 0)
 
-    def init_server(self, x: Tensor) -> Synchronizer:
-        pieces = [cut(x, k, self.fragments) for k in range(self.fragments)]
-        whole = (count(x) + len(pieces[0]))[None]  # as if each fragment were one tensor
-        parts = tuple(Fragment(piece, self.sgd().init(piece), self.merge.begin(piece, whole)) for piece in pieces)
-        none = torch.zeros(self.fragments, dtype=torch.float64, device=x.device)
-        return Synchronizer(parts, none, none, none + NEVER, count(x), count(x), count(x), count(x) + len(x))
+    def begun(self, x: Tensor, sizes: Tensor) -> Any:
+        """The state of a fragment that starts at ``x`` [d / P], and whose T tensors have ``sizes`` elements [T]."""
+        return Fragment(x, self.sgd().init(x), self.merge.begin(x, sizes))
 
-    def lay_out(self, s: Synchronizer, shapes: Shapes) -> Synchronizer:
-        sizes, parts = [math.prod(shape) for shape in shapes.values()], []
-        for k, part in enumerate(s.parts):
-            own = part.offers.sizes.new_tensor(piece_lengths(sizes, k, self.fragments))
-            parts.append(part._replace(offers=self.merge.begin(part.x, own)))
-        return s._replace(parts=tuple(parts))
+    def offered(self, part: Any, delta: Tensor, weight: Tensor, late: bool) -> Any:
+        """The state of a fragment after a move has arrived. ``late``: its learner has missed the last merge."""
+        return part._replace(offers=self.merge.add(part.offers, delta, weight))
+
+    def merged(self, part: Any) -> Any:
+        """The state of a fragment after the outer step with the moves that have arrived."""
+        sgd, x = self.sgd().step(part.sgd, part.x, self.merge.mean(part.offers))
+        return Fragment(x, sgd, self.merge.clear(part.offers))
+
+    def init_server(self, x: Tensor) -> Synchronizer:
+        fragments, zero = self.divide(len(x)), count(x)
+        sizes = [torch.tensor([piece.size for piece in pieces] or [0]).to(zero) for pieces in fragments.pieces]
+        parts = tuple(self.begun(fragments.cut(x, k), sizes[k]) for k in range(self.fragments))
+        none = torch.zeros(self.fragments, dtype=torch.float64, device=x.device)
+        return Synchronizer(parts, none, none, none + NEVER, zero, zero, zero, zero + len(x), zero)
 
     def admit(self, s: Synchronizer) -> tuple[Synchronizer, LearnerState, Reply]:
         turn = s.merges.argmin().to(s.step.dtype)  # where the others wait, if any does
-        own = LearnerState(turn, torch.zeros_like(turn), s.merges, s.step.expand(self.fragments).clone(), s.now)
+        none = torch.zeros_like(s.merges)
+        own = LearnerState(turn, torch.zeros_like(turn), s.merges, none + s.step, none, s.now)
         return s._replace(workers=s.workers + 1), own, (self.master(s), s.step, turn)
 
     def leave(self, s: Synchronizer, own: LearnerState) -> Synchronizer:
@@ -198,21 +213,23 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
         return s._replace(workers=s.workers - 1, offers=_with_item(s.offers, k, s.offers[k] - waits))
 
     def serve(self, s: Synchronizer, own: LearnerState, msg: Offer) -> tuple[Synchronizer, LearnerState, Reply]:
-        delta, step, turn = msg[0], msg[1], msg[2] % self.fragments  # a faulty worker may send any number
-        k = int(turn)
-        part = s.parts[k]
+        (delta, step, _, tokens), k = msg, self.fragment(msg)
         taken = (step - own.steps[k]).clamp(min=1.0)  # another server may have let the learner in at an earlier step
-        offers = self.merge.add(part.offers, delta, taken)
-        parts = (*s.parts[:k], part._replace(offers=offers), *s.parts[k + 1 :])
-        waits = (s.merges[k] == own.merges[k]).to(
-            s.offers.dtype
-        )  # else it is late, and its move is part of the next merge
+        batch = (tokens - own.tokens[k]) / taken
+        unit = torch.where(s.batch > 0, s.batch, batch)  # so that squares of millions of tokens do not overflow
+        weight = torch.where(batch > 0, taken * (batch / unit) ** 2, taken)
+        late = bool(s.merges[k] > own.merges[k])
+        turn, waits = count(step) + k, count(step) + (not late)
         s = s._replace(
-            parts=parts, offers=_with_item(s.offers, k, s.offers[k] + waits), step=torch.maximum(s.step, step)
+            parts=(*s.parts[:k], self.offered(s.parts[k], delta, weight, late), *s.parts[k + 1 :]),
+            offers=_with_item(s.offers, k, s.offers[k] + waits),
+            step=torch.maximum(s.step, step),
+            batch=unit,
         )
         s = s._replace(merge_times=_with_item(s.merge_times, k, self.merge_time(s, own, k)))
-        own = LearnerState(turn, waits, own.merges, _with_item(own.steps, k, step), s.now)
-        return s, own, (part.x, s.step, (turn + 1) % self.fragments)
+        steps, tokens = _with_item(own.steps, k, step), _with_item(own.tokens, k, tokens)
+        own = LearnerState(turn, waits, own.merges, steps, tokens, s.now)
+        return s, own, (s.parts[k].x, s.step, (turn + 1) % self.fragments)
 
     def merge_time(self, s: Synchronizer, own: LearnerState, k: int) -> Tensor:
         """When fragment ``k`` is merged, in seconds of the run, after a message of the learner ``own``. 0-dim"""
@@ -235,11 +252,8 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
         s = s._replace(now=s.now.clamp(min=seconds))
         complete = (s.offers > 0) & (s.offers >= s.workers)
         for k in (complete | (s.merge_times <= s.now)).nonzero().flatten().tolist():
-            part = s.parts[k]
-            sgd, x = self.sgd().step(part.sgd, part.x, self.merge.mean(part.offers))
-            parts = (*s.parts[:k], Fragment(x, sgd, self.merge.clear(part.offers)), *s.parts[k + 1 :])
             s = s._replace(
-                parts=parts,
+                parts=(*s.parts[:k], self.merged(s.parts[k]), *s.parts[k + 1 :]),
                 offers=_with_item(s.offers, k, s.offers[k] * 0),
                 merges=_with_item(s.merges, k, s.merges[k] + 1),
                 merge_times=_with_item(s.merge_times, k, s.merge_times[k] * 0 + NEVER),
@@ -247,7 +261,7 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
         return s
 
     def master(self, s: Synchronizer) -> Tensor:
-        return join([part.x for part in s.parts], int(s.size))
+        return self.divide(int(s.size)).join([part.x for part in s.parts])
 
 
 def _with_item(numbers: Tensor, k: int, number: Tensor) -> Tensor:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import weakref
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Self, SupportsFloat, TypeVar, cast, overload
 
 import torch
 from torch import Tensor
@@ -14,20 +14,21 @@ from torch.optim import Optimizer
 from ..core.method import Method
 from ..launcher.hosting import host
 from ..log import WORKER, show_by_default
-from ..names import launched_method, read
+from ..names import read
 from ..runtime.buffers import RULES
 from ..runtime.driver import MAX_NONFINITE, Driver
 from ..runtime.entry import enter
 from ..runtime.layout import layout_of, plain_name
 from ..runtime.protocol.leases import LeaseRequest
 from ..runtime.rank_group import RankGroup
-from ..runtime.rendezvous import Address, Rendezvous
+from ..runtime.rendezvous import Rendezvous
 from ..runtime.shared_state import SharedState
 from ..runtime.streams import seed_streams
 from .buffer_policy import BufferPolicy, Policy
 from .combined import CombinedOptimizer
 from .edits import ParameterGuard, StepMonitor
-from .exit import ExitGuard, failed, interrupted, was_done
+from .exit import ExitGuard, failed, interrupted
+from .joining import choose_method, membership, refuse_second, register
 from .model_sync import ModelSync
 from .models import Model, one_module
 from .optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
@@ -127,8 +128,8 @@ class Replica(Optimizer):
         self.ranks = RankGroup(group, self.flat.whole)
         if group is None and not self.ranks.whole:
             raise ValueError("the model is sharded: name the process group of its ranks, as in group=dist.group.WORLD")
-        method = _choose(method, default, rendezvous, self.ranks.size)
-        _refuse_second(rendezvous)
+        method = choose_method(method, default, rendezvous, self.ranks.size)
+        refuse_second(rendezvous)
 
         monitor = StepMonitor(self.flat.tensors)
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
@@ -165,10 +166,10 @@ class Replica(Optimizer):
         self._share_groups()
         self.passes = Passes(self.worker, self.ranks, self._guard, self._sync)
         self.worker.max_nonfinite = MAX_NONFINITE
-        self._guard.joined(self.worker, self, _membership(rendezvous))
+        self._guard.joined(self.worker, self, membership(rendezvous))
         self._alone = not rendezvous.servers
-        if rendezvous.servers and rendezvous.worker is not None:
-            _replicas[rendezvous.servers, rendezvous.worker] = self
+        self._warned_of_tokens = False
+        register(self, rendezvous)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Raises ``ValueError``: the parameters are those that the model had when the replica was made."""
@@ -270,6 +271,22 @@ class Replica(Optimizer):
                 g.div_(scale.to(g))
         self._advance(g, loss)
         return None if closure is None else loss
+
+    def count(self, tokens: float | Tensor) -> None:
+        """Add ``tokens`` to the size of the next step's minibatch: a number of tokens or examples, at least 0.
+
+        `StreamingDiLoCo` and `DecoupledDiLoCo` then weigh workers by their tokens instead of their steps, which matters
+        if their minibatches differ in size. With other methods a warning is logged once. Raises ``ValueError`` for
+        anything else than one such number.
+        """
+        number = tokens.item() if isinstance(tokens, Tensor) and tokens.numel() == 1 else tokens
+        if not isinstance(number, SupportsFloat) or getattr(number, "ndim", 0) or not 0 <= float(number) < math.inf:
+            raise ValueError(f"tokens = {str(tokens)[:40]}: must be one number of at least 0, such as targets.numel()")
+        with self._guard.driving():
+            used = self.worker.node.count(float(number))
+        if not (used or self._warned_of_tokens):
+            self._warned_of_tokens = True
+            WORKER.warning(f"replica.count() has no effect: {self.worker.terms.method.name} weighs no worker by tokens")
 
     def exchange(self, loss: Loss | None = None) -> None:
         """Continue from where steps of the script's own have brought the model: `step` without the step of the
@@ -444,54 +461,3 @@ class Replica(Optimizer):
         if self._parameter_guard is not None:
             self._parameter_guard.check()
         return self._monitor.take()
-
-
-_replicas: weakref.WeakValueDictionary[tuple[tuple[Address, ...], int], Replica] = weakref.WeakValueDictionary()
-"""The replicas of this process, by the run's servers and the worker's number."""
-
-
-ONE_MODEL = (
-    "a run trains one model once: for several trainings, such as the folds of a cross-validation, start one launch for "
-    "each, or run the script alone"
-)
-
-
-def _membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:
-    """Names the run and the worker that a replica joins as; None for one that trains alone."""
-    return (rendezvous.servers, rendezvous.token, rendezvous.worker) if rendezvous.servers else None
-
-
-def _refuse_second(rendezvous: Rendezvous) -> None:
-    """Raise ``RuntimeError`` if this process has a replica for the worker of ``rendezvous``, or had one that is done.
-
-    All passes of the run would be over for a second training, so its loops would be empty.
-    """
-    if not rendezvous.servers:
-        return
-    if was_done(_membership(rendezvous)):
-        raise RuntimeError(f"this process has trained a model in this run already, and {ONE_MODEL}")
-    other = None if rendezvous.worker is None else _replicas.get((rendezvous.servers, rendezvous.worker))
-    if other is not None and not other.worker.left:
-        raise RuntimeError(
-            f"this process is worker {rendezvous.worker} of the run already, by another Replica. To train two modules "
-            f"together, make one Replica of both, as in Replica([a, b]). Otherwise, {ONE_MODEL}"
-        )
-
-
-def _choose(method: Method | None, default: Method | None, rendezvous: Rendezvous, ranks: int) -> Method | None:
-    """The method that the script or the launcher names. They must agree. None: the run decides."""
-    for name, value in (("method", method), ("default", default)):
-        if value is not None and not isinstance(value, Method):
-            raise TypeError(f"{name} = {value!r}: give a method such as DanaZero(lr=0.05)")
-    if method is not None and default is not None:
-        raise ValueError(
-            f"method = {method!r}, default = {default!r}: give one, or the default if the launcher may name another"
-        )
-    launched = launched_method(rendezvous.method)
-    if method is not None and launched is not None and repr(launched) != repr(method):
-        raise ValueError(
-            f"the script names {method!r}, and the launcher names {rendezvous.method}: name the method in one place, "
-            "or give it as Replica(model, default=...)"
-        )
-    method = launched if method is None else method
-    return default if method is None and (not rendezvous.servers or ranks > 1) else method

@@ -295,6 +295,6 @@ def _passes_gradient(method: Method) -> bool:
     probed = with_rule(method, probe)
     assert probed is not None
     g = torch.ones(1)
-    start = ParameterServer.start(probed, x).join(0) if isinstance(probed, ServerMethod) else x
+    start = ParameterServer.start(probed.for_probe(1), x).join(0) if isinstance(probed, ServerMethod) else x
     w = probed.local(probed.init(start), g)
     return [given is g for given in probe.gradients] == [True] and not any(t is g for t in leaves(w))

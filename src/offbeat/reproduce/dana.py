@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 DECAY = 1e-4
+WARMUP = 5 / 160
+"""The share of a run in which the learning rate rises: 5 of 160 epochs."""
 METHODS: dict[str, Method] = {
     "NAG-ASGD": NAGASGD(weight_decay=DECAY),
     "Multi-ASGD": MultiASGD(weight_decay=DECAY),
@@ -57,11 +59,11 @@ GAPS = (PLAIN, "NAG-ASGD", "Multi-ASGD", "DANA-Zero")
 """Methods whose gaps are compared."""
 
 
-def at_rate(method: Method, lr: float, gradients: int, workers: int) -> Method:
+def at_rate(method: Method, lr: float, gradients: int, workers: int, warmup: float = WARMUP) -> Method:
     """``method`` with the learning rate of the authors' programs: it rises from ``lr / workers`` to ``lr`` in the first
-    5 of 160 parts of the run, is a tenth of ``lr`` from one half on, and a hundredth from three quarters on."""
+    share ``warmup`` of the run, is a tenth of ``lr`` from one half on, and a hundredth from three quarters on."""
     steps = method.horizon(gradients, workers)
-    rise = Warmup(max(1, round(5 / 160 * steps)), start=1 / workers)
+    rise = Warmup(max(1, round(warmup * steps)), start=1 / workers)
     return with_rate(method, lr * (rise * MultiStep((steps // 2, 3 * steps // 4))))
 
 
@@ -97,7 +99,7 @@ class Dana(Study):
 
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
         task, gradients = (MnistMLP(), 16_000) if scale == "laptop" else (Cifar10(), 62_560)
-        many = (8, 16, 24, 32, 64) if scale == "laptop" else (4, 8, 12, 16, 20, 24, 28, 32, 64)
+        many = (4, 8, 16, 24, 32, 64) if scale == "laptop" else (4, 8, 12, 16, 20, 24, 28, 32, 64)
 
         def grid(methods: dict[str, Method], workers: int, lr: float = 0.1, long: int = 1, **settings: Any) -> Grid:
             several = enough(scale, seeds, workers in DECISIVE)
@@ -110,11 +112,15 @@ class Dana(Study):
         more: list[Grid] = []
         if scale == "laptop":
             colour = chosen(COLOUR, "NAG-ASGD", "DANA-Zero", "DANA-DC")
+            gentle = chosen(f"{COLOUR}, rate 0.025", "DANA-Zero")
+            slowly = at_rate(METHODS["DANA-Zero"], 0.1, gradients, 64, warmup=0.5)
             small = Cifar10("convnet")
             more = [
-                grid(chosen(LONGER, "DANA-Zero"), 32, long=4),
+                *(grid(chosen(LONGER, "DANA-Zero"), workers, long=4) for workers in (32, 64)),
+                as_they_are({"DANA-Zero, warm-up over half of the run": slowly}, task, 64, seeds[:1], gradients),
                 timed({ONE + COLOUR: ALONE}, small, 1, seeds[:1], 8_000),
                 *(timed(colour, small, workers, seeds[:1], 8_000) for workers in (8, 16, 32)),
+                *(timed(gentle, small, workers, seeds[:1], 8_000, 0.025) for workers in (16, 32)),
             ]
         return [
             grid({ONE: ALONE}, 1),

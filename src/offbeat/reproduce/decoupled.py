@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from itertools import product
 from typing import TYPE_CHECKING, ClassVar
 
 from ..core.descent import AdamW
@@ -30,6 +31,7 @@ TASKS: dict[Scale, Problem] = {
 }
 WORDS = ", WikiText-2"
 DECOUPLED = "decoupled"
+PLAIN_MEAN = "decoupled, plain mean"
 FOUR_BITS = "decoupled, 4 bits"
 GOAL = 2.3
 """A test loss that all methods reach at laptop scale."""
@@ -49,9 +51,13 @@ def methods(rule: AdamW) -> dict[str, Method]:
         "DiLoCo": DiLoCo(Local(rule), period=24),
         "streaming": StreamingDiLoCo(rule, period=24, fragments=12),
         DECOUPLED: DecoupledDiLoCo(rule),
-        "decoupled, plain mean": DecoupledDiLoCo(rule, merge=WeightedMean()),
+        PLAIN_MEAN: DecoupledDiLoCo(rule, merge=WeightedMean()),
         FOUR_BITS: Compressed(DecoupledDiLoCo(rule)),
     }
+
+
+EXACT = [name for name in methods(AdamW()) if name != FOUR_BITS]
+"""The methods whose messages are not compressed."""
 
 
 class Decoupled(Study):
@@ -62,33 +68,27 @@ class Decoupled(Study):
         "crash, or if messages have only 4 bits for each number"
     )
     setting: ClassVar[dict[Scale, str]] = {
-        "laptop": "Tiny Shakespeare, a transformer of one block and 20,000 parameters, AdamW with learning "
+        "laptop": "Tiny Shakespeare, a transformer of one block and 16,000 parameters, AdamW with learning "
         "rate 0.004, 8,000 gradients in all; 4 and 8 learners, which are equal, or one is four times slower, or each "
-        "crashes once in 200 gradients on average; also one seed of WikiText-2 with 4 learners, a million "
-        "parameters, and 3,000 gradients with batches of 4",
+        "crashes once in 200 gradients on average; also WikiText-2 with its 1,000 most frequent words, and 3,000 "
+        "gradients with batches of 8",
         "paper": "the same with WikiText-103, 100,000 gradients and learning rate 0.001",
     }
 
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
-        gradients = 8000 if scale == "laptop" else 100_000
-        grids = [
-            as_they_are(
-                {label + suffix: method for label, method in methods(inner(scale, gradients // n)).items()},
-                TASKS[scale],
-                n,
-                seeds,
-                gradients,
-                evaluations=20,
-                faults=faults,
-            )
-            for n in (4, 8)
-            for suffix, faults in CLUSTERS.items()
-        ]
-        if scale == "laptop":
-            words = {label + WORDS: method for label, method in methods(inner(scale, 3000 // 4)).items()}
-            task = WikiText2(dim=32, layers=1, batch=4, dropout=0.0, eval_windows=200)
-            grids.append(as_they_are(words, task, 4, seeds[:1], 3000))
-        return grids
+        def on(task: Problem, name: str, gradients: int, with_faults: Collection[str]) -> list[Grid]:
+            """All methods with equal learners, and the methods ``with_faults`` on the other clusters too."""
+            grids = []
+            for n, (suffix, faults) in product((4, 8), CLUSTERS.items()):
+                lineup = methods(inner(scale, gradients // n))
+                chosen = {label + suffix + name: lineup[label] for label in (with_faults if faults else lineup)}
+                grids.append(as_they_are(chosen, task, n, seeds, gradients, evaluations=20, faults=faults))
+            return grids
+
+        if scale == "paper":
+            return on(TASKS[scale], "", 100_000, EXACT)
+        words = WikiText2(dim=32, layers=1, batch=8, dropout=0.0, eval_windows=200, vocabulary=1000)
+        return on(TASKS[scale], "", 8000, EXACT) + on(words, WORDS, 3000, (DECOUPLED, PLAIN_MEAN))
 
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
         few, all_ = ({n: each(results, name, n, "loss") for n in (4, 8)} for name in (FOUR_BITS, DECOUPLED))
@@ -112,23 +112,24 @@ class Decoupled(Study):
     def draw(self, results: dict[Key, Outcome]) -> Figure:
         from ..report import canvas, label_ends, styles
 
-        figure = canvas(13, 4.6)
-        names = [name for name in methods(AdamW()) if name != FOUR_BITS]
-        looks = styles(names)
-        panels = figure.subplots(1, 3, sharey=True)
-        titles = ("equal learners", "one is slow", "learners die")
+        figure = canvas(13, 8.4)
+        looks = styles(EXACT)
+        panels = figure.subplots(2, 3, sharey=True)
+        titles = dict(zip(CLUSTERS, ("equal learners", "one is slow", "learners die"), strict=True))
         ends: list[dict[str, tuple[float, float]]] = []
-        for axes, suffix, title in zip(panels, CLUSTERS, titles, strict=True):
+        for axes, (by_time, suffix) in zip(panels.flat, product((False, True), CLUSTERS), strict=True):
             ends.append({})
-            for name in names:
+            for name in EXACT:
                 curve = next((run.evaluations for run in runs(results, name + suffix, 4) if run.evaluations), [])
                 if curve:
-                    x, y = [now["seconds"] for now in curve], [now["loss"] for now in curve]
+                    x = [now["seconds"] if by_time else 100 * (k + 1) / len(curve) for k, now in enumerate(curve)]
+                    y = [now["loss"] for now in curve]
                     axes.plot(x, y, color=looks[name].color, ls=looks[name].linestyle, lw=1.8)
                     ends[-1][name] = x[-1], y[-1]
             axes.grid(axis="y")
-            axes.set(xlabel="virtual seconds", title=title)
-        for axes, at in zip(panels, ends, strict=True):
+            axes.set(xlabel="virtual seconds" if by_time else "tokens, % of the run's", title=titles[suffix])
+        for axes, at in zip(panels.flat, ends, strict=True):
             label_ends(axes, at, looks)
-        panels[0].set_ylabel("test loss, 4 learners")
+        for axes in panels[:, 0]:
+            axes.set_ylabel("test loss, 4 learners")
         return figure

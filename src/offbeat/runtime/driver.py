@@ -333,5 +333,6 @@ def train(
         with worker.lock:
             if worker.left:  # another thread has called `leave`
                 return
+            worker.node.count_of(problem, worker.node.step)
             worker.step(g, float(loss))
     worker.leave(done=not stopped())

@@ -52,12 +52,17 @@ def enter(
     Raises ``ValueError`` if the method, the ranks and the servers do not fit together, and the exceptions of
     `joining.join_with_retries`.
     """
+    shapes, d = dict(hello.get("layout", ())), len(x0)
+
+    def fitted(method: Method) -> Method:
+        return adapt(method).for_model(d, shapes)
+
     if not run.servers:
         if method is None:
             raise ValueError("method = None: give one, or start the script with `offbeat launch --method NAME`")
         if not isinstance(method, ServerMethod):
-            return StandalonePeer(adapt(method), x0, log)
-        return Worker(StandaloneServer(method, x0, dict(hello.get("layout", ()))), log, adapt)
+            return StandalonePeer(fitted(method), x0, log)
+        return Worker(StandaloneServer(method, x0, shapes), log, fitted)
     ranks = ranks or RankGroup()
     if ranks.size > 1:
         if len(run.servers) != ranks.size:
@@ -85,11 +90,11 @@ def enter(
     hello = {**hello, "method": "" if method is None else repr(method)}
     if method is None or isinstance(method, ServerMethod):
         if method is not None:
-            adapt(method)  # raises an error before any connection is made
+            fitted(method)  # raises an error before any connection is made
         shard = (ranks.rank, ranks.size) if ranks.size > 1 else None
         remote = RemoteServer(run, x0[ranks.part(len(x0))], hello, parse, shard, rank_shared, stopped, log, network)
         if ranks.size > 1:
-            return Worker(ShardedExchange(remote, ranks, len(x0)), log, adapt)
+            return Worker(ShardedExchange(remote, ranks, len(x0)), log, fitted)
         with contextlib.suppress(OtherKind):  # the host has named a method without a server
-            return Worker(remote, log, adapt)
-    return Peer(run, x0, hello, parse, log, adapt, stopped, ranks, rank_shared, network)
+            return Worker(remote, log, fitted)
+    return Peer(run, x0, hello, parse, log, fitted, stopped, ranks, rank_shared, network)

@@ -354,9 +354,9 @@ class Host(Actor):
 
     def model(self) -> dict[str, Any]:
         """The content of the file `MODEL`: the model that would be shipped now, or this host's part of it."""
-        method = self.machine.admission.method
-        fragments = method.fragments if isinstance(method, ServerMethod) else 1
-        return file_content(self.x().detach(), self.machine.admission.layout, self.machine.model_state, fragments)
+        admission = self.machine.admission
+        fragments = admission.model_fragments() if admission.whole else None
+        return file_content(self.x().detach(), admission.layout, self.machine.model_state, fragments)
 
     def save(self) -> bool:
         """Write a snapshot while the run goes on: states are never changed in place. Returns whether it is written."""

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..core.fragments import join_shares
+from ..core.fragments import Fragments
 from . import snapshot
 from .protocol.model import Layout, ParameterEntry
 from .protocol.model_state import ModelState
@@ -27,14 +27,18 @@ def state_dict(x: Tensor, layout: Layout, state: ModelState) -> dict[str, Tensor
     return state.state_dict({name: part.view(shape).clone() for (name, shape), part in parts})
 
 
-def file_content(x: Tensor, layout: Layout, state: ModelState, fragments: int) -> dict[str, Any]:
-    """What a host with the parameters ``x`` writes to `MODEL`: a ``state_dict``, or its part for `unite_parts`."""
+def file_content(x: Tensor, layout: Layout, state: ModelState, fragments: Fragments | None) -> dict[str, Any]:
+    """What a host with the parameters ``x`` writes to `MODEL`: a ``state_dict``, or its part for `unite_parts`.
+
+    ``fragments`` are those of the model of which ``x`` is a share; None: the parts of all hosts follow each other.
+    """
     if not layout or sum(math.prod(shape) for _, shape in layout) == len(x):
         model = state_dict(x, layout, state)
         sharded = state.account is not None and not state.account.whole
         return {"rows": model} if sharded else model
     entries, rest = [tuple(entry) for entry in layout], ModelState(state.account, state.data | state.changed).content()
-    return {"part": {"x": x, "fragments": fragments, "layout": entries, "state": rest}}
+    pieces = fragments and [[tuple(piece) for piece in pieces] for pieces in fragments.pieces]
+    return {"part": {"x": x, "fragments": pieces, "layout": entries, "state": rest}}
 
 
 def unite_parts(parts: Sequence[dict[str, Any]]) -> dict[str, Tensor]:
@@ -46,7 +50,7 @@ def unite_parts(parts: Sequence[dict[str, Any]]) -> dict[str, Tensor]:
         return dict(parts[0])
     shares = [part["part"]["x"] for part in parts]
     layout = [ParameterEntry(name, tuple(shape)) for name, shape in first["layout"]]
-    x = join_shares(shares, first["fragments"], sum(math.prod(shape) for _, shape in layout))
+    x = Fragments.of(first["fragments"]).join_shares(shares) if first["fragments"] else torch.cat(shares)
     return state_dict(x, layout, ModelState.restored(first["state"]))
 
 

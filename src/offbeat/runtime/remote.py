@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..core.fragments import join_shares, server_slice, share
+from ..core.fragments import Fragments
 from ..core.method import GradientServer, Message, ServerMethod
 from ..core.tree import leaves, rebuild
 from ..log import WORKER
@@ -34,7 +34,7 @@ class _Shard:
     """One server, and its share of the model."""
 
     host: HostLink
-    part: slice  # the elements of each fragment that it has
+    parts: list[slice]  # the elements of each fragment that it has
     model: Form  # the form of its share
     forms: VisitForms
     step: int = 0  # gradients of this worker that the server has received
@@ -42,6 +42,9 @@ class _Shard:
 
 class RemoteServer(Exchange):
     """The exchange with one or several servers over the network."""
+
+    method: ServerMethod  # the run's, once the worker has joined
+    fragments: Fragments  # of the model
 
     def __init__(
         self,
@@ -67,8 +70,7 @@ class RemoteServer(Exchange):
         self.process = secrets.token_hex(8)
         self.network = network or ProcessNetwork(run.token, run.timeout)
         self.shards: list[_Shard] = []
-        self.pushed = 0  # gradients in the last message
-        self.fragments = 1  # of the run's method
+        self.pushed, self.fragment = 0, 0  # the number of gradients in the last message, and its fragment
         self.reads_in_place = False  # whether replies stay in the connection's memory until the next one
 
     def join(self) -> Terms:
@@ -87,13 +89,12 @@ class RemoteServer(Exchange):
             welcome, method = self._agree_on_terms(host, i, k)
             if i == 0:
                 terms, self.worker = welcome, welcome.worker  # the first server assigns the number
-                self.reads_in_place, self.fragments = isinstance(method, GradientServer), method.fragments
+                self.method, self.fragments = method, method.divide(d, dict(self.hello.get("layout", ())))
+                self.reads_in_place = isinstance(method, GradientServer)
                 self.network.urgent = method.late > 0  # replies arrive during the script's own computation
-            part, x0 = slice(None), self.x0
-            if k > 1:
-                part = server_slice(d, self.fragments, i, k)
-                x0 = share(self.x0, self.fragments, part)
-            shard = _Shard(host, part, Form.of(x0), forms(method, len(x0), x0.dtype))
+            x0 = self.fragments.share(self.x0, i, k) if k > 1 else self.x0
+            visit = forms(method, self.fragments.of_share(i, k), x0.dtype)
+            shard = _Shard(host, self.fragments.slices(i, k), Form.of(x0), visit)
             self.shards.append(shard)
             if welcome.first:
                 host.send(f.Model(), shard.model.pack(x0).clone())
@@ -126,17 +127,16 @@ class RemoteServer(Exchange):
         return welcome, method
 
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
-        self.pushed = len(report.losses)
-        tensors = leaves(msg)
+        self.pushed, self.fragment = len(report.losses), self.method.fragment(msg)
         for k, shard in enumerate(self.shards):
-            part = rebuild(msg, [t[shard.part] if t.dim() else t for t in tensors])
-            link = shard.host.link
+            part, form, link = msg, shard.forms.push[self.fragment], shard.host.link
+            if len(self.shards) > 1:
+                part = rebuild(msg, [t[shard.parts[self.fragment]] if t.dim() else t for t in leaves(msg)])
+            leases = request if request is None or not k else LeaseRequest()
             with self._translated_errors(), self.network.locked():
-                payload = shard.forms.push.pack(part, link.payload_buffer(shard.forms.push.bytes))
+                payload = form.pack(part, link.payload_buffer(form.bytes))
                 link.send(report)
-                link.send(
-                    f.Push(shard.step, self.pushed, request if request is None or not k else LeaseRequest()), payload
-                )
+                link.send(f.Push(shard.step, self.pushed, leases, self.fragment), payload)
         for shard in self.shards:
             shard.host.flush()  # so that the caller may reuse the message's memory
 
@@ -144,9 +144,10 @@ class RemoteServer(Exchange):
         replies, grants = [], []
         with self._translated_errors():
             for shard in self.shards:
-                frame, payload = shard.host.receive(f.Reply, "its reply", shard.forms.reply.bytes)
+                form = shard.forms.reply[self.fragment]
+                frame, payload = shard.host.receive(f.Reply, "its reply", form.bytes)
                 shard.step += self.pushed
-                replies.append(self._unpacked(shard.forms.reply, payload))
+                replies.append(self._unpacked(form, payload))
                 grants.append(frame.leases)
             return self._combined(replies), grants[0]
 
@@ -176,7 +177,7 @@ class RemoteServer(Exchange):
 
     def gradient_buffer(self) -> Tensor | None:
         shard, *others = self.shards
-        push = shard.forms.push
+        push = shard.forms.push[0]
         like, buffer = push.like, shard.host.link.payload_buffer(push.bytes)
         if others or buffer is None or not isinstance(like, Tensor):
             return None
@@ -216,7 +217,7 @@ class RemoteServer(Exchange):
 
     def _united(self, shares: list[Tensor]) -> Tensor:
         """The model [d] that consists of these shares, in new memory."""
-        return join_shares(shares, self.fragments, self.x0.numel()) if len(shares) > 1 else shares[0].clone()
+        return self.fragments.join_shares(shares) if len(shares) > 1 else shares[0].clone()
 
     def _combined(self, replies: list[Message], join: Callable[[list[Tensor]], Tensor] = torch.cat) -> Message:
         """One reply made of those of all servers: ``join`` unites vectors, and 0-dim tensors are the first server's."""

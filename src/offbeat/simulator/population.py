@@ -15,7 +15,6 @@ from torch import Tensor
 from ..core.gossip import GossipMethod
 from ..core.membership import Membership, membership
 from ..core.method import Message, Method, ServerMethod
-from ..core.problem import Shapes
 from ..core.protocol import SERVER, Node
 from ..core.server import Handler, ParameterServer
 from ..kernels.handlers import LARGE, Visits
@@ -76,14 +75,14 @@ class ServerPopulation(Population):
     diverges.
     """
 
-    def __init__(self, method: ServerMethod, x0: Tensor, shapes: Shapes) -> None:
+    def __init__(self, method: ServerMethod, x0: Tensor) -> None:
         super().__init__(method, x0)
 
         def handler(method: ServerMethod) -> Handler:
             # Small models gain nothing from blocks.
             return Visits(method, x0).exact if len(x0) >= LARGE and method.plain else method.serve
 
-        self.server = ParameterServer.start(method, x0, handler, shapes)
+        self.server = ParameterServer.start(method, x0, handler)
 
     def x(self) -> Tensor:
         return self.server.x()
@@ -222,10 +221,10 @@ class PeerPopulation(Population):
         self._count(node, self.method.params(state))
 
 
-def population(method: Method, x0: Tensor, shapes: Shapes, seed: int) -> Population:
-    """The population for this kind of method, in a run that starts at ``x0`` [d], with tensors of ``shapes``."""
+def population(method: Method, x0: Tensor, seed: int) -> Population:
+    """The population for this kind of method, in a run that starts at ``x0`` [d]."""
     if isinstance(method, ServerMethod):
-        return ServerPopulation(method, x0, shapes)
+        return ServerPopulation(method, x0)
     return PeerPopulation(method, x0, seed)
 
 

@@ -69,6 +69,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
     if not isinstance(method, ServerMethod):
         return _PeerReplay(trace, method, problem, watch).run()
     server = ParameterServer.start(method, problem.x0(), shapes=shapes_of(problem))
+    method = server.method
     workers: dict[int, _ReplayedWorker] = {}
     steps: dict[int, int] = {}
     replayed = Trace({**trace.header, "engine": "replay"})
@@ -92,6 +93,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             if lr is not None:
                 worker.dial.value = lr
             server.set_rate(lr)
+            worker.node.count_of(problem, entry.step)
             msg = worker.step(g, entry.sent > 0)
             steps[entry.worker] = entry.step + 1
             event = entry._replace(loss=float(loss), lag=lag)

@@ -110,7 +110,8 @@ class Simulation:
         if size and isinstance(method, ServerMethod):
             self.x0 = self.x0.expand(1 if method.plain else 1024 * method.fragments)  # else messages have odd sizes
         scale = (size or self.x0.numel()) / self.x0.numel()
-        self.method = timing_only(method, self.x0) if size else method
+        fitted = method.for_model(len(self.x0), shapes_of(problem))
+        self.method = timing_only(fitted, self.x0) if size else fitted
         self.constant_gradient = GradientResult(torch.zeros_like(self.x0), 0.0) if size else None
 
         self.clock = Clock()
@@ -142,7 +143,7 @@ class Simulation:
             }
         )
 
-        self.population = population(self.method, self.x0, shapes_of(problem), seed)
+        self.population = population(self.method, self.x0, seed)
         self.peers = self.population if isinstance(self.population, PeerPopulation) else None
         self.processors = None if cluster.machines is None else Processors(cluster.machines, self.clock)
         constant, header = self.constant_gradient is not None, self.trace.header
@@ -168,7 +169,7 @@ class Simulation:
         )
         undisturbed = self.transport.instant and not (cluster.events or cluster.faults or evaluate_every)
         direct = isinstance(self.method, ServerMethod) and self.method.period == 1 and not self.method.late
-        fast = undisturbed and direct and self.method is not method
+        fast = undisturbed and direct and self.method is not fitted
         self.finishing = self._finish_all if fast else self._finish  # bound only once, for speed
 
     def run(self) -> Run:
@@ -361,6 +362,7 @@ class Simulation:
         self.recorder.evaluate_due()
         if gradient.error:
             raise self.recorder.diverged(gradient.error, worker.node.id, worker.steps - 1)
+        worker.node.count_of(self.problem, worker.steps - 1)
         computed = Computed(worker.steps - 1, worker.x, gradient.loss, worker.compute, worker.waited)
         self._advance(worker, gradient.g, computed)
 

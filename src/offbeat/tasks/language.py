@@ -101,6 +101,15 @@ class WikiText2(LanguageTask):
     `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for bad fields.
     """
 
+    vocabulary: int | None = None
+    """Number of words, at least 2: the most frequent ones, and <unk> for all others; None: all. Few words make a
+    gradient much faster, and the loss lower than published ones."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.vocabulary is not None:
+            require_count(self, "vocabulary", 2)
+
     @classmethod
     def data(cls) -> Where:
         """Where its files were looked for, and which of them exist."""
@@ -108,7 +117,8 @@ class WikiText2(LanguageTask):
 
     def build(self) -> Supervised:
         """The problem with the text of the data folder as it is now."""
-        return _build(self, words(WIKITEXT2, folder()))
+        corpus = words(WIKITEXT2, folder())
+        return _build(self, corpus if self.vocabulary is None else most_frequent(corpus, self.vocabulary))
 
 
 @dataclass(frozen=True)
@@ -195,6 +205,17 @@ def words(name: str, folder: Path) -> Corpus:
             number.setdefault(word, len(number))
     texts = [_numbers((number.get(w, 1) for w in (*line.split(), END)) for line in part) for part in (train, test)]
     return Corpus(tuple(number), texts[0], texts[1], source.vouch(files))
+
+
+def most_frequent(corpus: Corpus, count: int) -> Corpus:
+    """``corpus`` with ``count`` words at most: ``<unk>``, and those that are the most frequent in the training text."""
+    frequency = torch.bincount(corpus.train, minlength=len(corpus.vocabulary))
+    frequency[corpus.vocabulary.index(UNKNOWN)] = len(corpus.train) + 1  # so that it gets the number 0
+    kept = frequency.argsort(descending=True, stable=True)[:count]
+    number = torch.zeros(len(frequency), dtype=torch.int32)
+    number[kept] = torch.arange(len(kept), dtype=torch.int32)
+    vocabulary = tuple(corpus.vocabulary[k] for k in kept.tolist())
+    return Corpus(vocabulary, number[corpus.train], number[corpus.test], corpus.provenance)
 
 
 @cache

@@ -5,15 +5,13 @@ All workers must train the same model with the same method. The first one determ
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import torch
 
-from ...core.fragments import length, piece_lengths, server_slice
+from ...core.fragments import Contiguous, Fragments, tensors_of
 from ...core.method import Method, ServerMethod
-from ...core.problem import Shapes
 from .config import RunConfig
 from .frames import Hello
 from .model import Layout, ParameterEntry, difference
@@ -60,8 +58,8 @@ class Admission:
         self.default = False  # whether the run began with the default method of its script
         self.default_expected = False  # whether workers get a warning if they have another default
         self.layout: Layout = []
-        # parameters of this host's part of the model; whether `layout` describes more than that part: the whole model
-        self.parameters, self.whole = 0, False
+        self.parameters = 0  # of this host's part of the model
+        self.whole = 0  # parameters of the model of which that part is a share (`core.fragments`); 0: it is none
         self.dtype = torch.float32
 
     def agree(self, hello: Hello) -> str:
@@ -74,21 +72,21 @@ class Admission:
         if not hello.address and not isinstance(self.method, ServerMethod):
             raise OtherKind(self.method)
         dtype, parameters = DTYPES[hello.dtype], hello.parameters
-        if hello.whole:
-            fragments = self.method.fragments if isinstance(self.method, ServerMethod) else 1
-            part = server_slice(parameters, fragments, *self.config.shard)
-            if part.stop == part.start:
-                raise Refusal(
-                    f"{self.config.shard[1]} servers are too many for the worker's model: it exchanges "
-                    f"{length(parameters, fragments):,} parameters at a time, and each server needs at least one"
-                )
-            parameters = fragments * (part.stop - part.start)
+        layout = hello.layout if all(min(entry.shape, default=0) >= 0 for entry in hello.layout) else []
+        try:
+            fragments = self._divide(parameters, layout)
+        except ValueError as error:
+            raise Refusal(str(error)) from None
+        if hello.whole and not (parameters := sum(fragments.of_share(*self.config.shard).sizes)):
+            raise Refusal(
+                f"{self.config.shard[1]} servers are too many for the worker's model: it exchanges "
+                f"{max(fragments.sizes):,} parameters at a time, and each server needs at least one"
+            )
         if self.parameters and (parameters, dtype) != (self.parameters, self.dtype):
             raise Refusal(
                 f"the worker's model has {parameters:,} parameters of {dtype}, the run's has {self.parameters:,} of "
                 f"{self.dtype}: start the same script everywhere"
             )
-        layout = hello.layout if all(min(entry.shape, default=0) >= 0 for entry in hello.layout) else []
         if self.parameters and (different := difference(layout, self.layout)):
             raise Refusal(
                 f"{different}: names, shapes and order must be the same everywhere, so start the same script, and make "
@@ -100,7 +98,7 @@ class Admission:
         is_default = not hello.method and hello.default == repr(self.method)
         if not self.parameters:
             self.parameters, self.dtype, self.layout, self.problem = parameters, dtype, layout, hello.problem
-            self.whole, self.default = hello.whole, is_default
+            self.whole, self.default = hello.parameters if hello.whole else 0, is_default
         if self.default_expected and hello.default and not (hello.method or is_default):
             return (
                 f"the script's default method is now {hello.default[:300]}, and has no effect: the resumed run continues "
@@ -108,15 +106,18 @@ class Admission:
             )
         return ""
 
-    def shapes(self, fragments: int) -> Shapes:
-        """The shape of each tensor in the host's vector. If the host has only a part of the model, the tensors are cut:
-        then each piece has a number as its name, and one dimension."""
-        if not self.whole:
-            return dict(self.layout)
-        sizes = [math.prod(shape) for _, shape in self.layout]
-        part = server_slice(sum(sizes), fragments, *self.config.shard)
-        pieces = [size for k in range(fragments) for size in piece_lengths(sizes, k, fragments, part)]
-        return {str(k): (size,) for k, size in enumerate(pieces)}
+    def model_fragments(self) -> Fragments:
+        """The fragments of the workers' model."""
+        return self._divide(self.whole or self.parameters, self.layout)
+
+    def fragments(self) -> Fragments:
+        """The fragments of this host's vector."""
+        return self.model_fragments().of_share(*self.config.shard) if self.whole else self.model_fragments()
+
+    def _divide(self, d: int, layout: Layout) -> Fragments:
+        if isinstance(self.method, ServerMethod):
+            return self.method.divide(d, dict(layout))
+        return Contiguous().divide(tensors_of(dict(layout), d), 1)
 
     def _agree_on_method(self, hello: Hello) -> None:
         text = hello.method
@@ -168,6 +169,20 @@ class Admission:
         taken = {*alive, *joining, *finished}
         return next(i for i in range(len(taken) + 1) if i not in taken)
 
+    def content(self) -> dict[str, Any]:
+        """The entries of a snapshot that `resume` reads."""
+        return {
+            "method": repr(self.method),
+            "default": self.default,
+            "problem": self.problem,
+            "seed": self.config.seed,
+            "layout": [tuple(entry) for entry in self.layout],
+            "parameters": self.parameters,
+            "whole": self.whole,
+            "dtype": DTYPES.index(self.dtype),
+            "shard": list(self.config.shard),
+        }
+
     def resume(self, content: dict[str, Any], where: str) -> Method:
         """Restore what the workers had in common from a snapshot's ``content``, and return the method. ``where`` names
         the snapshot in messages. Raises ``ValueError`` if it is of another run."""
@@ -183,5 +198,5 @@ class Admission:
             raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
         self.method, self.problem, self.default = method, content["problem"], content["default"]
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"]]
-        self.parameters, self.dtype = content["parameters"], DTYPES[content["dtype"]]
+        self.parameters, self.whole, self.dtype = content["parameters"], content["whole"], DTYPES[content["dtype"]]
         return method

@@ -191,6 +191,8 @@ class Push(Frame, tag=8):
     """The number of gradients in the message."""
     leases: LeaseRequest | None = LeaseRequest()
     """The request for the next minibatches; None: the worker leaves. Then the message may have fewer gradients."""
+    fragment: Count = 0
+    """The fragment of the model that the message contains. The sizes of message and reply follow from it."""
 
 
 class Reply(Frame, tag=9):

@@ -42,7 +42,7 @@ from .model import StateAccount
 from .model_state import LIMIT, ModelState
 from .recording import Recording
 from .sessions import DUE, Session, State
-from .wire import DTYPES, Form
+from .wire import Form
 
 Parse = Callable[[str], Any]
 
@@ -459,17 +459,9 @@ class HostMachine(Recording, ABC):
 
     def snapshot(self) -> dict[str, Any]:
         """All of a snapshot except the model, which `content` adds."""
-        admission = self.admission
         return {
-            "method": repr(admission.method),
-            "default": admission.default,
-            "problem": admission.problem,
-            "seed": self.config.seed,
-            "layout": [tuple(entry) for entry in admission.layout],
+            **self.admission.content(),
             "buffers": dict(self.model_state.changed),
-            "parameters": admission.parameters,
-            "dtype": DTYPES.index(admission.dtype),
-            "shard": list(self.config.shard),
             "seconds": self.seconds,
             "incarnation": self.incarnation,
             "steps": dict(self.steps),

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...core.fragments import length
+from ...core.fragments import Fragments
 from ...core.method import GradientServer, Message, ServerMethod
 from ...core.server import Handler, NotFinite, ParameterServer, transaction
 from ...core.tree import finite, leaves, rebuild, require_tensors
@@ -33,23 +33,26 @@ from .wire import Form
 class VisitForms(NamedTuple):
     """The forms of the messages between a worker and its server."""
 
-    push: Form
-    reply: Form
+    push: list[Form]
+    """The form of a worker's message, for each fragment."""
+    reply: list[Form]
+    """The form of the reply to it."""
     first_reply: Form
-    """The form of the first reply, which has the whole model. Later replies may have one fragment."""
+    """The form of the first reply, which has the whole model."""
 
     @property
     def bytes(self) -> tuple[int, int]:
-        """The sizes of the server's largest reply and of the worker's message."""
-        return max(self.first_reply.bytes, self.reply.bytes), self.push.bytes
+        """The sizes of the server's largest reply and of the worker's largest message."""
+        return self.first_reply.bytes, max(form.bytes for form in self.push)
 
 
-def forms(method: ServerMethod, parameters: int, dtype: torch.dtype) -> VisitForms:
-    """The forms of the messages of ``method`` for a model with this number of parameters.
+def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype) -> VisitForms:
+    """The forms of the messages of ``method`` for a model of these ``fragments``.
 
     Raises ``ValueError`` if a message, or a state of the server, contains anything else than tensors.
     """
     x = torch.zeros(3, dtype=dtype)  # the structure of a message does not depend on the size of the model
+    method = method.for_probe(3)
     reply = ParameterServer.start(method, x).join(0)
     w = method.init(reply)
     push = method.push(method.local(w, torch.zeros_like(method.params(w))))
@@ -60,8 +63,9 @@ def forms(method: ServerMethod, parameters: int, dtype: torch.dtype) -> VisitFor
         sizes = [torch.empty(size if t.dim() else (), dtype=t.dtype, device="meta") for t in leaves(message)]
         return Form(rebuild(message, sizes))
 
-    part = length(parameters, method.fragments)
-    return VisitForms(scaled(push, method.packed(part)), scaled(reply, part), scaled(reply, parameters))
+    sizes = fragments.sizes
+    pushes = [scaled(push, method.packed(size)) for size in sizes]
+    return VisitForms(pushes, [scaled(reply, size) for size in sizes], scaled(reply, sum(sizes)))
 
 
 class ServerMachine(HostMachine):
@@ -94,8 +98,8 @@ class ServerMachine(HostMachine):
     def _begin_run(self, x: Tensor) -> None:
         method = self.admission.method
         assert isinstance(method, ServerMethod)
-        shapes = self.admission.shapes(method.fragments)
-        self.server = ParameterServer.start(method, x.to(self.device), self.handler, shapes)
+        method = method.with_fragments(self.admission.fragments())
+        self.server = ParameterServer.start(method, x.to(self.device), self.handler)
 
     def _new_session(self, link: Link, is_local: bool) -> WorkerSession:
         return WorkerSession(link, is_local, self.now)
@@ -104,7 +108,7 @@ class ServerMachine(HostMachine):
         method, admission = self.admission.method, self.admission
         assert isinstance(method, ServerMethod)
         try:
-            session.forms = forms(method, admission.parameters, admission.dtype)
+            session.forms = forms(method, admission.fragments(), admission.dtype)
         except ValueError as error:
             raise Refusal(str(error)) from None
         if self.config.transport != "tcp" and session.is_local:
@@ -126,7 +130,12 @@ class ServerMachine(HostMachine):
         self._send_replies(self.server.leave(session.worker))
 
     def _payload_size(self, session: WorkerSession, frame: f.Frame) -> int:
-        return session.forms.push.bytes if isinstance(frame, f.Push) else 0
+        if not isinstance(frame, f.Push):
+            return 0
+        pushes: list[Form] = session.forms.push
+        if frame.fragment >= len(pushes):
+            raise f.Corrupt(f"worker {session.worker} sends fragment {frame.fragment} of a model of {len(pushes)}")
+        return pushes[frame.fragment].bytes
 
     def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Tensor) -> None:
         match frame:
@@ -182,7 +191,10 @@ class ServerMachine(HostMachine):
                 f"worker {worker} sends {push.gradients} gradients from its step {push.step} on; expected: "
                 f"{length or 'some'} from step {step} on"
             )
-        message = session.forms.push.unpack(payload, self.device)
+        message = session.forms.push[push.fragment].unpack(payload, self.device)
+        if (fragment := server.method.fragment(message)) != push.fragment:
+            raise f.Corrupt(f"worker {worker} announces fragment {push.fragment}, and sends fragment {fragment}")
+        session.reply_form = session.forms.reply[fragment]
         try:
             server.set_rate(report.rates or None)
         except ValueError as error:
@@ -259,7 +271,7 @@ class ServerMachine(HostMachine):
             session.length = method.period // method.fragments
         elif self.config.shard[1] == 1:  # if there are several servers, the first one's reply determines the length
             session.length = method.length(method.init(_one_parameter(reply)))
-        session.state, session.reply_form = State.COMPUTING, session.forms.reply
+        session.state = State.COMPUTING
         grant, session.grant = session.grant, None
         step = self.steps.get(session.worker, 0)
         self._send(session, f.Reply(step, server.version, grant or Grant()), payload)
@@ -277,8 +289,9 @@ class ServerMachine(HostMachine):
         return content
 
     def restore(self, method: ServerMethod, content: dict[str, Any]) -> list[int]:
-        structure = method.init_server(torch.zeros(3, dtype=self.admission.dtype))
+        structure = method.for_probe(3).init_server(torch.zeros(3, dtype=self.admission.dtype))
         state = rebuild(structure, [t.to(self.device) for t in content["state"]])
+        method = method.with_fragments(self.admission.fragments())
         self.server = ParameterServer(method, state, content["version"], self.handler)
         return list(content["members"])
 

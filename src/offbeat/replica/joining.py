@@ -1,0 +1,70 @@
+"""What is settled before a replica joins a run: its method, and that it is the only one of its worker."""
+
+from __future__ import annotations
+
+import weakref
+from typing import TYPE_CHECKING
+
+from ..core.method import Method
+from ..names import launched_method
+from ..runtime.rendezvous import Address, Rendezvous
+from .exit import was_done
+
+if TYPE_CHECKING:
+    from .replica import Replica
+
+_replicas: weakref.WeakValueDictionary[tuple[tuple[Address, ...], int], Replica] = weakref.WeakValueDictionary()
+"""The replicas of this process, by the run's servers and the worker's number."""
+
+
+ONE_MODEL = (
+    "a run trains one model once: for several trainings, such as the folds of a cross-validation, start one launch for "
+    "each, or run the script alone"
+)
+
+
+def membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:
+    """Names the run and the worker that a replica joins as; None for one that trains alone."""
+    return (rendezvous.servers, rendezvous.token, rendezvous.worker) if rendezvous.servers else None
+
+
+def register(replica: Replica, rendezvous: Rendezvous) -> None:
+    """Record that ``replica`` has joined, for `refuse_second`."""
+    if rendezvous.servers and rendezvous.worker is not None:
+        _replicas[rendezvous.servers, rendezvous.worker] = replica
+
+
+def refuse_second(rendezvous: Rendezvous) -> None:
+    """Raise ``RuntimeError`` if this process has a replica for the worker of ``rendezvous``, or had one that is done.
+
+    All passes of the run would be over for a second training, so its loops would be empty.
+    """
+    if not rendezvous.servers:
+        return
+    if was_done(membership(rendezvous)):
+        raise RuntimeError(f"this process has trained a model in this run already, and {ONE_MODEL}")
+    other = None if rendezvous.worker is None else _replicas.get((rendezvous.servers, rendezvous.worker))
+    if other is not None and not other.worker.left:
+        raise RuntimeError(
+            f"this process is worker {rendezvous.worker} of the run already, by another Replica. To train two modules "
+            f"together, make one Replica of both, as in Replica([a, b]). Otherwise, {ONE_MODEL}"
+        )
+
+
+def choose_method(method: Method | None, default: Method | None, rendezvous: Rendezvous, ranks: int) -> Method | None:
+    """The method that the script or the launcher names. They must agree. None: the run decides."""
+    for name, value in (("method", method), ("default", default)):
+        if value is not None and not isinstance(value, Method):
+            raise TypeError(f"{name} = {value!r}: give a method such as DanaZero(lr=0.05)")
+    if method is not None and default is not None:
+        raise ValueError(
+            f"method = {method!r}, default = {default!r}: give one, or the default if the launcher may name another"
+        )
+    launched = launched_method(rendezvous.method)
+    if method is not None and launched is not None and repr(launched) != repr(method):
+        raise ValueError(
+            f"the script names {method!r}, and the launcher names {rendezvous.method}: name the method in one place, "
+            "or give it as Replica(model, default=...)"
+        )
+    method = launched if method is None else method
+    return default if method is None and (not rendezvous.servers or ranks > 1) else method
