@@ -6,7 +6,7 @@ PARALLEL := --numprocesses auto --dist loadfile
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: install demo test test-all test-engines lint check bench performance docs dist clean
+.PHONY: install demo test test-all test-engines test-gpu lint check bench performance docs dist clean
 
 install: .venv/installed
 
@@ -30,7 +30,13 @@ test-all: install
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.
 test-engines: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[engines]'
-	$(BIN)/python -m pytest tests/engines
+	$(BIN)/python -m pytest $(PARALLEL) tests/engines
+
+# On a machine with a GPU: see docs/gpus.md.
+test-gpu: install
+	@$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make test-gpu: torch finds no GPU')"
+	OFFBEAT_DEVICE=cuda $(BIN)/python -m pytest -m "not matrix" tests/test_devices.py tests/test_collectives.py
+	$(BIN)/python -m benchmarks gpu
 
 lint: install
 	$(BIN)/ruff check .

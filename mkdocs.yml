@@ -67,6 +67,7 @@ nav:
       - guide/launch.md
       - guide/machines.md
       - clusters.md
+      - gpus.md
       - guide/faults.md
       - guide/resources.md
       - troubleshooting.md

@@ -222,7 +222,8 @@ def test_streaming_stores_change_no_bit() -> None:
     streaming_stores._compiling.on = True
     try:
         with ThreadPoolExecutor(1) as other:
-            _, ordinary = run_and_get_code(other.submit(loop, g).result)
+            # `run_and_get_code` resets the compiler first, which must not happen while the thread uses it
+            _, ordinary = run_and_get_code(lambda: other.submit(loop, g).result())
     finally:
         streaming_stores._compiling.on = False
     agree(results[1:], results[:1], exactly=True)

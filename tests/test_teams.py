@@ -68,12 +68,13 @@ def start(
     optimizer: str = "none",
     pause: float = 0,
     passes: int = 2,
+    backend: str = "",
 ) -> subprocess.Popen[str]:
     """Launch the script with workers of two ranks. ``options`` are those of `offbeat launch`."""
     (processes.folder / "teams.py").write_text(SCRIPT)
     script = ("teams.py", wrapper, method, optimizer, str(pause), str(passes))
     paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]
-    environment = {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    environment = {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OFFBEAT_BACKEND": backend}
     return processes.offbeat("launch", *options, "--ranks", "2", "--out", "run", *script, **environment)
 
 
@@ -122,16 +123,21 @@ def test_a_worker_of_two_ranks_ends_with_the_model_of_one_rank(
     torch.testing.assert_close(parameters_to_vector(shipped.parameters()), expected, rtol=0, atol=1e-12)
 
 
-KILLED = [("DDP", "ob.methods.DanaZero(0.02)"), ("FSDP2", "ob.methods.LocalSGD(period=4)")]
-KILLED += [("FSDP2", "ob.methods.DecoupledDiLoCo(ob.SGD(0.02), period=4, fragments=4)")]
+KILLED = [("DDP", "ob.methods.DanaZero(0.02)", "")]
+KILLED += [("FSDP2", "ob.methods.LocalSGD(period=4)", backend) for backend in ("", "gloo")]
+KILLED += [
+    ("FSDP2", "ob.methods.DecoupledDiLoCo(ob.SGD(0.02), period=4, fragments=4, fragmentation=ob.Balanced())", "")
+]
 
 
-@pytest.mark.parametrize(("wrapper", "method"), matrix_except(KILLED, KILLED[0]))
+@pytest.mark.parametrize(("wrapper", "method", "backend"), matrix_except(KILLED, KILLED[0]))
 def test_a_worker_restarts_as_a_whole_if_one_of_its_ranks_is_killed(
-    wrapper: str, method: str, processes: Processes, tmp_path: Path
+    wrapper: str, method: str, backend: str, processes: Processes, tmp_path: Path
 ) -> None:
     """The other worker continues, and both ranks of each worker end with the same model."""
-    process = start(processes, wrapper, method, "--workers", "2", "--timeout", "6", pause=0.03, passes=8)
+    process = start(
+        processes, wrapper, method, "--workers", "2", "--timeout", "6", pause=0.03, passes=8, backend=backend
+    )
     trace = tmp_path / "run/shard-0/trace.jsonl"
 
     def both_have_trained() -> bool:
@@ -146,6 +152,7 @@ def test_a_worker_restarts_as_a_whole_if_one_of_its_ranks_is_killed(
     output = output_of(processes, process)
     assert output.count("starting it again") == 1, output + logs(tmp_path)
     assert len(ob.Trace.read(trace)) == 8 * 12
+    assert "through main memory" not in logs(tmp_path)
     for worker in range(2):
         a, b = (torch.load(tmp_path / f"{worker}-{rank}.pt") for rank in range(2))
         torch.testing.assert_close(a, b, rtol=0, atol=0)

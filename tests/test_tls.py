@@ -14,6 +14,7 @@ from peers import PROBLEM, Run, start_run
 
 import offbeat as ob
 from offbeat.runtime.driver import train
+from offbeat.runtime.io import tls
 from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.io.tls import TlsSocket
 from offbeat.runtime.protocol.events import Closed, Event, Opened, PartReceived, Received
@@ -131,3 +132,10 @@ def test_sending_to_a_closed_connection_is_an_error() -> None:
         for _ in range(1000):
             assert sockets[0].send(b"anything")
         pytest.fail("all data was sent")
+
+
+def test_a_system_without_any_of_the_suites_is_refused_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls, "CIPHERS", "UNKNOWN:@SECLEVEL=0")
+    tls.tls_context.cache_clear()
+    with pytest.raises(ValueError, match=r"one of the suites UNKNOWN, and .* allows none: encrypt the network"):
+        ProcessNetwork("t" * 16, 1.0, encrypted=True)

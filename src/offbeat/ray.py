@@ -9,13 +9,14 @@ the nodes. If a process dies, Ray restarts it wherever there is room, and the ru
 from __future__ import annotations
 
 import contextlib
+import importlib
 import logging
 import os
 import secrets
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +24,7 @@ from typing import Any
 
 import ray
 import torch
-from ray.exceptions import GetTimeoutError, RayError, RayTaskError, TaskCancelledError
+from ray.exceptions import ActorDiedError, GetTimeoutError, RayError, RayTaskError, TaskCancelledError
 from ray.util.metrics import Gauge
 
 from .core.method import Method
@@ -58,15 +59,23 @@ class RunResult:
 
 
 class HostActor:
-    """Hosts one run in the folder or store ``out``. After a restart by Ray, it resumes from the newest snapshot."""
+    """Hosts one run in the folder or store ``out``. After a restart by Ray, it resumes from the newest snapshot.
 
-    def __init__(self, config: RunConfig, token: str, out: str) -> None:
+    ``resume`` and ``imports`` are those of `launch`.
+    """
+
+    def __init__(self, config: RunConfig, token: str, out: str, resume: bool, imports: Sequence[str]) -> None:
+        for module in imports:
+            importlib.import_module(module)
         torch.set_num_threads(1)
         logging.basicConfig(level=logging.INFO, format="%(message)s")
         restarted = ray.get_runtime_context().was_current_actor_reconstructed
         self.store = Store(out) if "://" in out else None
         self.folder = Path(out) if self.store is None else Path(tempfile.mkdtemp(prefix="offbeat-"))
-        if restarted and not (self.store.fetch(self.folder) if self.store else (self.folder / STARTED).exists()):
+        exists = self.store.fetch(self.folder) if self.store else (self.folder / STARTED).exists()
+        if not (restarted or resume) and (self.folder / "trace.jsonl").exists():
+            raise ValueError(f"out = {out!r} holds a run: continue it with resume=True, or name another folder")
+        if restarted and not exists:
             raise RuntimeError(
                 f"{out} does not exist on the node to which the run has moved: choose a folder that all nodes share"
             )
@@ -75,8 +84,10 @@ class HostActor:
         address = ray.util.get_node_ip_address()
         self.host = Host(config, token, self.folder, read, SERVER, address)
         self.address = f"{address}:{self.host.port}"
-        if restarted:
-            self.host.resume()
+        if restarted or resume:
+            self.host.resume(restarted=not restarted)  # whether the workers are new too
+        self.placed: set[int] = set()  # workers whose tasks have started
+        self.has_begun = restarted
         self.gauges = {name: Gauge(f"offbeat_{name}", f"{name} of the run") for name in ("gradients", "workers")}
         self.last_shown, self.stored_snapshot = 0.0, 0  # time of the last metrics, and last snapshot in the store
         self.thread = threading.Thread(target=self._run, daemon=True)
@@ -104,9 +115,20 @@ class HostActor:
         """The address at which workers join."""
         return self.address
 
+    def missing(self, worker: int, least: int) -> int:
+        """Record that the task of ``worker`` has started. Returns how many more must, before any of them trains."""
+        self.placed.add(worker)
+        self.has_begun |= len(self.placed) >= least
+        return 0 if self.has_begun else least - len(self.placed)
+
+    def withdraw(self, worker: int) -> None:
+        """Record that ``worker`` no longer waits for others. The next task may get its room."""
+        self.placed.discard(worker)
+
     def status(self) -> dict[str, Any]:
         """The state of the run: see `Host.status`."""
-        return {**self.host.status(), "over": not self.thread.is_alive(), "process": os.getpid()}
+        own = {"over": not self.thread.is_alive(), "process": os.getpid(), "placed": len(self.placed)}
+        return self.host.status() | own
 
     def wait_if_over(self) -> None:
         """If the run is over, wait until all its files are written."""
@@ -192,17 +214,33 @@ def create_host(
     token: str,
     out: str | Path,
     options: dict[str, Any],
+    resume: bool = False,
+    imports: Sequence[str] = (),
+    patience: float = 120.0,
 ) -> Any:
-    """Create the actor that hosts a run. If it dies, Ray restarts it wherever there is room. ``options`` are Ray's."""
+    """Create the actor that hosts a run. If it dies, Ray restarts it wherever there is room. ``options`` are Ray's.
+
+    This waits for the actor, because workers could take its room. Raises ``RuntimeError`` if it does not start.
+    """
     folder = str(out) if "://" in str(out) else str(Path(out).absolute())
     config = RunConfig(method, gradients, workers, every=every, linger=LINGER)
     defaults = {"num_cpus": 1, "max_restarts": -1, "max_task_retries": -1, "max_concurrency": workers + 8}
-    return ray.remote(HostActor).options(**{**defaults, **options}).remote(config, token, folder)
+    host = ray.remote(HostActor).options(**{**defaults, **options}).remote(config, token, folder, resume, imports)
+    try:
+        ray.get(host.get_address.remote(), timeout=patience)
+    except GetTimeoutError:
+        ray.kill(host)
+        raise RuntimeError(
+            f"the cluster had no room for the run's host within {patience:g} s: it needs {options or 'one CPU'}"
+        ) from None
+    except ActorDiedError as error:
+        raise RuntimeError(f"the run's host could not start: {str(error).splitlines()[-1]}") from error
+    return host
 
 
 def start(
     train: TRAIN,
-    workers: int,
+    workers: int | tuple[int, int],
     method: Method | None = None,
     *,
     out: str | Path,
@@ -212,21 +250,28 @@ def start(
     restarts: int = 10,
     every: float = 30.0,
     patience: float = 120.0,
+    resume: bool = False,
+    imports: Sequence[str] = (),
 ) -> RayRun:
-    """Start a run and return at once. The arguments are those of `launch`."""
-    if workers < 1:
-        raise ValueError(f"workers = {workers}: must be 1 or more")
+    """Start a run and return as soon as its host runs. The arguments are those of `launch`."""
+    least, most = (1, workers) if isinstance(workers, int) else workers
+    if not 1 <= least <= most:
+        raise ValueError(
+            f"workers = {workers}: must be 1 or more, or the least and the greatest number, such as (2, 8)"
+        )
     token = secrets.token_urlsafe(32)
-    host = create_host(workers, method, gradients, every, token, out, server or {})
+    host = create_host(most, method, gradients, every, token, out, server or {}, resume, imports, patience)
     defaults = {"num_cpus": 1, "max_retries": restarts, "retry_exceptions": [LinkLost], "scheduling_strategy": "SPREAD"}
     task = ray.remote(_work).options(**{**defaults, **(worker or {})})
     method_text = "" if method is None else repr(method)
-    return RayRun(host, [task.remote(train, host, token, k, method_text, patience) for k in range(workers)])
+    return RayRun(
+        host, [task.remote(train, host, token, k, method_text, patience, least, imports) for k in range(most)]
+    )
 
 
 def launch(
     train: TRAIN,
-    workers: int,
+    workers: int | tuple[int, int],
     method: Method | None = None,
     *,
     watch: Callable[[dict[str, Any]], None] = lambda status: None,
@@ -234,7 +279,8 @@ def launch(
 ) -> RunResult:
     """Train with ``workers`` tasks on the cluster that ``ray.init`` has connected to. Returns when the run is over.
 
-    Each worker joins as soon as the cluster has room for it. The others do not wait for it.
+    Each worker joins as soon as the cluster has room for it. The others do not wait for it. With ``workers`` =
+    (least, greatest), training begins when there is room for the least number, and goes on if fewer are left later.
 
     - ``out``: the folder for snapshots, trace and model, on a file system that all nodes share; or a store that fsspec
       supports, such as ``s3://bucket/run``. If only one node has the folder, the run cannot survive that node.
@@ -244,15 +290,29 @@ def launch(
       ends the worker.
     - ``every``: seconds between two snapshots. ``patience``: seconds for which a worker tries to reach the run.
     - ``gradients``: minibatches of the whole run; None: the run lasts until the workers' loops end.
+    - ``resume``: continue the run in ``out``, if there is one. Without it, ``out`` must not hold a run.
+    - ``imports``: modules that all processes import, for methods and other classes of your own.
     - ``watch``: called with the run's status every few seconds.
 
-    Raises ``RuntimeError`` as `RayRun.wait` does.
+    Raises ``RuntimeError`` if the host cannot start, and as `RayRun.wait` does.
     """
     return start(train, workers, method, **options).wait(watch)
 
 
-def _work(train: TRAIN, host: Any, token: str, number: int, method: str, patience: float) -> Any:
+def _work(
+    train: TRAIN, host: Any, token: str, number: int, method: str, patience: float, least: int, imports: Sequence[str]
+) -> Any:
     """Run one worker. It leaves the run at the end of this function, because Ray reuses the process."""
+    for module in imports:
+        importlib.import_module(module)
+    end = time.monotonic() + patience
+    while least > 1 and (missing := ray.get(host.missing.remote(number, least), timeout=patience)):
+        if time.monotonic() > end:
+            ray.get(host.withdraw.remote(number), timeout=patience)
+            raise RuntimeError(
+                f"the cluster had room for only {least - missing} of {least} workers within {patience:g} s"
+            )
+        time.sleep(0.2)
     with joined_run(host, token, number, method, patience):
         return train()
 

@@ -44,6 +44,7 @@ METHODS: dict[str, Callable[[], ob.Method]] = {
     "server, overlapped": lambda: M.Overlap(M.ASGD(lr=0.05)),
     "server, fragments": lambda: M.StreamingDiLoCo(ob.SGD(0.05), period=2, fragments=2),
     "server, quorum": lambda: M.DecoupledDiLoCo(ob.SGD(0.05), period=2, fragments=2, quorum=2),
+    "server, late moves": lambda: M.DecoupledDiLoCo(ob.SGD(0.05), period=3, fragments=3),
     "server, blocks": lambda: M.AsyncLocalSGD(ob.SGD(0.05), period=3),
     "rounds": lambda: M.DPSGD(topology=Ring()),
     "rounds, push-sum": lambda: M.SGP(),
@@ -56,7 +57,7 @@ METHODS: dict[str, Callable[[], ob.Method]] = {
     "groups": lambda: M.HierarchicalSGD(),
 }
 """One method of each kind."""
-ADDED_LATER = "server, fragments", "server, quorum", "server, blocks"
+ADDED_LATER = "server, fragments", "server, quorum", "server, blocks", "server, late moves"
 """Kinds that were added later. They share the seeds of "server, overlapped"; other seeds keep their schedules."""
 WITH_WEIGHTS = "rounds, push-sum", "rounds, overlapped", "pushes"
 """Kinds that conserve the sum of the peers' weights."""
@@ -178,6 +179,8 @@ class Run:
         self.asked_to_leave: set[int] = set()
         # seconds for which a script evaluates its model after its last step
         self.evaluation = Random(f"{self.seed}, evaluation").choice([0.0, 0.0, 5.0, 20.0])
+        # how many workers, the first ones, offer process groups for their averages
+        self.with_backend = Random(f"{self.seed}, backend").choice([0, 0, 0, 2, 9, 9])
         self.done: set[int] = set()  # workers whose scripts have ended before the run was over
         self.last_restart = 100.0  # when `_over` last started a worker because all had ended
 
@@ -265,7 +268,8 @@ class Run:
         """The training script of a worker."""
         problem, pace = Slope(), self.rng.uniform(0.3, 2.0)
         self.asked_to_leave.discard(worker)
-        rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=100.0, timeout=12.0)
+        backend = "nccl" if worker < self.with_backend and isinstance(self.method, ob.PeriodicMethod) else ""
+        rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=100.0, timeout=12.0, backend=backend)
         stopped = lambda: worker in self.asked_to_leave  # noqa: E731
         adapt = (lambda method: with_failing_handler(method)) if worker in self.faulty else (lambda method: method)
         driver = enter(rendezvous, problem.x0(), self.method, {}, read, self.logger, stopped, adapt, network=process)  # type: ignore[arg-type]

@@ -20,7 +20,8 @@ import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 from torch import Tensor
 
-from offbeat.runtime.protocol.events import Closed, DeadlinePassed, Event, Opened, Received
+from offbeat.runtime.protocol.events import AllReduce, Closed, DeadlinePassed, Event, Opened, Received, Reduced
+from offbeat.runtime.protocol.fields import Endpoint
 from offbeat.runtime.protocol.frames import Corrupt, Frame, Heartbeat, Refused, decode, encode
 
 NOTHING = torch.empty(0, dtype=torch.uint8)
@@ -41,6 +42,7 @@ class World:
         self.listeners: dict[str, Listener] = {}
         self.links: list[Link] = []
         self.ports = count(1)
+        self.all_reduces: dict[Any, dict[int, Tensor]] = {}  # what each rank has contributed
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = count()
 
@@ -158,6 +160,40 @@ class Listener:
             del self.process.world.listeners[self.address]
 
 
+class Collectives:
+    """Simulated process groups. An all-reduce hangs without a member, and sometimes fails at some members only."""
+
+    def __init__(self, process: Process, owner: Any) -> None:
+        self.process, self.owner, self.world = process, owner, process.world
+        self.endpoint = Endpoint("nccl", next(self.world.ports), process.address)
+        self.calls: dict[int, int] = {}  # of each open group
+
+    def all_reduce(self, request: AllReduce) -> None:
+        call = self.calls[request.group] = self.calls.get(request.group, 0) + 1
+        parts = self.world.all_reduces.setdefault((request.store, request.group, call), {})
+        parts[request.rank] = request.data.clone()
+        request.data.fill_(math.nan)
+        self.world.at(self.world.now, self._poll, request, parts, self.world.now + request.timeout)
+
+    def _poll(self, request: AllReduce, parts: dict[int, Tensor], deadline: float) -> None:
+        world = self.world
+        if request.group not in self.calls:
+            return
+        if world.now > deadline or world.rng.random() < 0.02:
+            self.process.handle(self.owner, Reduced(request.group, "a simulated failure"))
+        elif len(parts) == request.size:
+            request.data.copy_(sum(parts[rank] for rank in range(request.size)))
+            self.process.handle(self.owner, Reduced(request.group))
+        else:
+            world.at(world.now + 0.3 + world.random_delay(), self._poll, request, parts, deadline)
+
+    def keep(self, names: frozenset[int]) -> None:
+        self.calls = {name: calls for name, calls in self.calls.items() if name in names}
+
+    def close(self) -> None:
+        self.calls = {}
+
+
 class Process:
     """A simulated process, which calls ``run(self)``. Its driver uses it in place of a `ProcessNetwork`."""
 
@@ -223,6 +259,9 @@ class Process:
 
     def listen(self, host: str, port: int, owner: Any, trouble: Any = None) -> Listener:
         return Listener(self, owner, port or next(self.world.ports))
+
+    def collectives(self, backend: str, device: torch.device, host: str, owner: Any) -> Collectives:
+        return Collectives(self, owner)
 
     def dial(self, address: str, name: str, owner: Any, key: Hashable = None) -> None:
         self.world.at(self.world.now + self.world.random_delay(), self._connect, address, name, owner, key)

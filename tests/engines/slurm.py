@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from namespaces import Machines
@@ -82,10 +83,16 @@ class Slurm:
     def start(self, *command: str, **variables: str) -> subprocess.Popen[str]:
         return self.machines.start("head", *command, **self.variables, **variables)
 
-    def submit(self, script: Path, *options: str, **variables: str) -> str:
+    def submit(self, script: Path, *options: str, arguments: Sequence[str] = (), **variables: str) -> str:
         """Submit a batch script, and return the job's ID."""
         output = self.run(
-            "sbatch", *options, f"--output={self.folder}/%j.out", "--open-mode=append", str(script), **variables
+            "sbatch",
+            *options,
+            f"--output={self.folder}/%j.out",
+            "--open-mode=append",
+            str(script),
+            *arguments,
+            **variables,
         )
         return re.findall(r"\d+", output)[-1]
 

@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import importlib.util
+import json
+import os
+import re
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 import yaml
 from crew import wait_until
 from namespaces import Machines, missing
 
 import offbeat as ob
 
-MANIFESTS = Path(__file__).parents[2] / "examples/kubernetes/run.yaml"
+ROOT = Path(__file__).parents[2]
+ENTRYPOINT = json.loads(re.findall("^ENTRYPOINT (.*)", (ROOT / "Dockerfile").read_text(), re.MULTILINE)[0])
+PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+needs_machines = pytest.mark.skipif(bool(missing("tini")), reason=missing("tini") or "nothing is missing")
 TRAIN = """
 import time, torch
 import offbeat as ob
@@ -31,9 +38,9 @@ for _ in replica.epochs(3):
 """
 
 
-def read_manifests() -> dict[str, Any]:
+def read_manifests(name: str = "run") -> dict[str, Any]:
     """The manifests, with keys such as "Job/offbeat-server"."""
-    manifests = yaml.safe_load_all(MANIFESTS.read_text())
+    manifests = yaml.safe_load_all((ROOT / f"examples/kubernetes/{name}.yaml").read_text())
     return {f"{manifest['kind']}/{manifest['metadata']['name']}": manifest for manifest in manifests}
 
 
@@ -45,23 +52,35 @@ def test_the_manifests_are_valid() -> None:
 
     for manifest in read_manifests().values():
         kubernetes_validate.validate(manifest, "1.31", strict=True)
+    cluster = read_manifests("rayjob")["RayJob/offbeat"]["spec"]["rayClusterSpec"]
+    for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "ray"}, **group["template"]}
+        kubernetes_validate.validate(pod, "1.31", strict=True)
+
+
+def test_the_train_job_is_valid() -> None:
+    """The models of Kubeflow refuse wrong types, and drop unknown fields."""
+    models = pytest.importorskip("kubeflow_trainer_api.models")
+    job = read_manifests("trainjob")["TrainJob/offbeat"]
+    read = models.TrainerV1alpha1TrainJob.from_dict(job).to_dict()
+    assert read["spec"].keys() == job["spec"].keys()
+    assert read["spec"]["trainer"].keys() == job["spec"]["trainer"].keys()
 
 
 def pod_command(manifest: dict[str, Any], index: int, folder: Path) -> tuple[list[str], dict[str, str]]:
     """The command and the environment variables of a Job's pod. ``folder`` stands for its volumes."""
     container = manifest["spec"]["template"]["spec"]["containers"][0]
     mounts = {mount["mountPath"]: str(folder) for mount in container["volumeMounts"]}
-    program = {"offbeat": [sys.executable, "-m", "offbeat"], "python": [sys.executable]}
     arguments = [mounts.get(argument, argument) for argument in container["args"]]
-    variables = {}
+    variables = {"PATH": PATH}
     for variable in container["env"]:
         source = variable.get("valueFrom", {})
         secret = "a secret of the whole cluster" if "secretKeyRef" in source else str(index)
         variables[variable["name"]] = variable.get("value", secret)
-    return [*program[arguments[0]], *arguments[1:]], variables
+    return [*ENTRYPOINT, *arguments], variables
 
 
-@pytest.mark.skipif(bool(missing()), reason=missing() or "nothing is missing")
+@needs_machines
 def test_the_pods_form_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It survives the loss of the server's node. The server is started again with the same volume."""
     monkeypatch.chdir(tmp_path)
@@ -88,4 +107,33 @@ def test_the_pods_form_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     finally:
         machines.remove()
     assert len(ob.Trace.read(trace)) == 600
-    assert (run / "model.pt").exists()
+    assert (torch.load(run / "model.pt")["weight"] - 1).abs().max() < 0.1
+
+
+@needs_machines
+def test_the_nodes_of_the_train_job_form_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They take their averages in a process group, across their networks."""
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(TRAIN.replace("DanaZero(0.01)", "LocalSGD(ob.Local(ob.SGD(0.05)), period=4)"))
+    trainer = read_manifests("trainjob")["TrainJob/offbeat"]["spec"]["trainer"]
+    machines = Machines(tmp_path, *(f"node-{k}" for k in range(trainer["numNodes"])))
+    variables = {
+        "PATH": PATH,
+        "OFFBEAT_TOKEN": "a secret of the whole cluster",
+        "OFFBEAT_OUT": "run",
+        "OFFBEAT_BACKEND": "gloo",
+        "PET_NNODES": str(trainer["numNodes"]),
+        "PET_NPROC_PER_NODE": str(trainer["numProcPerNode"]),
+        "PET_MASTER_ADDR": machines.address("node-0"),
+    }
+    try:
+        nodes = [
+            machines.start(name, *trainer["command"], PET_NODE_RANK=name[-1], **variables) for name in machines.names
+        ]
+        for process in nodes:
+            output, _ = process.communicate(timeout=180)
+            assert (process.returncode, "through main memory" in output) == (0, False), output
+    finally:
+        machines.remove()
+    assert len(ob.Trace.read("run/trace.jsonl")) == 600
+    assert (torch.load("run/model.pt")["weight"] - 1).abs().max() < 0.1

@@ -18,6 +18,7 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat.runtime.rendezvous import Rendezvous
 
 if importlib.util.find_spec("ray") is None:
     pytest.skip("ray is not installed", allow_module_level=True)
@@ -34,10 +35,20 @@ import offbeat as ob
 if __name__ == "__main__":
     torch.manual_seed(0)
     data, model = list(torch.randn(int(sys.argv[1]), 4, 5)), torch.nn.Linear(5, 1)
-    replica = ob.Replica(model, ob.methods.DanaZero(0.01))
+    replica = ob.Replica(model)
     for x in replica.shard(data):
         model(x).square().mean().backward()
         replica.step()
+"""
+
+
+OWN = """
+from dataclasses import dataclass
+import offbeat as ob
+
+@dataclass(frozen=True)
+class Own(ob.methods.ASGD):
+    pass
 """
 
 
@@ -116,14 +127,37 @@ def test_a_run_survives_the_loss_of_the_hosts_node(cluster: Any, tmp_path: Path)
 
 def test_a_run_continues_after_ray_has_given_up_a_worker(cluster: Any, tmp_path: Path) -> None:
     def train_or_fail() -> str:
-        if (tmp_path / "process-0").exists() and not (tmp_path / "broken").exists():
-            (tmp_path / "broken").touch()
+        if Rendezvous.read().worker == 1:
             raise ValueError("this script is wrong")
-        return train(tmp_path)
+        return train(tmp_path, pause=0.0)
 
-    result = ob.ray.launch(train_or_fail, 2, ob.methods.SGP(ob.SGD(0.02)), out=tmp_path / "run", worker={"num_cpus": 4})
+    result = ob.ray.launch(train_or_fail, 2, out=tmp_path / "run")
     assert len(result.trace) == PASSES * PASS
-    assert sum(value is None for value in result.returned) == len(result.failed)
+    assert result.failed == {1: "ValueError: this script is wrong"}
+
+
+def test_a_run_begins_with_the_least_number_of_workers_and_grows(cluster: Any, tmp_path: Path) -> None:
+    options = {"out": tmp_path / "run", "worker": {"resources": {"seat": 1}}}
+    nodes = [cluster.add_node(num_cpus=2, resources={"seat": 1})]
+    run = ob.ray.start(partial(train, tmp_path, 0.04), (2, 3), **options)
+    wait_for_status(run, lambda status: status["placed"] == 1)
+    assert not list(tmp_path.glob("process-*"))
+    for count in (2, 3):
+        nodes.append(cluster.add_node(num_cpus=2, resources={"seat": 1}))
+        wait_for_status(run, lambda status, count=count: len(status["joins"]) == count)
+    check_result(run.wait(), 3)
+    for node in nodes:
+        cluster.remove_node(node)
+
+
+def test_a_folder_with_a_run_is_refused_unless_it_is_resumed(cluster: Any, tmp_path: Path) -> None:
+    launch = partial(ob.ray.launch, partial(train, tmp_path, 0.0), 1, ob.SGP(ob.SGD(0.02)), out=tmp_path / "run")
+    first = launch(gradients=PASS).trace
+    with pytest.raises(RuntimeError, match="holds a run: continue it with resume=True"):
+        launch()
+    result = launch(resume=True)
+    check_result(result, 1)
+    assert result.trace[PASS - 1].seconds == first[-1].seconds
 
 
 def test_a_comparison_on_a_cluster_equals_a_local_one(cluster: Any) -> None:
@@ -180,29 +214,28 @@ def test_ray_train_restarts_only_the_worker_that_has_failed(cluster: Any, tmp_pa
     assert (tmp_path / "run/model.pt").exists()
 
 
-def test_launch_and_compare_run_on_ray(cluster: Any, tmp_path: Path) -> None:
-    """The commands ``offbeat launch`` and ``offbeat compare`` with ``--on ray``."""
+def python(cluster: Any, folder: Path, *arguments: str) -> str:
+    """The output of Python with these arguments, on a node of the cluster. It must succeed."""
+    variables = {**os.environ, "RAY_ADDRESS": cluster.address}
+    done = subprocess.run(
+        [sys.executable, *arguments], cwd=folder, env=variables, capture_output=True, text=True, timeout=180
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_commands_run_on_ray_with_a_method_of_ones_own(cluster: Any, tmp_path: Path) -> None:
+    def offbeat(line: str) -> str:
+        return python(cluster, tmp_path, "-m", "offbeat", *line.split())
+
     (tmp_path / "job.py").write_text(SCRIPT)
-    offbeat, settings = [sys.executable, "-m", "offbeat"], {**os.environ, "RAY_ADDRESS": cluster.address}
-    command = [*offbeat, "launch", "--on", "ray", "--workers", "2", "--out", "run", "job.py", "90"]
-    done = subprocess.run(command, cwd=tmp_path, env=settings, capture_output=True, text=True, timeout=180)
-    assert done.returncode == 0, done.stdout + done.stderr
+    (tmp_path / "own.py").write_text(OWN)
+    assert "model: run/model.pt" in offbeat("launch --on ray --import own --method own --out run job.py 90")
     assert len(ob.Trace.read(tmp_path / "run/trace.jsonl")) == 90
-    assert "model: run/model.pt" in done.stdout
-    command = [
-        *offbeat,
-        "compare",
-        "--on",
-        "ray",
-        "--methods",
-        "asgd",
-        "--gradients",
-        "50",
-        "--workers",
-        "2",
-        "--out",
-        "grid",
-    ]
-    done = subprocess.run(command, cwd=tmp_path, env=settings, capture_output=True, text=True, timeout=180)
-    assert done.returncode == 0, done.stdout + done.stderr
+    offbeat("compare --on ray --import own --methods own --gradients 50 --workers 2 --out grid")
     assert (tmp_path / "grid/comparison.json").exists()
+    assert "1.2 M chips" in offbeat("reproduce goodput --on ray --seeds 1")
+
+
+def test_the_example_for_ray_tune_runs(cluster: Any, tmp_path: Path) -> None:
+    assert "best accuracy" in python(cluster, tmp_path, f"{HERE}/../../examples/ray_tune.py", "2")

@@ -153,17 +153,21 @@ def test_workers_deliver_their_steps_after_sigterm(slurm: Slurm) -> None:
     assert (folder / "model.pt").exists()
 
 
+def submit_example(slurm: Slurm, arguments: str, *options: str) -> str:
+    """Submit the batch script of the examples, with three tasks."""
+    with Path(name := write_script()).open("a") as file:
+        file.write("torch.save(model.state_dict(), 'final.pt')\n")
+    script = Path(__file__).parents[2] / "examples/slurm/tasks.sh"
+    return slurm.submit(script, "--ntasks=3", *options, arguments=[sys.executable, name, *arguments.split()])
+
+
 def test_a_run_can_exceed_the_time_limit_of_its_job(slurm: Slurm) -> None:
     """SLURM sends SIGTERM some time before the limit. The workers leave, and the batch script requeues the job."""
-    name = write_script()
-    with Path(name).open("a") as file:
-        file.write("open('over', 'w').close()\n")
-    lines = f"srun {python(name)} 30 0.2", "[ -e over ] || scontrol requeue $SLURM_JOB_ID"
-    job = slurm.submit(write_job(*lines), "-N2", "--ntasks=3", "--requeue", "--time=2", "--signal=TERM@60")
+    job = submit_example(slurm, "30 0.2", "-N2", "--time=2")
     folder, starts = Path(f"runs/slurm-{job}.0"), 1
-    while not Path("over").exists():
-        slurm.wait_until(lambda: Path("over").exists() or slurm.state(job) == "PENDING", "the time limit", 180, job)
-        if not Path("over").exists():
+    while not Path("final.pt").exists():
+        slurm.wait_until(lambda: Path("final.pt").exists() or slurm.state(job) == "PENDING", "the time limit", 180, job)
+        if not Path("final.pt").exists():
             starts += 1
             slurm.run("scontrol", "update", f"jobid={job}", RESTART)
             slurm.wait_until(lambda: slurm.state(job) != "PENDING", "the next start", job=job)
@@ -227,3 +231,13 @@ print(sum(repr(a.figures) == repr(b.figures) for a, b in pairs), "cells are equa
 def test_a_comparison_in_a_job_array_equals_a_local_one(slurm: Slurm) -> None:
     Path("grid.py").write_text(GRID)
     assert "8 cells are equal" in slurm.run("env", "-u", "OFFBEAT_TOKEN", sys.executable, "grid.py")
+
+
+def test_a_run_continues_after_a_node_has_crashed(slurm: Slurm) -> None:
+    """This is the last test, because the node stays down."""
+    job = submit_example(slurm, "20 0.05", "-N3")
+    slurm.wait_until(lambda: slurm.output(job).count("is process") == 3, "three workers", job=job)
+    slurm.machines.crash("n3")
+    assert slurm.wait(job, 170).count("has seen the end") == 2
+    trace = check_run(f"runs/slurm-{job}.0", 20)
+    assert [incident.worker for incident in trace.incidents if incident.what == "crashed"] == [2]

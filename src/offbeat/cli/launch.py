@@ -50,6 +50,8 @@ class LaunchCommand(Command):
     the folder --out."""
     workers: int = 2
     """Number of workers, at least 1."""
+    gpus: float = 0.0
+    """With --on ray: GPUs of each worker; a fraction lets workers share one."""
     gradients: Annotated[int | None, arg(help_behavior_hint="(default: 4000; of a script: until its loops end)")] = None
     """Number of minibatch gradients, over all workers."""
     warmup: float = 0.0
@@ -96,6 +98,8 @@ class LaunchCommand(Command):
         for name in ("workers", "shards", "ranks", "evaluations"):
             require_count(self, name)
         require_count(self, "restarts", least=0)
+        require(self, "gpus", self.gpus >= 0, "must be 0 or more")
+        require(self, "gpus", not self.gpus or self.on == "ray", "needs --on ray; here the script chooses its GPU")
         require(
             self, "shards", 1 in (self.shards, self.ranks), "must be 1 with --ranks, which gives each rank a server"
         )
@@ -142,7 +146,7 @@ class LaunchCommand(Command):
         from .on_ray import connect, train
 
         with usage_errors():
-            for name in ("shards", "ranks", "page", "track", "resume", "seed", "timeout", "transport", "show"):
+            for name in ("shards", "ranks", "page", "track", "seed", "timeout", "transport", "show"):
                 default = getattr(type(self), name)
                 require(self, name, getattr(self, name) == default, "is not supported with --on ray")
             if not self.script:
@@ -152,11 +156,12 @@ class LaunchCommand(Command):
                 None if self.method is None else warmed(self.settings, self.warmup, self.gradients or 1, self.workers)
             )
             connect()
-            folder, lock = claim(self.out, Path("runs") / "launch", "launch", writable)
+            folder, lock = claim(self.out, Path("runs") / "launch", "launch", writable, self.resume)
         with lock, board() as show_status:
-            settings = (self.every, self.restarts, self.gradients, show_status)
+            settings = {name: getattr(self, name) for name in ("every", "restarts", "gradients", "resume", "imports")}
+            settings["worker"] = {"num_gpus": self.gpus}
             try:
-                failed = train(script, self.workers, method, folder, *settings)
+                failed = train(script, self.workers, method, out=folder, watch=show_status, **settings)
             except RuntimeError as error:
                 err.print(f"offbeat: {shown(error)}")
                 return FAILED

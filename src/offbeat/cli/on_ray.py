@@ -6,7 +6,7 @@ import importlib.util
 import os
 import runpy
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -40,25 +40,15 @@ def executor() -> RayExecutor:
     return RayExecutor()
 
 
-def train(
-    script: Sequence[str],
-    workers: int,
-    method: Method | None,
-    folder: Path,
-    every: float,
-    restarts: int,
-    gradients: int | None,
-    watch: Callable[[dict[str, Any]], None],
-) -> dict[int, str]:
+def train(script: Sequence[str], workers: int, method: Method | None, **options: Any) -> dict[int, str]:
     """Train with ``script`` on the cluster. Returns why workers were given up, by number.
 
-    Raises ``RuntimeError`` if no worker is left.
+    ``options`` and exceptions are those of `offbeat.ray.launch`.
     """
     from .. import ray as cluster
 
     work = partial(_run, tuple(script), os.getcwd())
-    settings: dict[str, Any] = {"out": folder, "every": every, "restarts": restarts, "gradients": gradients}
-    return cluster.launch(work, workers, method, watch=watch, **settings).failed
+    return cluster.launch(work, workers, method, **options).failed
 
 
 def _run(script: tuple[str, ...], folder: str) -> None:

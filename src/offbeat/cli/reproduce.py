@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from tyro.conf import Positional, arg
 
@@ -21,6 +21,7 @@ from ..provenance import hardware, versions
 from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce, texts
 from .command import Command, UsageError, usage_errors, writable
 from .display import command_line, err, out, progress, shown, table
+from .on_ray import executor
 
 ALL = "all"
 
@@ -37,6 +38,8 @@ class Reproduce(Command):
     """Runs of each cell, with the seeds 0, 1, ..."""
     jobs: Annotated[int | None, arg(help_behavior_hint="(default: one for each CPU that may be used)")] = None
     """Number of processes that run cells. The results do not depend on it."""
+    on: Literal["here", "ray"] = "here"
+    """Where cells run: on this machine, or on the Ray cluster that it is part of. All its nodes need the data."""
     out: Path = Path("runs/reproduce")
     """The folder for results, tables and pictures. Runs that have a result there are not repeated."""
 
@@ -71,7 +74,7 @@ class Reproduce(Command):
                 ended = f"{key}: {outcome(result.figures, result.failure)}"
                 show_progress(sum(lengths[k] for k in done), f", {len(done)} of {len(lengths)} runs; {ended}")
 
-            outcomes = reproduce(grids, results, self.jobs, watch)
+            outcomes = reproduce(grids, results, self.jobs, watch, executor() if self.on == "ray" else None)
         rows = study.rows(outcomes)
         out.print(f"{study.paper}\nclaim: {study.claim}\nhere:  {study.setting[self.scale]}", soft_wrap=True)
         titles, *lines = texts(rows)

@@ -43,6 +43,8 @@ class OffbeatConfig(BackendConfig):
     """Ray's options for the actor that hosts the run."""
     every: float = 30.0
     """Seconds between two snapshots."""
+    resume: bool = False
+    """Whether to continue the run in ``out``. Without this, ``out`` must not hold one."""
     token: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
     """The secret that all processes of the run share."""
     name: str = field(default_factory=lambda: f"offbeat-{secrets.token_hex(4)}")
@@ -65,7 +67,9 @@ class OffbeatBackend(Backend):
     def on_start(self, worker_group: Any, backend_config: OffbeatConfig) -> None:
         config = backend_config
         options = {"name": config.name, "namespace": "offbeat", "get_if_exists": True, **config.server}
-        self.host = create_host(config.workers, config.method, None, config.every, config.token, config.out, options)
+        self.host = create_host(
+            config.workers, config.method, None, config.every, config.token, config.out, options, config.resume
+        )
         worker_group.execute(_set_run, self.host, config.token, "" if config.method is None else repr(config.method))
 
     def on_shutdown(self, worker_group: Any, backend_config: OffbeatConfig) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
+from operator import attrgetter
 
 from ..core.fragments import Fragmentation, Fragments, Piece
 from ..core.values import refuse, require, require_kind
@@ -81,7 +82,7 @@ def _filled(fragments: list[list[Piece]], tensors: Sequence[Piece]) -> Fragments
         k = sizes.index(min(sizes))
         fragments[k].append(tensor)
         sizes[k] += tensor.size
-    return Fragments.of(sorted(pieces, key=lambda piece: piece.start) for pieces in fragments)
+    return Fragments.of(sorted(pieces, key=attrgetter("start")) for pieces in fragments)
 
 
 def _require_enough(rule: Fragmentation, found: int, what: str, count: int) -> None:

@@ -13,6 +13,7 @@ from ..log import WORKER
 from ..runtime.driver import Driver
 from ..runtime.rank_group import RankGroup
 from .buffer_policy import BufferPolicy
+from .early_copy import VARIABLE, EarlyCopy
 from .edits import cannot_follow
 from .exit import ExitGuard
 from .optimizer import OptimizerBinding
@@ -30,7 +31,9 @@ class ModelSync:
         binding: OptimizerBinding,
         buffers: BufferPolicy,
         ranks: RankGroup,
+        copy_early: bool,
     ) -> None:
+        """``copy_early``: use an `EarlyCopy`, if it has an effect."""
         self.flat, self.worker, self.guard = flat, worker, guard
         self.binding, self.buffers, self.ranks = binding, buffers, ranks
         self.shipped = False
@@ -40,14 +43,30 @@ class ModelSync:
         self.gradient: Tensor | None = None
         """Memory for the gradient [d]; None if `step` keeps the gradient, so that each needs memory of its own."""
         self._joins = 0  # the worker's `joins` when its parameters were last written into the model
+        self.early: EarlyCopy | None = None
+        self._aimed = 0  # the worker's `joins` when `early` last got its memory
+        if copy_early and (worker.keeps_gradients or flat.held.is_cpu or ranks.size > 1):
+            WORKER.warning(
+                f"{VARIABLE} has no effect: it is for a worker with one GPU that sends gradients to a server"
+            )
+        elif copy_early:
+            self.early = EarlyCopy(flat)
         self.load()
+
+    def outgoing(self, g: Tensor) -> Tensor:
+        """The gradient ``g`` [d], in main memory if it was copied there during the backward pass."""
+        return g if self.early is None else self.early.finish(g)
 
     def load(self, keep_gradients: bool = False) -> None:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
         worker = self.worker
         if self._joins != worker.joins and not worker.keeps_gradients:
-            buffer = worker.gradient_buffer()
+            buffer = worker.gradient_buffer() if worker.x.is_cpu else None
             self.gradient = torch.empty_like(worker.x) if buffer is None else buffer
+        # before the first step, loaded weights may be sent from the same memory
+        if self.early is not None and self.early.hooks and self.stepped and self._aimed != worker.joins:
+            self.early.aim(worker.gradient_buffer())
+            self._aimed = worker.joins
         if self.binding.rule is not None:
             self.binding.rule.follow(worker.node.state)
         self.flat.hold(worker.x)

@@ -24,6 +24,7 @@ from ..runtime.rank_group import RankGroup
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.shared_state import SharedState
 from ..runtime.streams import seed_streams
+from . import early_copy
 from .buffer_policy import BufferPolicy, Policy
 from .combined import CombinedOptimizer
 from .edits import ParameterGuard, StepMonitor
@@ -130,6 +131,7 @@ class Replica(Optimizer):
             raise ValueError("the model is sharded: name the process group of its ranks, as in group=dist.group.WORLD")
         method = choose_method(method, default, rendezvous, self.ranks.size)
         refuse_second(rendezvous)
+        copy_early = early_copy.wanted()
 
         monitor = StepMonitor(self.flat.tensors)
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
@@ -158,7 +160,9 @@ class Replica(Optimizer):
                 shared.joined(self.ranks)
                 terms = self.worker.terms
                 seed_streams(terms.seed, terms.worker, terms.step, self.ranks.rank)
-            self._sync = ModelSync(self.flat, self.worker, self._guard, self._binding, self._buffers, self.ranks)
+            self._sync = ModelSync(
+                self.flat, self.worker, self._guard, self._binding, self._buffers, self.ranks, copy_early
+            )
         except BaseException:
             self._guard.forget()
             raise
@@ -280,7 +284,7 @@ class Replica(Optimizer):
         anything else than one such number.
         """
         number = tokens.item() if isinstance(tokens, Tensor) and tokens.numel() == 1 else tokens
-        if not isinstance(number, SupportsFloat) or getattr(number, "ndim", 0) or not 0 <= float(number) < math.inf:
+        if not isinstance(number, SupportsFloat) or getattr(number, "ndim", 0) > 0 or not 0 <= float(number) < math.inf:
             raise ValueError(f"tokens = {str(tokens)[:40]}: must be one number of at least 0, such as targets.numel()")
         with self._guard.driving():
             used = self.worker.node.count(float(number))
@@ -307,7 +311,7 @@ class Replica(Optimizer):
         sync, passes = self._sync, self.passes
         sync.stepped = True
         with self._guard.driving():
-            self.worker.step(g, number)
+            self.worker.step(sync.outgoing(g), number)
             self._guard.stepped()
             ended, passes.ended = passes.ended, False
             sync.load()
@@ -436,6 +440,8 @@ class Replica(Optimizer):
                     )
         self._guard.leave(done)
         self._buffers.close()
+        if self._sync.early is not None:
+            self._sync.early.close()
 
     def __enter__(self) -> Self:
         return self

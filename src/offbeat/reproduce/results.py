@@ -12,6 +12,7 @@ from torch import Tensor
 
 from .. import __version__
 from ..experiment import Cell, Grid, Key, run_grids
+from ..experiment.processes import Executor
 from ..plain import dumps, numbers, replace_text
 from ..trace import Trace
 from .study import Outcome
@@ -84,10 +85,11 @@ def reproduce(
     results: Results,
     jobs: int | None = None,
     watch: Callable[[Key, Outcome], None] = lambda key, outcome: None,
+    executor: Executor | None = None,
 ) -> dict[Key, Outcome]:
     """The results of all runs in ``grids``. Runs without a result in ``results`` are done now, in ``jobs`` processes.
 
-    ``watch`` is called after each new run. New results are added to ``results``.
+    ``watch`` is called after each new run. New results are added to ``results``. ``executor``: see `compare`.
     """
     found = [results.of(grid) for grid in grids]
 
@@ -95,5 +97,5 @@ def reproduce(
         found[place][cell.key] = results.keep(grids[place], cell)
         watch(cell.key, found[place][cell.key])
 
-    run_grids(grids, keep, [tuple(outcomes) for outcomes in found], jobs, "auto")
+    run_grids(grids, keep, [tuple(outcomes) for outcomes in found], jobs, "auto", executor)
     return {key: outcomes[key] for grid, outcomes in zip(grids, found, strict=True) for key in grid.keys}

@@ -24,6 +24,9 @@ GRADIENT = 0.25
 """Mean seconds of a gradient."""
 COSTS = (0.02, 0.06, 0.2, 0.6, 2.0)
 """Times to send the model through a network card, as multiples of the time of a gradient."""
+PAPER_COSTS = COSTS[:3]
+"""Our estimate for the paper's even machines: ResNet-18 has 46.8 MB, which take 7 to 37 ms at 56 to 10 Gbit/s, and we
+assume 0.2 to 0.35 s for a gradient of 32 images on a K20X or K80."""
 SPREADS = {"even machines": 0.0, "uneven machines": 0.6}
 """Coefficients of variation of the machines' mean times."""
 SIZE = 4 * 9610
@@ -105,6 +108,7 @@ class Scaling(Study):
 
     def draw(self, results: dict[Key, Outcome]) -> Figure:
         from matplotlib.colors import LinearSegmentedColormap, TwoSlopeNorm
+        from matplotlib.patches import Rectangle
 
         from ..report import COLOURS, PAPER, canvas
 
@@ -122,7 +126,11 @@ class Scaling(Study):
             axes.set(title=spread, xlabel="time of a message / time of a gradient")
             axes.set_xticks(range(len(COSTS)), [f"{cost:g}" for cost in COSTS])
             axes.set_yticks(range(len(WORKERS)), map(str, WORKERS))
-        figure.axes[0].set_ylabel("workers")
+        even = figure.axes[0]
+        even.add_patch(
+            Rectangle((-0.46, 0.54), len(PAPER_COSTS) - 0.08, len(WORKERS) - 1.08, fill=False, ls="--", lw=1.4)
+        )
+        even.set(ylabel="workers", title="even machines (dashed: the paper's cluster, by our estimate)")
         figure.suptitle(
             "The best asynchronous method, and how much sooner than all-reduce it is there (below 1: later)",
             fontsize=11,

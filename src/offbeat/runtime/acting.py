@@ -7,7 +7,20 @@ from collections.abc import Iterable
 from typing import Any
 
 from .io.network import ProcessNetwork
-from .protocol.events import Close, Connect, Effect, Event, Link, Log, Opened, Received, ShareMemory, Transmit
+from .protocol.events import (
+    AllReduce,
+    Close,
+    Connect,
+    Effect,
+    Event,
+    KeepGroups,
+    Link,
+    Log,
+    Opened,
+    Received,
+    ShareMemory,
+    Transmit,
+)
 from .protocol.frames import Corrupt, Frame
 
 
@@ -15,6 +28,8 @@ class Actor:
     """Owns the connections of a machine. All methods are called under the network's lock."""
 
     machine: Any = None
+    collectives: Any = None
+    """The `io.collectives.Collectives` of a peer that takes averages in process groups."""
 
     def __init__(self, network: ProcessNetwork, log: logging.Logger) -> None:
         self.network, self.log = network, log
@@ -54,6 +69,10 @@ class Actor:
                     self.network.dial(address, name, self, key)
                 case Log(text, level):
                     self.log.log(level, text)
+                case AllReduce() if self.collectives is not None:
+                    self.collectives.all_reduce(effect)
+                case KeepGroups(groups) if self.collectives is not None:
+                    self.collectives.keep(groups)
                 case _:
                     self.perform_other(effect)
 

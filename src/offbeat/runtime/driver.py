@@ -87,7 +87,7 @@ class Driver(ABC):
         return self.request.x
 
     def gradient_buffer(self) -> Tensor | None:
-        """Memory from which the next gradient is sent without a copy, ``Tensor[d]``; None if there is none.
+        """Main memory from which the next gradient is sent without a copy, ``Tensor[d]``; None if there is none.
 
         It is the same during one incarnation, and free again when `step` returns."""
         return None

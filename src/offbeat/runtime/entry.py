@@ -6,12 +6,14 @@ import contextlib
 import logging
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from torch import Tensor
 
 from ..core.gossip import GossipMethod
 from ..core.method import Method, ServerMethod
+from ..core.periodic import PeriodicMethod
 from .driver import Driver
 from .io.network import ProcessNetwork
 from .peer import Peer
@@ -54,7 +56,13 @@ def enter(
     """
     shapes, d = dict(hello.get("layout", ())), len(x0)
 
+    @cache
+    def warn_once(text: str) -> None:
+        log.warning(text)
+
     def fitted(method: Method) -> Method:
+        if run.backend and not isinstance(method, PeriodicMethod):
+            warn_once(f"OFFBEAT_BACKEND = {run.backend!r} has no effect: {method.name} takes no averages")
         return adapt(method).for_model(d, shapes)
 
     if not run.servers:

@@ -129,11 +129,15 @@ class Peer(Driver):
                 own_address = "::" if ":" in address else "0.0.0.0"
                 require_secret(own_address, self.run.token)
             self.listener = self.network.listen(own_address, 0, self.actor)
+            endpoint = None
+            if self.run.backend:
+                self.actor.collectives = self.network.collectives(self.run.backend, self.x0.device, address, self.actor)
+                endpoint = self.actor.collectives.endpoint
             bracketed = f"[{address}]" if ":" in address else address
             hello = f.Hello(
                 self.process, self.x0.numel(), DTYPES.index(self.x0.dtype), self.worker,
                 self.named or self.ranks.rank > 0, (self.ranks.rank, self.ranks.size), **self.hello,
-                address=f"{self.scheme}{bracketed}:{self.listener.port}",
+                address=f"{self.scheme}{bracketed}:{self.listener.port}", endpoint=endpoint,
             )  # fmt: skip
             host.max_payload = self.x0.nbytes + 8
             welcome = agree_on_terms(host, hello, self.parse, self.shared)
@@ -193,6 +197,9 @@ class Peer(Driver):
             if self.listener is not None:
                 self.listener.close()
                 self.listener = None
+            collectives, self.actor.collectives = self.actor.collectives, None
+            if collectives is not None:
+                collectives.close()
         self.actor.machine = None
 
     # the methods of a driver

@@ -181,7 +181,7 @@ class RemoteServer(Exchange):
         like, buffer = push.like, shard.host.link.payload_buffer(push.bytes)
         if others or buffer is None or not isinstance(like, Tensor):
             return None
-        fits = (like.shape, like.dtype) == (self.x0.shape, self.x0.dtype) and self.x0.is_cpu
+        fits = (like.shape, like.dtype) == (self.x0.shape, self.x0.dtype)
         return push.unpack(buffer) if fits else None
 
     def leave(self, done: bool, report: f.Progress) -> None:

@@ -48,6 +48,8 @@ class Rendezvous:
     job: Job | None = None
     """The job that this process belongs to, if its launcher has started several processes. Rank 0 of a job hosts the
     run."""
+    backend: str = field(default_factory=lambda: os.environ.get("OFFBEAT_BACKEND", ""))
+    """``nccl`` or ``gloo``: averages are taken in process groups. Empty: by messages, through main memory."""
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
@@ -60,13 +62,15 @@ class Rendezvous:
             _current = before
 
     def __post_init__(self) -> None:
+        if self.backend not in ("", "nccl", "gloo"):
+            raise ValueError(f"OFFBEAT_BACKEND = {self.backend!r}: must be nccl or gloo, or not set")
         if self.worker is not None and not 0 <= self.worker < 1 << 31:
             raise ValueError(f"OFFBEAT_WORKER = {self.worker}: must be a number from 0 on")
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ, launchers: bool = True) -> Rendezvous:
-        """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE`` and
-        ``OFFBEAT_HOST``.
+        """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
+        ``OFFBEAT_HOST`` and ``OFFBEAT_BACKEND``.
 
         ``OFFBEAT_SERVER=file:PATH`` names a file with address and token, which ``offbeat server --where PATH`` writes.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -100,6 +104,7 @@ class Rendezvous:
             environment.get("OFFBEAT_METHOD", ""),
             cls.patience if patience is None else patience,
             host=environment.get("OFFBEAT_HOST", ""),
+            backend=environment.get("OFFBEAT_BACKEND", ""),
         )
         if run.servers and isinstance(run.servers[0], AddressFile):
             return replace(run, token=run.token or run.servers[0].wait(run.patience))

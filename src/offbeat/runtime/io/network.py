@@ -8,14 +8,19 @@ import ipaddress
 import os
 import socket
 import struct
+import threading
 import time
 from collections.abc import Callable, Hashable
 from selectors import EVENT_READ
 
+import torch
+
 from ..protocol.events import Closed
+from .collectives import Collectives, join
 from .connection import Connection
 from .memory import AVAILABLE
 from .reactor import Owner, Reactor
+from .tls import tls_context
 
 TLS = "tls://"
 """The prefix of an address whose connections are encrypted."""
@@ -153,8 +158,11 @@ class ProcessNetwork(Reactor):
     def __init__(
         self, token: str, timeout: float, urgent: bool = False, local: bool = True, encrypted: bool = False
     ) -> None:
+        if encrypted:
+            tls_context(True)  # raises now, and not when the first worker dials
         super().__init__(urgent)
         self.token, self.timeout, self.local, self.encrypted = token, timeout, local, encrypted
+        self._backend_threads: list[threading.Thread] = []
 
     def now(self) -> float:
         """The time in seconds, on a monotonic clock."""
@@ -169,6 +177,18 @@ class ProcessNetwork(Reactor):
     ) -> Listener:
         """Accept connections for ``owner``: see `Listener`. Raises ``OSError`` if it cannot listen."""
         return Listener(self, host, port, self.token, owner, self.timeout, self.local, warn, self.encrypted)
+
+    def collectives(self, backend: str, device: torch.device, host: str, owner: Owner) -> Collectives:
+        """Process groups for ``owner``, whose members reach this process at ``host``. Raises ``ValueError`` if
+        ``backend`` cannot be used."""
+        if self.encrypted:
+            raise ValueError(f"OFFBEAT_BACKEND = {backend!r}: it does not encrypt, and this run has TLS; unset it")
+        with listen(host) as sock:
+            return Collectives(self, owner, backend, device, sock, self._backend_threads)
+
+    def close(self) -> None:
+        super().close()
+        join(self._backend_threads, self.timeout)
 
     def dial(self, address: str, name: str, owner: Owner, key: Hashable = None) -> None:
         """Connect to the process at ``address`` (HOST:PORT or tls://HOST:PORT), which messages call ``name``.

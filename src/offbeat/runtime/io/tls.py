@@ -14,8 +14,9 @@ import tempfile
 from functools import cache
 from typing import Any
 
-CIPHERS = "ADH-AES128-GCM-SHA256:ADH-AES256-GCM-SHA384:@SECLEVEL=0"
-"""Anonymous key exchange and authenticated encryption. OpenSSL allows anonymous exchange at security level 0 only."""
+CIPHERS = "ADH-AES128-GCM-SHA256:ADH-AES256-GCM-SHA384:AECDH-AES128-SHA:@SECLEVEL=0"
+"""Anonymous key exchange and authenticated encryption. OpenSSL allows anonymous exchange at security level 0 only.
+The last suite, with elliptic curves, CBC and HMAC, is for systems whose OpenSSL has no finite-field Diffie-Hellman."""
 GROUP = """-----BEGIN DH PARAMETERS-----
 MIIBCAKCAQEA//////////+t+FRYortKmq/cViAnPTzx2LnFg84tNpWp4TZBFGQz
 +8yTnc4kmz75fS/jY2MMddj2gbICrsRhetPfHtXV/WVhJDP1H18GbtCFY2VVPe0a
@@ -29,13 +30,20 @@ ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
 
 
 @cache
-def _context(accepts: bool) -> ssl.SSLContext:
+def tls_context(accepts: bool) -> ssl.SSLContext:
+    """The settings of the end that ``accepts`` or dials. Raises ``ValueError`` if this system allows no suite."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2  # 1.3 has no anonymous exchange
-    context.set_ciphers(CIPHERS)
-    if accepts:
+    try:
+        context.set_ciphers(CIPHERS)
+    except ssl.SSLError:
+        raise ValueError(
+            f"TLS needs one of the suites {CIPHERS.rpartition(':')[0]}, and {ssl.OPENSSL_VERSION} on this machine allows "
+            "none: encrypt the network instead, for example with WireGuard"
+        ) from None
+    if accepts and any(cipher["kea"] == "kx-dhe" for cipher in context.get_ciphers()):
         with tempfile.NamedTemporaryFile("w", suffix=".pem", delete=False) as file:
             file.write(GROUP)
         try:
@@ -51,7 +59,7 @@ class TlsSocket:
 
     def __init__(self, sock: socket.socket, dials: bool) -> None:
         self.family = sock.family
-        self._sock = _context(not dials).wrap_socket(sock, server_side=not dials, do_handshake_on_connect=False)
+        self._sock = tls_context(not dials).wrap_socket(sock, server_side=not dials, do_handshake_on_connect=False)
 
     def agree(self) -> bytes:
         """Continue the key exchange. Returns the channel binding once it is complete, and raises ``BlockingIOError``

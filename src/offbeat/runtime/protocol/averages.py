@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from ...core.membership import Membership
 from ...core.topology import Members
+from .fields import Endpoint
 from .frames import PeerInfo
 
 Turn = tuple[int, int]
@@ -28,10 +29,11 @@ class Member:
     first_round: int = 0  # the round in which it joined
     step: int = 0  # the round that it has begun
     turn: Turn = (0, 0)  # it has all averages before this one, as far as the coordinator knows
+    endpoint: Endpoint | None = None
 
     def info(self, status: str) -> PeerInfo:
         """The entry of this peer in a `PeerList`; ``status`` is that of `PeerInfo`."""
-        return PeerInfo(self.id, self.incarnation, self.address, self.first_round, status)
+        return PeerInfo(self.id, self.incarnation, self.address, self.first_round, status, self.endpoint)
 
 
 @dataclass(eq=False)

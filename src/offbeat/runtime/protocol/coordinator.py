@@ -117,7 +117,9 @@ class CoordinatorMachine(HostMachine):
             method.check(max(self.config.workers, 1))
         except ValueError as error:
             raise Refusal(str(error)) from None
-        session.member = Member(session.worker, session.incarnation, _checked_address(hello.address))
+        session.member = Member(
+            session.worker, session.incarnation, _checked_address(hello.address), endpoint=hello.endpoint
+        )
         training = self.running and bool(self.membership.participants)
         return {"round": self._first_open_round() if self.running else 0, "running": training}
 

@@ -69,7 +69,16 @@ class DeadlinePassed:
     """The machine's deadline has passed."""
 
 
-Event = Opened | Received | PartReceived | Closed | DeadlinePassed
+@dataclass(frozen=True, slots=True)
+class Reduced:
+    """The `AllReduce` of this ``group`` has ended."""
+
+    group: int
+    error: str = ""
+    """Why it has failed; empty: its data are the sum now."""
+
+
+Event = Opened | Received | PartReceived | Closed | DeadlinePassed | Reduced
 
 # effects
 
@@ -129,4 +138,24 @@ class Save:
     """Write a snapshot."""
 
 
-Effect = Connect | ShareMemory | Transmit | Close | Log | Record | Save
+@dataclass(frozen=True, slots=True)
+class AllReduce:
+    """Replace ``data`` [n] by its sum over a process group. A `Reduced` follows within ``timeout`` seconds."""
+
+    group: int
+    rank: int
+    size: int
+    store: tuple[str, int]
+    """The address and port at which the members find each other."""
+    data: Tensor
+    timeout: float
+
+
+@dataclass(frozen=True, slots=True)
+class KeepGroups:
+    """Close all process groups except these. No `Reduced` follows for a closed one."""
+
+    groups: frozenset[int]
+
+
+Effect = Connect | ShareMemory | Transmit | Close | Log | Record | Save | AllReduce | KeepGroups

@@ -23,15 +23,9 @@ import msgspec
 from msgspec import Meta
 
 from ...trace import Load
+from .fields import Count, Endpoint, Members, Short
 from .leases import Grant, Lease, LeaseRequest
 from .model import ParameterEntry, StateAccount
-
-Count = Annotated[int, Meta(ge=0, lt=1 << 48)]
-"""An integer from 0 to 2**48 - 1."""
-Short = Annotated[str, Meta(max_length=10_000)]
-"""A text of at most 10,000 characters."""
-Members = list[Count]
-"""Numbers of workers, in rising order."""
 
 
 class Corrupt(ValueError):
@@ -82,6 +76,8 @@ class Hello(Frame, tag=1):
     """The frozen parameters and buffers of the model."""
     address: Short = ""
     """Where a peer accepts connections of others: HOST:PORT or tls://HOST:PORT. Empty: the process is no peer."""
+    endpoint: Endpoint | None = None
+    """How a peer can take averages in a process group; None: only by `AveragePart`."""
 
 
 class Refused(Frame, tag=2):
@@ -263,6 +259,7 @@ class PeerInfo(Frame, tag=15):
     """The first round in which it takes part."""
     status: Short
     """``in``: it takes part; ``coming``: it waits for its first round or state; ``done``: its loop has ended."""
+    endpoint: Endpoint | None = None
 
 
 class Enter(Frame, tag=16):

@@ -26,7 +26,7 @@ from ...core.gossip import GossipMethod
 from ...core.method import Message, Method
 from ...core.protocol import Ask, Begin, Gradient, Loop, Node, Request, loop, take_back
 from . import frames as f
-from .events import Close, Closed, Effect, Event, Link, Log, Opened, PartReceived, Received, Transmit
+from .events import Close, Closed, Effect, Event, Link, Log, Opened, PartReceived, Received, Reduced, Transmit
 from .leases import Grant, Lease, LeaseRequest
 from .outgoing import OutgoingMessages, PeerDiverged, Steps
 from .reduce import IncarnationLost, Reducer
@@ -360,6 +360,8 @@ class PeerMachine(OutgoingMessages):
         match event:
             case Opened(link, key, is_local):
                 self.delivery.on_opened(link, key, is_local)
+            case Reduced():
+                self.reducer.reduced = event
             case PartReceived(link):
                 if link is self.link:
                     self._last_received = self.now
@@ -422,6 +424,7 @@ class PeerMachine(OutgoingMessages):
             case f.Entered(round):
                 self.first_round = round
             case f.PeerList(peers):
+                self.reducer.info = next((info for info in peers if info.worker == self.worker), None)
                 for pending in self.delivery.update(peers):
                     self._take_back(pending)
                 self._check_donor()

@@ -3,6 +3,9 @@
 A group lasts until its membership changes or a connection between its members breaks. Until then, averages need no
 frame to the coordinator. A member without a group asks the coordinator. It then takes the average in a new group, or
 gets the result from a member that has it already. So all living members have the same mean.
+
+If all members have an `Endpoint`, a process group sums their vectors on their devices. They vote before it, so that none
+waits in the backend for a slow member, and after it, so that all use its result or none does.
 """
 
 from __future__ import annotations
@@ -19,10 +22,14 @@ from ...core.method import Message
 from ...core.tree import leaves, rebuild
 from . import frames as f
 from .delivery import Delivery
+from .events import AllReduce, KeepGroups, Log, Reduced
 from .wire import Form
 
 WHOLE_VECTOR_BYTES = 1 << 16
 """Bytes up to which each member sums whole vectors. Longer ones are divided: each member sums one part for all."""
+ELSEWHERE = "at another worker, whose log has the reason"
+MAX_PROCESS_GROUPS = 4
+"""Process groups that a peer keeps open, the newest ones. Each takes memory of its GPU."""
 
 
 @dataclass(eq=False)
@@ -33,6 +40,7 @@ class CachedGroup:
     workers: tuple[int, ...]
     living: tuple[tuple[int, int], ...]  # the workers and their incarnations
     turn: int = 0  # parts that each member has sent to every other one
+    store: tuple[str, int] | None = None  # that of its process group (`AllReduce.store`); None: it has none
 
 
 class AverageResult(NamedTuple):
@@ -68,6 +76,9 @@ class Reducer:
         self.holder_answer: Any = None  # to `AskMean`: a `frames.Mean` and its payload, or `frames.Declined`
         self.dropouts: set[int] = set()  # workers that left or were disconnected during the current average
         self.last: AverageResult | None = None  # kept for members that could not take this average
+        self.info: f.PeerInfo | None = None  # this peer's own entry in the `PeerList`
+        self.reduced: Reduced | None = None  # the end of the current `AllReduce`
+        self.warnings: set[str] = set()  # that are in the log
 
     def mean(self, message: Message, members: tuple[int, ...], round: int) -> Generator[None, None, AverageResult]:
         """Take the mean of ``message`` over the living members, all of which get the same bits.
@@ -98,8 +109,10 @@ class Reducer:
                     self.coordinator_answer.name,
                     workers,
                     tuple(pair for pair in self._living(members, round) if pair[0] in workers),
+                    store=self._store(workers),
                 )
                 self.groups[key] = group
+                self._close_process_groups()
                 kept = {group.name for group in self.groups.values()}
                 self.parts = {  # parts for newer groups may arrive before the coordinator's answer
                     part: received for part, received in self.parts.items() if part[0] in kept or part[0] > group.name
@@ -108,6 +121,7 @@ class Reducer:
                 mean = yield from self._group_mean(message, group)
             except GroupBroken:
                 self.groups.pop(key, None)
+                self._close_process_groups()
             else:
                 result = AverageResult(f"{group.name} at {self.turn}", group.workers, self.turn, mean)
                 break
@@ -132,11 +146,12 @@ class Reducer:
             by_dtype.setdefault(t.dtype, []).append(t)
         means = {}
         for dtype, tensors in by_dtype.items():
-            flat = (
-                torch.cat([t.reshape(-1) for t in tensors]).cpu() if len(tensors) > 1 else tensors[0].reshape(-1).cpu()
-            )
+            flat = torch.cat([t.reshape(-1) for t in tensors]) if len(tensors) > 1 else tensors[0].reshape(-1)
             if len(group.workers) > 1:
-                flat = (yield from self._all_reduce(flat, group)) / len(group.workers)
+                total = (yield from self._backend_sum(flat, group)) if any(t.dim() for t in tensors) else None
+                if total is None:
+                    total = yield from self._all_reduce(flat.cpu(), group)
+                flat = total.div_(len(group.workers)) if total.is_floating_point() else total / len(group.workers)
             sizes = [t.numel() for t in tensors]
             flat = flat.to(self.device)
             means[dtype] = iter(torch.split(flat, sizes) if len(sizes) > 1 else (flat,))
@@ -166,20 +181,21 @@ class Reducer:
                 raise GroupBroken
             self.delivery.send_unnumbered(worker, f.AveragePart(*key), part.contiguous().view(torch.uint8))
         while len(self.parts.get(key, ())) < len(outgoing):
-            left = [
-                w
-                for w in outgoing
-                if self.delivery.status(w) != "in" or self.delivery.alive[w].identity not in group.living
-            ]
-            if left or not self.dropouts.isdisjoint(outgoing):
-                self.dropouts.clear()
-                raise GroupBroken
+            self._require_whole(group)
             yield
         dtype = next(iter(outgoing.values())).dtype
         received = {worker: data.view(dtype) for worker, data in self.parts.pop(key).items()}
         if like is not None and any(len(part) != len(like) for part in received.values()):
             raise IncarnationLost(f"a member's part of an average has another length than {len(like)}")
         return received
+
+    def _require_whole(self, group: CachedGroup) -> None:
+        """Raise `GroupBroken` if another member has left, or if a connection to one has broken."""
+        others, delivery = [worker for worker in group.workers if worker != self.worker], self.delivery
+        left = any(delivery.status(w) != "in" or delivery.alive[w].identity not in group.living for w in others)
+        if left or not self.dropouts.isdisjoint(others):
+            self.dropouts.clear()
+            raise GroupBroken
 
     def _sum(self, own: Tensor, others: dict[int, Tensor]) -> Tensor:
         """The sum of all members' vectors, added in the order of worker numbers."""
@@ -209,6 +225,69 @@ class Reducer:
             raise IncarnationLost(f"worker {holder} no longer has average {self.turn}, which this worker needs")
         mean, payload = self.holder_answer
         return AverageResult(mean.group, tuple(mean.workers), self.turn, form.unpack(payload, self.device))
+
+    # process groups
+
+    def _store(self, workers: tuple[int, ...]) -> tuple[str, int] | None:
+        """Where ``workers`` form a process group; None if they cannot. All of them get the same answer."""
+        known = {worker: remote.info for worker, remote in self.delivery.alive.items()}
+        if self.info is None or self.info.endpoint is None or not known.keys() >= set(workers) - {self.worker}:
+            return None
+        infos, backend = [self.info if w == self.worker else known[w] for w in workers], self.info.endpoint.backend
+        endpoints = {i.worker: i.endpoint for i in infos if i.endpoint and i.endpoint.backend == backend}
+        devices = [endpoint.device for endpoint in endpoints.values() if endpoint.device]
+        if others := sorted(set(workers) - endpoints.keys()):
+            self._warn(f"workers {others} do not use {backend}: set the same OFFBEAT_BACKEND everywhere")
+        elif len(set(devices)) < len(devices):
+            self._warn(f"several workers share a GPU, and {backend} needs one for each")
+        else:
+            return infos[0].address.rpartition(":")[0].strip("[]"), endpoints[workers[0]].port
+        return None
+
+    def _backend_sum(self, data: Tensor, group: CachedGroup) -> Generator[None, None, Tensor | None]:
+        """The sum of all members' ``data`` [d] by their process group. None, at all members, if there is none, or if it
+        has failed although all are alive. The group then has none any longer."""
+        if group.store is None:
+            return None
+        yield from self._vote(group, True)
+        total, size = data.clone(), len(group.workers)  # a failed all-reduce leaves partial sums
+        rank, self.reduced = group.workers.index(self.worker), None
+        self.delivery.emit(AllReduce(group.name, rank, size, group.store, total, self.delivery.timeout))
+        self.delivery.sent += 2 * (size - 1) * data.nbytes // size
+        while (error := self._outcome(group)) is None:
+            self._require_whole(group)
+            yield
+        if (yield from self._vote(group, not error)):
+            return total
+        group.store = None
+        self._close_process_groups()
+        self._warn(f"the all-reduce of workers {list(group.workers)} has failed ({error or ELSEWHERE})")
+        return None
+
+    def _outcome(self, group: CachedGroup) -> str | None:
+        """Why the current `AllReduce` has failed; empty if it has succeeded here, and None while that is open."""
+        if self.reduced is not None and self.reduced.group == group.name:
+            return self.reduced.error
+        votes = self.parts.get((group.name, group.turn), {})
+        return None if all(vote.all() for vote in votes.values()) else ELSEWHERE
+
+    def _vote(self, group: CachedGroup, yes: bool) -> Generator[None, None, bool]:
+        """Wait until all members have voted. Returns whether all have said yes."""
+        vote = torch.tensor([yes], dtype=torch.uint8)
+        votes = yield from self._exchange(group, {w: vote for w in group.workers if w != self.worker}, vote)
+        return yes and all(votes.values())
+
+    def _close_process_groups(self) -> None:
+        """Close the process groups that are no longer used, and drop the oldest groups if there are too many."""
+        if self.info is not None and self.info.endpoint is not None:
+            kept = sorted(group.name for group in self.groups.values() if group.store)[-MAX_PROCESS_GROUPS:]
+            self.groups = {key: group for key, group in self.groups.items() if not group.store or group.name in kept}
+            self.delivery.emit(KeepGroups(frozenset(kept)))
+
+    def _warn(self, problem: str) -> None:
+        if problem not in self.warnings:
+            self.warnings.add(problem)
+            self.delivery.emit(Log(f"{problem}; averages of this group go through main memory and connections"))
 
     # frames of others
 

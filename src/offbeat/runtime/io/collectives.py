@@ -1,0 +1,181 @@
+"""All-reduce by NCCL or gloo, in process groups that are aborted and formed again when a member is lost.
+
+The groups are not registered with ``torch.distributed``, so they do not affect those of a script. Calls of a backend may
+block, so they run in threads of their own, while the reactor continues to send heartbeats and to notice lost members.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..protocol.events import AllReduce, Reduced
+from ..protocol.fields import Endpoint
+from .reactor import Owner, Reactor
+
+dist: Any = torch.distributed  # which classes it has depends on how torch was built
+
+
+class Backend(ABC):
+    """A library that sums vectors on ``device``. Other members reach this one at ``address``."""
+
+    exclusive = ""
+    """The name of the device, if no two members of a group may share it."""
+
+    def __init__(self, device: torch.device, address: str) -> None:
+        self.device, self.address = device, address
+
+    @abstractmethod
+    def create(self, store: Any, rank: int, size: int, timeout: timedelta) -> Any:
+        """A process group whose members find each other in ``store``."""
+
+    def sum(self, group: Any, data: Tensor) -> None:
+        """Replace ``data`` [n] by the sum over the members of ``group``. It is complete when this returns."""
+        if not data.is_cuda:
+            group.allreduce([data]).wait()
+            return
+        with torch.cuda.device(self.device):
+            torch.cuda.synchronize()  # another thread has written ``data``, possibly on another stream
+            group.allreduce([data]).wait()
+            torch.cuda.current_stream().synchronize()  # `wait` has only made the stream wait
+
+
+class Gloo(Backend):
+    """Sums vectors in main memory, to which it copies those of a GPU."""
+
+    def create(self, store: Any, rank: int, size: int, timeout: timedelta) -> Any:
+        gloo = dist.ProcessGroupGloo
+        options = gloo._Options()
+        options._devices, options._timeout = [gloo.create_device(hostname=self.address)], timeout
+        return gloo(store, rank, size, options)
+
+
+class Nccl(Backend):
+    """Sums vectors on GPUs directly. Raises ``ValueError`` unless ``device`` is one, and NCCL can be aborted."""
+
+    ERROR_HANDLING, CLEAN_UP_ONLY = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "2"
+
+    def __init__(self, device: torch.device, address: str) -> None:
+        super().__init__(device, address)
+        if device.type != "cuda":
+            raise ValueError(f"OFFBEAT_BACKEND = 'nccl', and the model is on {device}: move it to a GPU, or unset this")
+        if not dist.is_nccl_available() or torch.cuda.nccl.version() < (2, 26):  # type: ignore[no-untyped-call]
+            raise ValueError("OFFBEAT_BACKEND = 'nccl' needs NCCL 2.26 to survive a lost worker: install torch>=2.7")
+        self.exclusive = str(torch.cuda.get_device_properties(device).uuid)
+
+    def create(self, store: Any, rank: int, size: int, timeout: timedelta) -> Any:
+        nccl = dist.ProcessGroupNCCL
+        options = nccl.Options()
+        options.config.blocking = 0  # else a group cannot be aborted while it is formed
+        options._timeout = 10 * timeout  # `Collectives` aborts it long before
+        before = os.environ.get(self.ERROR_HANDLING)
+        os.environ[self.ERROR_HANDLING] = self.CLEAN_UP_ONLY  # by default, an error in a group ends the process
+        try:
+            return nccl(store, rank, size, options)
+        finally:
+            del os.environ[self.ERROR_HANDLING]
+            os.environ.update({} if before is None else {self.ERROR_HANDLING: before})
+
+
+BACKENDS: dict[str, type[Backend]] = {"gloo": Gloo, "nccl": Nccl}
+
+
+@dataclass(eq=False)
+class _Group:
+    handle: Any = None  # the backend's process group, once it is formed
+
+
+class Collectives:
+    """The process groups of one incarnation of a peer. Each `all_reduce` ends with one `Reduced` for ``owner``, unless
+    its group is closed before.
+
+    ``sock`` is a listening socket for the store in which the members of a group find each other. All methods are called
+    under the lock of ``reactor``. Threads are added to ``threads``, which the process must join before it exits.
+    """
+
+    def __init__(
+        self,
+        reactor: Reactor,
+        owner: Owner,
+        name: str,
+        device: torch.device,
+        sock: Any,
+        threads: list[threading.Thread],
+    ) -> None:
+        self.reactor, self.owner, self.threads = reactor, owner, threads
+        address, port = sock.getsockname()[:2]
+        self.backend = BACKENDS[name](device, address)
+        self.store: Any = dist.TCPStore(
+            address, port, is_master=True, wait_for_workers=False, master_listen_fd=sock.detach()
+        )
+        self.endpoint = Endpoint(name, port, self.backend.exclusive)
+        self.groups: dict[int, _Group] = {}
+
+    def all_reduce(self, request: AllReduce) -> None:
+        """Start an all-reduce. The first one of a group forms it."""
+        group, timeout = self.groups.setdefault(request.group, _Group()), timedelta(seconds=request.timeout)
+        name, pending = request.group, True
+
+        def report(error: str) -> None:
+            nonlocal pending
+            if pending and self.groups.get(name) is group:
+                pending = False
+                self.owner.handle(Reduced(name, error))
+
+        def run() -> None:
+            error = ""
+            try:
+                if group.handle is None:
+                    store = dist.PrefixStore(str(name), dist.TCPStore(*request.store, timeout=timeout))
+                    group.handle = self.backend.create(store, request.rank, request.size, timeout)
+                if self.groups.get(name) is group:
+                    self.backend.sum(group.handle, request.data)
+            except Exception as raised:  # backends raise errors of many classes
+                error = f"{type(raised).__name__}: {raised}".splitlines()[0]
+            with self.reactor.locked():
+                cancel_timer()
+                self.reactor.guarded(lambda: report(error))
+            self.reactor.wake()
+
+        too_late = f"it has not ended within the run's timeout of {request.timeout:g} s"
+        cancel_timer = self.reactor.call_later(request.timeout, lambda: report(too_late))
+        self._start(run)
+
+    def keep(self, names: Collection[int]) -> None:
+        """Abort and close all groups except those with these ``names``."""
+        closed = [self.groups.pop(name) for name in list(self.groups) if name not in names]
+
+        def abort() -> None:
+            while closed:  # this thread also drops them, because that may block too
+                with contextlib.suppress(AttributeError, RuntimeError):  # it was not formed, or has failed already
+                    closed.pop().handle.abort()
+
+        if closed:
+            self._start(abort)
+
+    def close(self) -> None:
+        """Close all groups and the store."""
+        self.keep(())
+        self.store = None
+
+    def _start(self, call: Callable[[], None]) -> None:
+        thread = threading.Thread(target=call, name="offbeat's all-reduce", daemon=True)
+        self.threads[:] = [*(other for other in self.threads if other.is_alive()), thread]
+        thread.start()
+
+
+def join(threads: Collection[threading.Thread], seconds: float) -> None:
+    """Wait at most ``seconds`` for ``threads``. One that returns from a backend while Python exits aborts the process."""
+    end = time.monotonic() + seconds
+    for thread in threads:
+        thread.join(max(0.0, end - time.monotonic()))

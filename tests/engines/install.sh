@@ -1,0 +1,6 @@
+#!/bin/sh
+# Installs the programs that `make test-engines` needs, on Debian or Ubuntu. Needs root.
+set -eu
+export DEBIAN_FRONTEND=noninteractive
+apt-get update -qq
+apt-get install -qq --yes --no-install-recommends slurmctld slurmd slurm-client munge openmpi-bin mpich iproute2 tini

@@ -1,0 +1,230 @@
+"""Averages in process groups, and gradients that are copied during the backward pass.
+
+These tests use gloo and the fake device. With ``OFFBEAT_DEVICE=cuda``, those about devices use NCCL and real streams.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from copy import copy
+from dataclasses import replace
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import fake_device
+import pytest
+import torch
+from conftest import matrix_except, same
+from crew import ServerThread, make_logger, wait_until
+from peers import (
+    PROBLEM,
+    Run,
+    cut_connection,
+    start_later,
+    start_run,
+    take_gradients,
+    train_all,
+)
+from test_devices import DEVICE, DEVICE_NAME, data, net, vector
+from torch import Tensor, nn
+
+import offbeat as ob
+from offbeat.names import read
+from offbeat.runtime.driver import train
+from offbeat.runtime.entry import enter
+from offbeat.runtime.io.collectives import Backend, Gloo, Nccl
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.rendezvous import Rendezvous
+
+__all__ = ["start_run"]  # a fixture
+FALLBACK = "go through main memory"
+METHODS = [
+    ob.AllReduce(),
+    ob.SlowMo(ob.SGP(), period=2),
+    ob.LocalSGD(period=2),
+    ob.DiLoCo(period=2),
+    ob.HierarchicalSGD(),
+]
+
+
+@pytest.fixture
+def sums(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Lets peers use gloo, also on the fake device. The list gets the size of the group of each completed all-reduce."""
+    sizes = []
+
+    def counted(backend: Backend, group: Any, data: Tensor) -> None:
+        Backend.sum(backend, group, fake_device._on_host(data) if data.device.type == fake_device.NAME else data)
+        sizes.append(group.size())
+
+    monkeypatch.setenv("OFFBEAT_BACKEND", "gloo")
+    for backend in (Gloo, Nccl):
+        monkeypatch.setattr(backend, "sum", counted)
+    return sizes
+
+
+def warnings(run: Run) -> list[str]:
+    return [line for line in run.log_lines if FALLBACK in line]
+
+
+@pytest.mark.parametrize("method", matrix_except(METHODS, *METHODS[:2]), ids=lambda method: method.name)
+def test_groups_are_formed_again_when_members_leave_and_join(
+    method: ob.Method, start_run: Callable[..., Run], sums: list[int]
+) -> None:
+    """The first member, which has the store, is the one that leaves."""
+    run = start_run(method, 3, 200, timeout=60.0)
+    for worker, act in enumerate((take_gradients(8), take_gradients(200, True), take_gradients(200, True))):
+        run.start_worker(worker, act)
+    start_later(lambda driver: train(driver, PROBLEM), 60, run, 0)
+    x, trace = run.wait()
+    assert (len(trace), set(sums), warnings(run)) == (200, {2, 3}, [])
+    assert same(x, ob.rerun(trace).x)
+
+
+def test_a_member_that_is_lost_inside_an_all_reduce_holds_up_no_other(
+    start_run: Callable[..., Run], sums: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its sockets stay open, and the time-out is longer than the test: only the coordinator can end the others' wait."""
+    run, summed, drivers, once = start_run(ob.AllReduce(), 3, 90, timeout=1000.0), Gloo.sum, {}, threading.Lock()
+
+    def lose_the_last(backend: Backend, group: Any, data: Tensor) -> None:
+        if group.rank() == 2 and len(sums) > 9 and once.acquire(blocking=False):
+            cut_connection(drivers[2])
+            wait_until(lambda: run.host.machine.leases.used > 60, "steps of the others")
+        else:
+            summed(backend, group, data)
+
+    monkeypatch.setattr(Gloo, "sum", lose_the_last)
+    for worker in range(3):
+        run.start_worker(worker, lambda driver: train(drivers.setdefault(driver.terms.worker, driver), PROBLEM))
+    _, trace = run.wait()
+    assert [incident.worker for incident in trace.incidents if incident.what == "crashed"] == [2]
+    assert (len(trace), warnings(run)) == (90, [])
+
+
+@pytest.mark.parametrize(("fault", "reason"), [("raises", "RuntimeError: no route"), ("hangs", "timeout of 5 s")])
+def test_all_members_fall_back_to_messages_if_the_backend_fails_at_one(
+    fault: str, reason: str, start_run: Callable[..., Run], sums: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, summed = start_run(ob.AllReduce(), 2, 20), Gloo.sum
+
+    def fail(backend: Backend, group: Any, data: Tensor) -> None:
+        summed(backend, group, data)
+        data.fill_(torch.nan)
+        if group.rank():
+            wait_until(lambda: fault == "raises" or warnings(run), "the time-out")
+            raise RuntimeError("no route")
+
+    monkeypatch.setattr(Gloo, "sum", fail)
+    x, trace = train_all(run)
+    assert same(x, ob.rerun(trace).x)
+    assert sorted(reason in line for line in warnings(run)) == [False, True]
+    assert len(sums) == 2
+
+
+@pytest.mark.parametrize(("backend", "reason"), [("gloo", "share a GPU"), ("", "workers [1] do not use gloo")])
+def test_members_that_cannot_form_a_process_group_say_why(
+    backend: str, reason: str, start_run: Callable[..., Run], sums: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Gloo, "exclusive", "the only GPU")
+    run = start_run(ob.AllReduce(), 2, 20)
+    other = copy(run)
+    other.rendezvous = replace(run.rendezvous, backend=backend)
+    for worker, place in enumerate((run, other)):
+        place.start_worker(worker, lambda driver: train(driver, PROBLEM))
+    assert (len(run.wait()[1]), sums) == (20, [])
+    assert reason in warnings(run)[0]
+
+
+def test_a_backend_that_cannot_be_used_is_refused(start_run: Callable[..., Run]) -> None:
+    with pytest.raises(ValueError, match="OFFBEAT_BACKEND = 'mpi': must be nccl or gloo"):
+        Rendezvous.read({"OFFBEAT_BACKEND": "mpi"})
+    for backend, tls, reason in (("nccl", False, "the model is on cpu"), ("gloo", True, "does not encrypt")):
+        run = start_run(ob.AllReduce(), 1, 2, tls=tls)
+        run.rendezvous = replace(run.rendezvous, backend=backend)
+        with pytest.raises(ValueError, match=reason):
+            run.enter(0)
+    lines: list[str] = []
+    enter(Rendezvous(backend="gloo"), PROBLEM.x0(), ob.ASGD(), {}, read, make_logger(lines))
+    assert lines == ["OFFBEAT_BACKEND = 'gloo' has no effect: asgd takes no averages"]
+
+
+@pytest.mark.parametrize("before", [None, "1"])
+def test_the_error_handling_of_a_scripts_own_nccl_groups_stays(
+    before: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def group(*arguments: Any) -> str:
+        return os.environ[Nccl.ERROR_HANDLING]
+
+    group.Options = lambda: SimpleNamespace(config=SimpleNamespace())
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", group, raising=False)
+    monkeypatch.setattr(os, "environ", {Nccl.ERROR_HANDLING: before} if before else {})
+    assert object.__new__(Nccl).create(None, 0, 2, timedelta(seconds=1)) == Nccl.CLEAN_UP_ONLY
+    assert os.environ.get(Nccl.ERROR_HANDLING) == before
+
+
+# ---------------------------------------------------------------- on a device
+
+
+@pytest.mark.skipif(
+    bool(DEVICE_NAME) and torch.cuda.device_count() < 2, reason="NCCL needs a GPU for each of two workers"
+)
+def test_averages_copy_no_vector_to_the_host(start_run: Callable[..., Run], sums: list[int]) -> None:
+    """Only the models that the coordinator sends and requests are copied."""
+    d, steps = 10_000, 40
+
+    def trained(backend: str) -> tuple[Tensor, float]:
+        run, before = start_run(ob.AllReduce(), 2, None, timeout=60.0, every=1000.0), fake_device.copies["numbers"]
+
+        def work(worker: int) -> None:
+            x = torch.ones(d, device=torch.device("cuda", worker) if DEVICE_NAME else DEVICE)
+            driver = enter(replace(run.rendezvous, worker=worker, backend=backend), x, None, {}, read, make_logger())
+            for _ in range(steps):
+                driver.step(driver.x + worker, 0.0)
+            driver.leave(True)
+
+        for worker in range(2):
+            run.start_thread(work, worker)
+        return run.wait()[0], (fake_device.copies["numbers"] - before) / (2 * steps * d)
+
+    (x, copies), (expected, by_messages) = trained("nccl" if DEVICE_NAME else "gloo"), trained("")
+    assert torch.equal(x, expected)
+    assert len(sums) == 2 * steps
+    assert DEVICE_NAME or copies < 1 < 2 <= by_messages
+
+
+@pytest.mark.parametrize("transport", ["shared", "tcp"])
+def test_gradients_that_are_copied_early_give_the_same_model(
+    transport: str,
+    serve: Callable[..., ServerThread],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The script accumulates, uses a parameter only now and then, loses its connection, and changes some gradients."""
+    changed = {4, 10, 11, 12}
+
+    def trained(early: str) -> tuple[Tensor, list[int]]:
+        monkeypatch.setenv("OFFBEAT_EARLY_COPY", early)
+        run, model = serve(RunConfig(ob.DanaZero(0.05), transport=transport), folder=early), net(DEVICE)
+        model.rare, on_host = nn.Parameter(torch.ones(2).double().to(DEVICE)), []
+        with ob.Replica(model, rendezvous=run.rendezvous(0)) as replica:
+            step = replica.worker.step
+            replica.worker.step = lambda g, loss: (on_host.append(g.is_cpu), step(g, loss))
+            for k in range(15):
+                for part in range(2):
+                    x, y = data(DEVICE, k, part)
+                    (nn.functional.cross_entropy(model(x), y) + (model.rare.sum() if k % 2 else 0)).backward()
+                if k in changed:
+                    model[0].weight.grad.data.mul_(0.5)  # this changes no version of a tensor
+                if k == 7:
+                    with replica.worker.exchange.network.locked():
+                        replica.worker.exchange.shards[0].host.link.abort()
+                replica.step()
+        return vector(model), [k for k, was in enumerate(on_host) if was]
+
+    (x, early_steps), (expected, none) = trained("1"), trained("0")
+    assert torch.equal(x, expected)
+    assert (early_steps, none) == ([1, 2, 3, 5, 6, 7, 8, 9], [])
+    assert caplog.text.count("OFFBEAT_EARLY_COPY is off from now on") == 1
