@@ -260,6 +260,15 @@ def test_an_interrupted_comparison_keeps_finished_runs(
     assert errors.splitlines()[-1] == "offbeat: interrupted"
     assert len(Comparison.read("x").cells) == 2
 
+    monkeypatch.setattr(ob.tasks.Quadratic, "grad", grad)
+    monkeypatch.setattr(ob.Trace, "write", write)
+    assert cli.main([*argv, "--warmup", "0.5", "--resume", "--out", "x"]) == 2
+    assert "x holds a comparison with warmup = " in capsys.readouterr().err
+    for done_now in (1, 0):
+        assert cli.main([*argv, "--resume", "--out", "x"]) == 0
+        assert capsys.readouterr().err.count("of 3 runs") == done_now
+    assert [cell.key.seed for cell in Comparison.read("x").cells] == [0, 1, 2]
+
 
 @pytest.mark.skipif(os.name != "posix", reason="needs process groups")
 def test_ctrl_c_ends_all_processes_and_keeps_finished_runs() -> None:

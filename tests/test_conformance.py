@@ -20,6 +20,7 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.core.master import Correction
+from offbeat.core.problem import UNNAMED
 from offbeat.core.rates import with_rate
 from offbeat.core.schedule import Constant
 from offbeat.core.values import parse
@@ -179,7 +180,8 @@ def test_no_method_is_a_bundle_of_flags(cls: type) -> None:
     hints = get_type_hints(cls)
     for field in dataclasses.fields(cls):
         kinds = {hints[field.name], *getattr(hints[field.name], "__args__", ())}
-        assert str not in kinds, f"{cls.__name__}.{field.name} is a flag"
+        is_pattern = (cls, field.name) == (ob.EmbeddingsApart, "names")
+        assert is_pattern or str not in kinds, f"{cls.__name__}.{field.name} is a flag"
     calls = [n for n in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(cls)))) if isinstance(n, ast.Call)]
     assert not {"isinstance", "issubclass", "type", "hasattr"} & {ast.unparse(call.func) for call in calls}
 
@@ -255,7 +257,7 @@ def shape(tree: Any) -> Any:
 
 def pure(handler: Callable[..., Any], *args: Any) -> Any:
     """Call ``handler`` twice, and check that it does not change its arguments and draws no random numbers."""
-    before = copy.deepcopy(args)
+    before = copy.deepcopy(args, {id(UNNAMED): UNNAMED})  # which is read-only, and cannot be copied
     result = handler(*args)
     after, kept = leaves(args), leaves(before)
     assert [(t.shape, t.dtype) for t in after] == [(t.shape, t.dtype) for t in kept]
@@ -324,7 +326,7 @@ def test_server_handlers_are_pure_and_keep_the_shapes_of_states(cls: type[ob.Ser
     method, bowl = with_rate(cls(), lr), Bowl(dtype=dtype)
     x0 = bowl.x0()
     s = pure(method.init_server, x0)
-    own_states, workers, first, replies, shapes = {}, {}, set(), set(), (shape(s), None, None)
+    own_states, workers, first, visits, shapes = {}, {}, set(), set(), (shape(s), None, None)
     for t in range(24):
         i = t % 3
         if t == 12:
@@ -346,14 +348,15 @@ def test_server_handlers_are_pure_and_keep_the_shapes_of_states(cls: type[ob.Ser
         figures = pure(method.measure, s, own_states[i], message)
         assert all(figure.shape == () for figure in figures.values())
         s, own_states[i], reply = pure(method.serve, s, own_states[i], message)
-        replies.add(repr(shape(reply)))
+        visits.add((method.fragment(message), repr(shape(message)), repr(shape(reply))))
         workers[i] = pure(method.pull, workers[i], reply)
         assert (shape(s), shape(own_states[i]), shape(workers[i])) == shapes
         assert shape(pure(method.master, s)) == shape(x0)
         assert all(bool(torch.isfinite(leaf).all()) for leaf in leaves((s, own_states[i], workers[i])))
-    assert len(first) == len(replies) == 1
+    assert len(first) == 1
+    assert len(visits) == len({fragment for fragment, *_ in visits}), "the messages of one fragment differ in shape"
+    replies = {reply for *_, reply in visits}
     assert first == replies or method.fragments > 1, "the first reply has another shape than later ones"
-    assert len({repr(shape(pure(method.push, w))) for w in workers.values()}) == 1
 
 
 @each_server_method

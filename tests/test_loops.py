@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 import offbeat as ob
 from offbeat.core.protocol import Ask, Collect, Gradient, Node, loop
 from offbeat.core.server import ParameterServer
-from offbeat.replica import replica as making
+from offbeat.replica import joining
 from offbeat.runtime.protocol.leases import COUNTED
 from offbeat.tasks.flat import Flat
 
@@ -339,7 +339,7 @@ def test_a_restarted_worker_continues_where_the_run_is(serve: Serve) -> None:
     begun = batches(first, stop=4)
     assert len(begun) == 4
     first.worker.exchange._disconnect()  # as SIGKILL does
-    making._replicas.clear()
+    joining._replicas.clear()
     second = ob.Replica(net(), rendezvous=run.rendezvous(0))
     rest = batches(second)
     assert len(rest) == 1

@@ -986,3 +986,10 @@ def test_multi30k_has_its_published_content():
     x = task.x0()
     assert x.numel() == 2_766_592
     assert task.grad(x, 0, 0)[1].item() == pytest.approx(math.log(8018), abs=0.3)
+
+
+def test_a_smaller_vocabulary_has_the_most_frequent_words() -> None:
+    texts = torch.tensor([[3, 2, 3, 0, 3, 0], [2, 3, 1, 0, 0, 2]], dtype=torch.int32)
+    small = language.most_frequent(language.Corpus(("<eos>", "<unk>", "rare", "the"), *texts, {}), 3)
+    assert " ".join(small.vocabulary[k] for k in small.test) == "<unk> the <unk> <eos> <eos> <unk>"
+    assert small.train.max() == 2

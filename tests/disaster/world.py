@@ -20,7 +20,7 @@ import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 from torch import Tensor
 
-from offbeat.runtime.protocol.events import AllReduce, Closed, DeadlinePassed, Event, Opened, Received, Reduced
+from offbeat.runtime.protocol.events import Closed, DeadlinePassed, Event, GroupSum, GroupSummed, Opened, Received
 from offbeat.runtime.protocol.fields import Endpoint
 from offbeat.runtime.protocol.frames import Corrupt, Frame, Heartbeat, Refused, decode, encode
 
@@ -168,22 +168,22 @@ class Collectives:
         self.endpoint = Endpoint("nccl", next(self.world.ports), process.address)
         self.calls: dict[int, int] = {}  # of each open group
 
-    def all_reduce(self, request: AllReduce) -> None:
+    def all_reduce(self, request: GroupSum) -> None:
         call = self.calls[request.group] = self.calls.get(request.group, 0) + 1
         parts = self.world.all_reduces.setdefault((request.store, request.group, call), {})
         parts[request.rank] = request.data.clone()
         request.data.fill_(math.nan)
         self.world.at(self.world.now, self._poll, request, parts, self.world.now + request.timeout)
 
-    def _poll(self, request: AllReduce, parts: dict[int, Tensor], deadline: float) -> None:
+    def _poll(self, request: GroupSum, parts: dict[int, Tensor], deadline: float) -> None:
         world = self.world
         if request.group not in self.calls:
             return
         if world.now > deadline or world.rng.random() < 0.02:
-            self.process.handle(self.owner, Reduced(request.group, "a simulated failure"))
+            self.process.handle(self.owner, GroupSummed(request.group, "a simulated failure"))
         elif len(parts) == request.size:
             request.data.copy_(sum(parts[rank] for rank in range(request.size)))
-            self.process.handle(self.owner, Reduced(request.group))
+            self.process.handle(self.owner, GroupSummed(request.group))
         else:
             world.at(world.now + 0.3 + world.random_delay(), self._poll, request, parts, deadline)
 

@@ -215,12 +215,17 @@ class Compare(Command):
     auto: measure which number is the fastest for each number of workers, and print it."""
     out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/compare-TASK)")] = None
     """The folder for results, traces and page."""
+    resume: bool = False
+    """Keep the runs that an interrupted comparison of the same grid has written, and do only the others."""
+    imports: ModuleNames = ()
+    """Modules with methods and other classes of your own, such as mypackage.methods."""
 
     def __post_init__(self) -> None:
         require(self, "jobs", self.jobs is None or self.jobs >= 1, "must be at least 1")
 
     @classmethod
     def defaults(cls, argv: Sequence[str]) -> Self:
+        load(words_after(argv, "--import"))
         preset = preset_of(value_of(argv, "--preset", ""))
         cluster = preset() if preset else None
         settings = {n: getattr(cluster, n) for n in ("speed", "network", "faults")} if cluster else {}
@@ -232,12 +237,12 @@ class Compare(Command):
             grid = replace(self.grid, task=self.data)
             header = {"command": command_line(argv), **grid.header()}
             default = Path("runs") / f"compare-{self.task}"
-            folder = writable(choose(self.out, default, same=_same_command(argv), cure=CURE))
+            folder = writable(choose(self.out, default, self.resume, _same_command(argv), CURE))
+            comparison = Comparison(header, _finished_cells(folder, header) if self.resume else [])
             where = None if self.on == "here" else executor()
-        comparison = Comparison(header, [])
-        keys = grid.keys
+        keys, kept = grid.keys, {cell.key for cell in comparison.cells}
         try:
-            with progress(len(keys) * grid.gradients) as show_progress:
+            with progress((len(keys) - len(kept)) * grid.gradients) as show_progress:
 
                 def watch(cell: Cell) -> None:
                     nonlocal comparison
@@ -247,14 +252,16 @@ class Compare(Command):
                     larger.write(folder, [cell])
                     comparison = larger  # only now, because an interruption may prevent the write
                     ended = f"{cell.key}: {outcome(cell.figures, cell.failure)}"
-                    show_progress(len(cells) * grid.gradients, f", {len(cells)} of {len(keys)} runs; {ended}")
+                    gradients = (len(cells) - len(kept)) * grid.gradients
+                    show_progress(gradients, f", {len(cells)} of {len(keys)} runs; {ended}")
 
-                compare(grid, jobs=self.jobs, batched=self.batched, watch=watch, executor=where)
+                compare(grid, jobs=self.jobs, batched=self.batched, watch=watch, done=kept, executor=where)
         finally:
             cells = comparison.cells
             if 0 < len(cells) < len(keys):
                 err.print(
-                    f"{len(cells)} of {len(keys)} runs are kept: offbeat report {shown(shlex.quote(str(folder)))}"
+                    f"{len(cells)} of {len(keys)} runs are kept: offbeat report {shown(shlex.quote(str(folder)))} "
+                    "shows them, and --resume adds the others"
                 )
         titles, *lines = comparison.table()
         out.print(table(titles, lines))
@@ -317,6 +324,20 @@ class Report(Command):
 def kind(cls: type[Method]) -> str:
     kinds = (ServerMethod, GossipMethod, PeriodicMethod)
     return next((k.__name__.removesuffix("Method").lower() for k in kinds if issubclass(cls, k)), "")
+
+
+def _finished_cells(folder: Path, header: dict[str, Any]) -> list[Cell]:
+    """The cells in ``folder``. Raises ``ValueError`` if it holds anything else than the comparison of ``header``."""
+    if not (folder / "comparison.json").exists():
+        choose(folder, folder, cure=CURE)
+        return []
+    earlier = Comparison.read(folder)
+    for name, value in json.loads(dumps(header)).items():
+        if name != "command" and earlier.header.get(name) != value:
+            raise ValueError(
+                f"{folder} holds a comparison with {name} = {earlier.header.get(name)}, not {value}: {CURE}"
+            )
+    return list(earlier.cells)
 
 
 def _same_command(argv: Sequence[str]) -> Callable[[Path], bool]:

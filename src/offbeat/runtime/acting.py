@@ -8,11 +8,11 @@ from typing import Any
 
 from .io.network import ProcessNetwork
 from .protocol.events import (
-    AllReduce,
     Close,
     Connect,
     Effect,
     Event,
+    GroupSum,
     KeepGroups,
     Link,
     Log,
@@ -69,7 +69,7 @@ class Actor:
                     self.network.dial(address, name, self, key)
                 case Log(text, level):
                     self.log.log(level, text)
-                case AllReduce() if self.collectives is not None:
+                case GroupSum() if self.collectives is not None:
                     self.collectives.all_reduce(effect)
                 case KeepGroups(groups) if self.collectives is not None:
                     self.collectives.keep(groups)

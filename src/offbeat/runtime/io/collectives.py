@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..protocol.events import AllReduce, Reduced
+from ..protocol.events import GroupSum, GroupSummed
 from ..protocol.fields import Endpoint
 from .reactor import Owner, Reactor
 
@@ -96,7 +96,7 @@ class _Group:
 
 
 class Collectives:
-    """The process groups of one incarnation of a peer. Each `all_reduce` ends with one `Reduced` for ``owner``, unless
+    """The process groups of one incarnation of a peer. Each `all_reduce` ends with one `GroupSummed` for ``owner``, unless
     its group is closed before.
 
     ``sock`` is a listening socket for the store in which the members of a group find each other. All methods are called
@@ -121,7 +121,7 @@ class Collectives:
         self.endpoint = Endpoint(name, port, self.backend.exclusive)
         self.groups: dict[int, _Group] = {}
 
-    def all_reduce(self, request: AllReduce) -> None:
+    def all_reduce(self, request: GroupSum) -> None:
         """Start an all-reduce. The first one of a group forms it."""
         group, timeout = self.groups.setdefault(request.group, _Group()), timedelta(seconds=request.timeout)
         name, pending = request.group, True
@@ -130,7 +130,7 @@ class Collectives:
             nonlocal pending
             if pending and self.groups.get(name) is group:
                 pending = False
-                self.owner.handle(Reduced(name, error))
+                self.owner.handle(GroupSummed(name, error))
 
         def run() -> None:
             error = ""
@@ -166,7 +166,8 @@ class Collectives:
     def close(self) -> None:
         """Close all groups and the store."""
         self.keep(())
-        self.store = None
+        stores, self.store = [self.store], None
+        self._start(stores.clear)  # dropping it waits for its server
 
     def _start(self, call: Callable[[], None]) -> None:
         thread = threading.Thread(target=call, name="offbeat's all-reduce", daemon=True)

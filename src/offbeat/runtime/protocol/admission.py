@@ -170,12 +170,11 @@ class Admission:
         return next(i for i in range(len(taken) + 1) if i not in taken)
 
     def content(self) -> dict[str, Any]:
-        """The entries of a snapshot that `resume` reads."""
+        """What the workers have in common, as entries of a snapshot."""
         return {
             "method": repr(self.method),
             "default": self.default,
             "problem": self.problem,
-            "seed": self.config.seed,
             "layout": [tuple(entry) for entry in self.layout],
             "parameters": self.parameters,
             "whole": self.whole,

@@ -70,15 +70,15 @@ class DeadlinePassed:
 
 
 @dataclass(frozen=True, slots=True)
-class Reduced:
-    """The `AllReduce` of this ``group`` has ended."""
+class GroupSummed:
+    """The `GroupSum` of this ``group`` has ended."""
 
     group: int
     error: str = ""
     """Why it has failed; empty: its data are the sum now."""
 
 
-Event = Opened | Received | PartReceived | Closed | DeadlinePassed | Reduced
+Event = Opened | Received | PartReceived | Closed | DeadlinePassed | GroupSummed
 
 # effects
 
@@ -139,8 +139,8 @@ class Save:
 
 
 @dataclass(frozen=True, slots=True)
-class AllReduce:
-    """Replace ``data`` [n] by its sum over a process group. A `Reduced` follows within ``timeout`` seconds."""
+class GroupSum:
+    """Replace ``data`` [n] by its sum over a process group. A `GroupSummed` follows within ``timeout`` seconds."""
 
     group: int
     rank: int
@@ -153,9 +153,9 @@ class AllReduce:
 
 @dataclass(frozen=True, slots=True)
 class KeepGroups:
-    """Close all process groups except these. No `Reduced` follows for a closed one."""
+    """Close all process groups except these. No `GroupSummed` follows for a closed one."""
 
     groups: frozenset[int]
 
 
-Effect = Connect | ShareMemory | Transmit | Close | Log | Record | Save | AllReduce | KeepGroups
+Effect = Connect | ShareMemory | Transmit | Close | Log | Record | Save | GroupSum | KeepGroups

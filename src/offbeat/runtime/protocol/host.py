@@ -461,6 +461,7 @@ class HostMachine(Recording, ABC):
         """All of a snapshot except the model, which `content` adds."""
         return {
             **self.admission.content(),
+            "seed": self.config.seed,
             "buffers": dict(self.model_state.changed),
             "seconds": self.seconds,
             "incarnation": self.incarnation,

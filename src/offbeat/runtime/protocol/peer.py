@@ -26,7 +26,7 @@ from ...core.gossip import GossipMethod
 from ...core.method import Message, Method
 from ...core.protocol import Ask, Begin, Gradient, Loop, Node, Request, loop, take_back
 from . import frames as f
-from .events import Close, Closed, Effect, Event, Link, Log, Opened, PartReceived, Received, Reduced, Transmit
+from .events import Close, Closed, Effect, Event, GroupSummed, Link, Log, Opened, PartReceived, Received, Transmit
 from .leases import Grant, Lease, LeaseRequest
 from .outgoing import OutgoingMessages, PeerDiverged, Steps
 from .reduce import IncarnationLost, Reducer
@@ -360,8 +360,8 @@ class PeerMachine(OutgoingMessages):
         match event:
             case Opened(link, key, is_local):
                 self.delivery.on_opened(link, key, is_local)
-            case Reduced():
-                self.reducer.reduced = event
+            case GroupSummed():
+                self.reducer.summed = event
             case PartReceived(link):
                 if link is self.link:
                     self._last_received = self.now

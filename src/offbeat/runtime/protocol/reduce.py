@@ -22,7 +22,7 @@ from ...core.method import Message
 from ...core.tree import leaves, rebuild
 from . import frames as f
 from .delivery import Delivery
-from .events import AllReduce, KeepGroups, Log, Reduced
+from .events import GroupSum, GroupSummed, KeepGroups, Log
 from .wire import Form
 
 WHOLE_VECTOR_BYTES = 1 << 16
@@ -40,7 +40,7 @@ class CachedGroup:
     workers: tuple[int, ...]
     living: tuple[tuple[int, int], ...]  # the workers and their incarnations
     turn: int = 0  # parts that each member has sent to every other one
-    store: tuple[str, int] | None = None  # that of its process group (`AllReduce.store`); None: it has none
+    store: tuple[str, int] | None = None  # that of its process group (`GroupSum.store`); None: it has none
 
 
 class AverageResult(NamedTuple):
@@ -77,7 +77,7 @@ class Reducer:
         self.dropouts: set[int] = set()  # workers that left or were disconnected during the current average
         self.last: AverageResult | None = None  # kept for members that could not take this average
         self.info: f.PeerInfo | None = None  # this peer's own entry in the `PeerList`
-        self.reduced: Reduced | None = None  # the end of the current `AllReduce`
+        self.summed: GroupSummed | None = None  # the end of the current `GroupSum`
         self.warnings: set[str] = set()  # that are in the log
 
     def mean(self, message: Message, members: tuple[int, ...], round: int) -> Generator[None, None, AverageResult]:
@@ -251,8 +251,8 @@ class Reducer:
             return None
         yield from self._vote(group, True)
         total, size = data.clone(), len(group.workers)  # a failed all-reduce leaves partial sums
-        rank, self.reduced = group.workers.index(self.worker), None
-        self.delivery.emit(AllReduce(group.name, rank, size, group.store, total, self.delivery.timeout))
+        rank, self.summed = group.workers.index(self.worker), None
+        self.delivery.emit(GroupSum(group.name, rank, size, group.store, total, self.delivery.timeout))
         self.delivery.sent += 2 * (size - 1) * data.nbytes // size
         while (error := self._outcome(group)) is None:
             self._require_whole(group)
@@ -265,9 +265,9 @@ class Reducer:
         return None
 
     def _outcome(self, group: CachedGroup) -> str | None:
-        """Why the current `AllReduce` has failed; empty if it has succeeded here, and None while that is open."""
-        if self.reduced is not None and self.reduced.group == group.name:
-            return self.reduced.error
+        """Why the current `GroupSum` has failed; empty if it has succeeded here, and None while that is open."""
+        if self.summed is not None and self.summed.group == group.name:
+            return self.summed.error
         votes = self.parts.get((group.name, group.turn), {})
         return None if all(vote.all() for vote in votes.values()) else ELSEWHERE
 
