@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
@@ -28,7 +29,7 @@ from peers import (
     take_gradients,
     train_all,
 )
-from test_devices import DEVICE, DEVICE_NAME, data, net, vector
+from test_devices import DEVICE, DEVICE_NAME, SERVER, data, net, vector
 from torch import Tensor, nn
 
 import offbeat as ob
@@ -36,6 +37,7 @@ from offbeat.names import read
 from offbeat.runtime.driver import train
 from offbeat.runtime.entry import enter
 from offbeat.runtime.io.collectives import Backend, Gloo, Nccl
+from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 
@@ -55,8 +57,10 @@ def sums(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Lets peers use gloo, also on the fake device. The list gets the size of the group of each completed all-reduce."""
     sizes = []
 
-    def counted(backend: Backend, group: Any, data: Tensor) -> None:
-        Backend.sum(backend, group, fake_device._on_host(data) if data.device.type == fake_device.NAME else data)
+    def counted(backend: Backend, group: Any, data: Tensor, timeout: timedelta) -> None:
+        Backend.sum(
+            backend, group, fake_device._on_host(data) if data.device.type == fake_device.NAME else data, timeout
+        )
         sizes.append(group.size())
 
     monkeypatch.setenv("OFFBEAT_BACKEND", "gloo")
@@ -89,12 +93,12 @@ def test_a_member_that_is_lost_inside_an_all_reduce_holds_up_no_other(
     """Its sockets stay open, and the time-out is longer than the test: only the coordinator can end the others' wait."""
     run, summed, drivers, once = start_run(ob.AllReduce(), 3, 90, timeout=1000.0), Gloo.sum, {}, threading.Lock()
 
-    def lose_the_last(backend: Backend, group: Any, data: Tensor) -> None:
+    def lose_the_last(backend: Backend, group: Any, data: Tensor, timeout: timedelta) -> None:
         if group.rank() == 2 and len(sums) > 9 and once.acquire(blocking=False):
             cut_connection(drivers[2])
             wait_until(lambda: run.host.machine.leases.used > 60, "steps of the others")
         else:
-            summed(backend, group, data)
+            summed(backend, group, data, timeout)
 
     monkeypatch.setattr(Gloo, "sum", lose_the_last)
     for worker in range(3):
@@ -110,8 +114,8 @@ def test_all_members_fall_back_to_messages_if_the_backend_fails_at_one(
 ) -> None:
     run, summed = start_run(ob.AllReduce(), 2, 20), Gloo.sum
 
-    def fail(backend: Backend, group: Any, data: Tensor) -> None:
-        summed(backend, group, data)
+    def fail(backend: Backend, group: Any, data: Tensor, timeout: timedelta) -> None:
+        summed(backend, group, data, timeout)
         data.fill_(torch.nan)
         if group.rank():
             wait_until(lambda: fault == "raises" or warnings(run), "the time-out")
@@ -146,6 +150,8 @@ def test_a_backend_that_cannot_be_used_is_refused(start_run: Callable[..., Run])
         run.rendezvous = replace(run.rendezvous, backend=backend)
         with pytest.raises(ValueError, match=reason):
             run.enter(0)
+    with closing(ProcessNetwork("", 1.0)) as network, pytest.raises(ValueError, match="not work behind a router"):
+        network.collectives("gloo", torch.device("cpu"), "203.0.113.1", None)
     lines: list[str] = []
     enter(Rendezvous(backend="gloo"), PROBLEM.x0(), ob.ASGD(), {}, read, make_logger(lines))
     assert lines == ["OFFBEAT_BACKEND = 'gloo' has no effect: asgd takes no averages"]
@@ -161,7 +167,7 @@ def test_the_error_handling_of_a_scripts_own_nccl_groups_stays(
     group.Options = lambda: SimpleNamespace(config=SimpleNamespace())
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", group, raising=False)
     monkeypatch.setattr(os, "environ", {Nccl.ERROR_HANDLING: before} if before else {})
-    assert object.__new__(Nccl).create(None, 0, 2, timedelta(seconds=1)) == Nccl.CLEAN_UP_ONLY
+    assert object.__new__(Nccl).create(None, 0, 2, timedelta(seconds=1)) == Nccl.NO_HANDLING
     assert os.environ.get(Nccl.ERROR_HANDLING) == before
 
 
@@ -228,3 +234,19 @@ def test_gradients_that_are_copied_early_give_the_same_model(
     assert torch.equal(x, expected)
     assert (early_steps, none) == ([1, 2, 3, 5, 6, 7, 8, 9], [])
     assert caplog.text.count("OFFBEAT_EARLY_COPY is off from now on") == 1
+
+
+@pytest.mark.parametrize("cls", matrix_except(SERVER, ob.DanaSlim, ob.GapAware, ob.Overlap), ids=lambda cls: cls.name)
+def test_each_method_copies_early_or_says_that_it_does_not(
+    cls: type[ob.Method],
+    serve: Callable[..., ServerThread],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setenv("OFFBEAT_EARLY_COPY", "1")
+    model = net(DEVICE)
+    with ob.Replica(model, rendezvous=serve(RunConfig(cls())).rendezvous(0)) as replica:
+        for k in range(3):
+            model(data(DEVICE, k)[0]).square().mean().backward()
+            replica.step()
+        assert (replica._sync.early is None) == ("OFFBEAT_EARLY_COPY has no effect" in caplog.text)

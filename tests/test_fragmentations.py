@@ -223,3 +223,21 @@ def test_a_script_counts_tokens_and_is_told_if_that_has_no_effect(caplog: pytest
         replica.count(3)
         replica.count(3)
     assert caplog.text.count("has no effect") == 1
+
+
+@pytest.mark.parametrize("merge", [ob.WeightedMean(), ob.Radial()], ids=repr)
+def test_weights_do_not_overflow_in_half_precision_and_no_tokens_weigh_nothing(merge: Any) -> None:
+    method = decoupled(Contiguous(), 1, merge=merge, quorum=2, outer_lr=1.0, outer_momentum=0.0)
+    move = torch.full((70_000,), 0.25, dtype=torch.float16)
+    server = ParameterServer.start(method, 0 * move)
+    for worker in range(2):
+        server.join(worker)
+    for turn in (1, 2):  # learner 0 has few tokens in the first turn, and none in the second
+        server.visit(0, (-move, *torch.tensor([24 * turn, 0, 24], dtype=torch.float64)))
+        server.visit(1, (move, *torch.tensor([24 * turn, 0, 24_000 + 24 * turn], dtype=torch.float64)))
+        assert torch.equal(server.x(), -turn * move)
+
+
+def test_a_model_that_only_takes_time_has_equal_fragments() -> None:
+    runs = [ob.simulate(decoupled(rule), ob.tasks.TimeOnly(), ob.Cluster(2), gradients=24) for rule in RULES]
+    assert len({run.summary()["megabytes"] for run in runs}) == 1

@@ -87,7 +87,7 @@ class HostActor:
         if restarted or resume:
             self.host.resume(restarted=not restarted)  # whether the workers are new too
         self.placed: set[int] = set()  # workers whose tasks have started
-        self.has_begun = restarted
+        self.has_begun, self.started = bool(restarted), time.monotonic()
         self.gauges = {name: Gauge(f"offbeat_{name}", f"{name} of the run") for name in ("gradients", "workers")}
         self.last_shown, self.stored_snapshot = 0.0, 0  # time of the last metrics, and last snapshot in the store
         self.thread = threading.Thread(target=self._run, daemon=True)
@@ -115,15 +115,16 @@ class HostActor:
         """The address at which workers join."""
         return self.address
 
-    def missing(self, worker: int, least: int) -> int:
-        """Record that the task of ``worker`` has started. Returns how many more must, before any of them trains."""
+    def may_begin(self, worker: int, least: int, patience: float) -> bool:
+        """Record that the task of ``worker`` has started. Returns whether at least ``least`` have.
+
+        Raises ``RuntimeError``, for all workers, if they have not within ``patience`` seconds after this actor.
+        """
+        if not self.has_begun and time.monotonic() > self.started + patience:
+            raise RuntimeError(f"the cluster had room for {len(self.placed)} of {least} workers within {patience:g} s")
         self.placed.add(worker)
         self.has_begun |= len(self.placed) >= least
-        return 0 if self.has_begun else least - len(self.placed)
-
-    def withdraw(self, worker: int) -> None:
-        """Record that ``worker`` no longer waits for others. The next task may get its room."""
-        self.placed.discard(worker)
+        return self.has_begun
 
     def status(self) -> dict[str, Any]:
         """The state of the run: see `Host.status`."""
@@ -305,13 +306,7 @@ def _work(
     """Run one worker. It leaves the run at the end of this function, because Ray reuses the process."""
     for module in imports:
         importlib.import_module(module)
-    end = time.monotonic() + patience
-    while least > 1 and (missing := ray.get(host.missing.remote(number, least), timeout=patience)):
-        if time.monotonic() > end:
-            ray.get(host.withdraw.remote(number), timeout=patience)
-            raise RuntimeError(
-                f"the cluster had room for only {least - missing} of {least} workers within {patience:g} s"
-            )
+    while least > 1 and not ray.get(host.may_begin.remote(number, least, patience), timeout=patience):
         time.sleep(0.2)
     with joined_run(host, token, number, method, patience):
         return train()

@@ -121,7 +121,7 @@ class Fragments(Fragmentation):
 
     def join_shares(self, shares: Sequence[Tensor]) -> Tensor:
         """The vector [d] of which each server has a `share`, in new memory."""
-        parts = [share.split(self.of_share(i, len(shares)).sizes) for i, share in enumerate(shares)]  # type: ignore[no-untyped-call]
+        parts = [torch.split(share, self.of_share(i, len(shares)).sizes) for i, share in enumerate(shares)]
         return self.join([torch.cat(slices) for slices in zip(*parts, strict=True)])
 
     @cached_property

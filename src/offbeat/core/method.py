@@ -48,7 +48,7 @@ class Method(ABC):
         """Raise ``ValueError`` if the method cannot run with ``n`` workers."""
 
     def for_model(self, d: int, shapes: Shapes) -> Self:
-        """The method as engines run it on a model [d] with tensors of ``shapes``. Raises ``ValueError`` if it cannot."""
+        """The method for a model [d] with tensors of ``shapes``. Raises ``ValueError`` if they do not suit it."""
         return self
 
     def moved(self, w: Any, x: Tensor, begins: bool) -> Any | None:

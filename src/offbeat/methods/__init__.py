@@ -15,7 +15,7 @@ from ..core.values import concrete_subclasses, unknown
 
 
 def _discover() -> dict[str, type]:
-    """Every public, concrete method, or part of one such as a merge, that a module of this folder defines, by class name."""
+    """Every public, concrete method or part of one, such as a merge, that this folder defines, by class name."""
     found: dict[str, type] = {}
     for info in sorted(pkgutil.iter_modules(__path__), key=lambda i: i.name):
         module = importlib.import_module(f"{__name__}.{info.name}")

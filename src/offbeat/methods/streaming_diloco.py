@@ -183,15 +183,16 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
 
     def begun(self, x: Tensor, sizes: Tensor) -> Any:
         """The state of a fragment that starts at ``x`` [d / P], and whose T tensors have ``sizes`` elements [T]."""
-        return Fragment(x, self.sgd().init(x), self.merge.begin(x, sizes))
+        wide = x.to(torch.promote_types(x.dtype, torch.float32))  # weighted sums overflow in half precision
+        return Fragment(x, self.sgd().init(x), self.merge.begin(wide, sizes))
 
     def offered(self, part: Any, delta: Tensor, weight: Tensor, late: bool) -> Any:
         """The state of a fragment after a move has arrived. ``late``: its learner has missed the last merge."""
-        return part._replace(offers=self.merge.add(part.offers, delta, weight))
+        return part._replace(offers=self.merge.add(part.offers, delta.to(part.offers.sum.dtype), weight))
 
     def merged(self, part: Any) -> Any:
         """The state of a fragment after the outer step with the moves that have arrived."""
-        sgd, x = self.sgd().step(part.sgd, part.x, self.merge.mean(part.offers))
+        sgd, x = self.sgd().step(part.sgd, part.x, self.merge.mean(part.offers).to(part.x.dtype))
         return Fragment(x, sgd, self.merge.clear(part.offers))
 
     def init_server(self, x: Tensor) -> Synchronizer:
@@ -217,7 +218,7 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
         taken = (step - own.steps[k]).clamp(min=1.0)  # another server may have let the learner in at an earlier step
         batch = (tokens - own.tokens[k]) / taken
         unit = torch.where(s.batch > 0, s.batch, batch)  # so that squares of millions of tokens do not overflow
-        weight = torch.where(batch > 0, taken * (batch / unit) ** 2, taken)
+        weight = torch.where(tokens > 0, taken * (batch / unit).clamp(min=1e-6) ** 2, taken)
         late = bool(s.merges[k] > own.merges[k])
         turn, waits = count(step) + k, count(step) + (not late)
         s = s._replace(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from ..core.method import GradientServer
 from ..log import WORKER
 from ..runtime.driver import Driver
 from ..runtime.rank_group import RankGroup
@@ -45,9 +46,9 @@ class ModelSync:
         self._joins = 0  # the worker's `joins` when its parameters were last written into the model
         self.early: EarlyCopy | None = None
         self._aimed = 0  # the worker's `joins` when `early` last got its memory
-        if copy_early and (worker.keeps_gradients or flat.held.is_cpu or ranks.size > 1):
+        if copy_early and (not _only_sends_gradients(worker) or flat.held.is_cpu or ranks.size > 1):
             WORKER.warning(
-                f"{VARIABLE} has no effect: it is for a worker with one GPU that sends gradients to a server"
+                f"{VARIABLE} has no effect: it is for a worker with one GPU that sends plain gradients to a server"
             )
         elif copy_early:
             self.early = EarlyCopy(flat)
@@ -121,3 +122,10 @@ class ModelSync:
                     "run has begun, and has its own"
                 )
             self.load()
+
+
+def _only_sends_gradients(worker: Driver) -> bool:
+    """Whether the worker computes nothing with a gradient, which may then be on another device than its state."""
+    kind = type(worker.terms.method)
+    unchanged = all(getattr(kind, name, None) is getattr(GradientServer, name) for name in ("local", "push", "pull"))
+    return unchanged and not worker.keeps_gradients

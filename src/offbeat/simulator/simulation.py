@@ -107,10 +107,11 @@ class Simulation:
         self.batched, self.threaded, self.watch = batched, threaded, watch
         self.x0 = problem.x0()
         size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
+        fitted = method if size else method.for_model(len(self.x0), shapes_of(problem))
         if size and isinstance(method, ServerMethod):
             self.x0 = self.x0.expand(1 if method.plain else 1024 * method.fragments)  # else messages have odd sizes
+            fitted = method.for_probe(len(self.x0))  # it has no tensors, so its fragments are equal
         scale = (size or self.x0.numel()) / self.x0.numel()
-        fitted = method.for_model(len(self.x0), shapes_of(problem))
         self.method = timing_only(fitted, self.x0) if size else fitted
         self.constant_gradient = GradientResult(torch.zeros_like(self.x0), 0.0) if size else None
 

@@ -1,12 +1,13 @@
 """All-reduce by NCCL or gloo, in process groups that are aborted and formed again when a member is lost.
 
-The groups are not registered with ``torch.distributed``, so they do not affect those of a script. Calls of a backend may
-block, so they run in threads of their own, while the reactor continues to send heartbeats and to notice lost members.
+The groups are not registered with ``torch.distributed``, so they do not affect those of a script. Calls of a backend
+may block, so they run in threads of their own, while the reactor sends heartbeats and notices lost members.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 import time
@@ -39,15 +40,17 @@ class Backend(ABC):
     def create(self, store: Any, rank: int, size: int, timeout: timedelta) -> Any:
         """A process group whose members find each other in ``store``."""
 
-    def sum(self, group: Any, data: Tensor) -> None:
+    def sum(self, group: Any, data: Tensor, timeout: timedelta) -> None:
         """Replace ``data`` [n] by the sum over the members of ``group``. It is complete when this returns."""
         if not data.is_cuda:
-            group.allreduce([data]).wait()
+            group.allreduce([data]).wait(timeout)
             return
-        with torch.cuda.device(self.device):
-            torch.cuda.synchronize()  # another thread has written ``data``, possibly on another stream
-            group.allreduce([data]).wait()
-            torch.cuda.current_stream().synchronize()  # `wait` has only made the stream wait
+        # a stream of its own, or an all-reduce that hangs would block the copies of all other threads
+        stream = torch.cuda.Stream(self.device)  # type: ignore[no-untyped-call]
+        with torch.cuda.device(self.device), torch.cuda.stream(stream):
+            torch.cuda.synchronize()  # another thread has written ``data``
+            group.allreduce([data]).wait(timeout)  # without a time-out, NCCL would neither wait nor raise its errors
+            stream.synchronize()
 
 
 class Gloo(Backend):
@@ -63,23 +66,24 @@ class Gloo(Backend):
 class Nccl(Backend):
     """Sums vectors on GPUs directly. Raises ``ValueError`` unless ``device`` is one, and NCCL can be aborted."""
 
-    ERROR_HANDLING, CLEAN_UP_ONLY = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "2"
+    ERROR_HANDLING, NO_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"
 
     def __init__(self, device: torch.device, address: str) -> None:
         super().__init__(device, address)
         if device.type != "cuda":
             raise ValueError(f"OFFBEAT_BACKEND = 'nccl', and the model is on {device}: move it to a GPU, or unset this")
-        if not dist.is_nccl_available() or torch.cuda.nccl.version() < (2, 26):  # type: ignore[no-untyped-call]
-            raise ValueError("OFFBEAT_BACKEND = 'nccl' needs NCCL 2.26 to survive a lost worker: install torch>=2.7")
+        if not dist.is_nccl_available() or torch.cuda.nccl.version() < (2, 27):  # type: ignore[no-untyped-call]
+            raise ValueError("OFFBEAT_BACKEND = 'nccl' needs NCCL 2.27 to survive a lost worker: install torch>=2.8")
         self.exclusive = str(torch.cuda.get_device_properties(device).uuid)
 
     def create(self, store: Any, rank: int, size: int, timeout: timedelta) -> Any:
         nccl = dist.ProcessGroupNCCL
         options = nccl.Options()
-        options.config.blocking = 0  # else a group cannot be aborted while it is formed
+        options.config.blocking = 0  # else forming a group with a dead member has no time-out
+        os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))
         options._timeout = 10 * timeout  # `Collectives` aborts it long before
         before = os.environ.get(self.ERROR_HANDLING)
-        os.environ[self.ERROR_HANDLING] = self.CLEAN_UP_ONLY  # by default, an error in a group ends the process
+        os.environ[self.ERROR_HANDLING] = self.NO_HANDLING  # by default, an error in a group ends the process
         try:
             return nccl(store, rank, size, options)
         finally:
@@ -96,8 +100,8 @@ class _Group:
 
 
 class Collectives:
-    """The process groups of one incarnation of a peer. Each `all_reduce` ends with one `GroupSummed` for ``owner``, unless
-    its group is closed before.
+    """The process groups of one incarnation of a peer. Each `all_reduce` ends with one `GroupSummed` for ``owner``,
+    unless its group is closed before.
 
     ``sock`` is a listening socket for the store in which the members of a group find each other. All methods are called
     under the lock of ``reactor``. Threads are added to ``threads``, which the process must join before it exits.
@@ -130,6 +134,8 @@ class Collectives:
             nonlocal pending
             if pending and self.groups.get(name) is group:
                 pending = False
+                if error:  # now, because the owner may need the device before it closes the group
+                    self.keep(self.groups.keys() - {name})
                 self.owner.handle(GroupSummed(name, error))
 
         def run() -> None:
@@ -139,7 +145,7 @@ class Collectives:
                     store = dist.PrefixStore(str(name), dist.TCPStore(*request.store, timeout=timeout))
                     group.handle = self.backend.create(store, request.rank, request.size, timeout)
                 if self.groups.get(name) is group:
-                    self.backend.sum(group.handle, request.data)
+                    self.backend.sum(group.handle, request.data, timeout)
             except Exception as raised:  # backends raise errors of many classes
                 error = f"{type(raised).__name__}: {raised}".splitlines()[0]
             with self.reactor.locked():
@@ -176,7 +182,7 @@ class Collectives:
 
 
 def join(threads: Collection[threading.Thread], seconds: float) -> None:
-    """Wait at most ``seconds`` for ``threads``. One that returns from a backend while Python exits aborts the process."""
+    """Wait at most ``seconds`` for ``threads``. One that leaves a backend during Python's exit would abort it."""
     end = time.monotonic() + seconds
     for thread in threads:
         thread.join(max(0.0, end - time.monotonic()))

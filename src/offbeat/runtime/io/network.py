@@ -183,7 +183,14 @@ class ProcessNetwork(Reactor):
         ``backend`` cannot be used."""
         if self.encrypted:
             raise ValueError(f"OFFBEAT_BACKEND = {backend!r}: it does not encrypt, and this run has TLS; unset it")
-        with listen(host) as sock:
+        try:
+            sock = listen(host)
+        except OSError:
+            raise ValueError(
+                f"OFFBEAT_BACKEND = {backend!r}: it does not work behind a router, and this machine cannot listen at "
+                f"its address {host}; unset it"
+            ) from None
+        with sock:
             return Collectives(self, owner, backend, device, sock, self._backend_threads)
 
     def close(self) -> None:

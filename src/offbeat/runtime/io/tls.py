@@ -40,8 +40,8 @@ def tls_context(accepts: bool) -> ssl.SSLContext:
         context.set_ciphers(CIPHERS)
     except ssl.SSLError:
         raise ValueError(
-            f"TLS needs one of the suites {CIPHERS.rpartition(':')[0]}, and {ssl.OPENSSL_VERSION} on this machine allows "
-            "none: encrypt the network instead, for example with WireGuard"
+            f"TLS needs one of the suites {CIPHERS.rpartition(':')[0]}, and {ssl.OPENSSL_VERSION} on this machine "
+            "allows none: encrypt the network instead, for example with WireGuard"
         ) from None
     if accepts and any(cipher["kea"] == "kx-dhe" for cipher in context.get_ciphers()):
         with tempfile.NamedTemporaryFile("w", suffix=".pem", delete=False) as file:

@@ -72,7 +72,8 @@ class Admission:
         if not hello.address and not isinstance(self.method, ServerMethod):
             raise OtherKind(self.method)
         dtype, parameters = DTYPES[hello.dtype], hello.parameters
-        layout = hello.layout if all(min(entry.shape, default=0) >= 0 for entry in hello.layout) else []
+        valid = all(len(shape) <= 64 and min(shape, default=0) >= 0 for _, shape in hello.layout)
+        layout = hello.layout if valid else []
         try:
             fragments = self._divide(parameters, layout)
         except ValueError as error:

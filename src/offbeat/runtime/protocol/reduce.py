@@ -4,8 +4,8 @@ A group lasts until its membership changes or a connection between its members b
 frame to the coordinator. A member without a group asks the coordinator. It then takes the average in a new group, or
 gets the result from a member that has it already. So all living members have the same mean.
 
-If all members have an `Endpoint`, a process group sums their vectors on their devices. They vote before it, so that none
-waits in the backend for a slow member, and after it, so that all use its result or none does.
+If all members have an `Endpoint`, a process group sums their vectors on their devices. They vote before it, so that
+none waits in the backend for a slow member, and after it, so that all use its result or none does.
 """
 
 from __future__ import annotations
