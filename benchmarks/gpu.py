@@ -11,7 +11,6 @@ import math
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 
 import torch
@@ -23,6 +22,7 @@ from offbeat.core.tree import leaves, rebuild
 from offbeat.kernels.handlers import Visits
 from offbeat.tasks import Supervised
 from offbeat.tasks.cifar import crop_and_flip
+from offbeat.tasks.recipe import OnDevice
 from offbeat.tasks.resnet import resnet20
 
 from . import runtime
@@ -174,8 +174,7 @@ def synchronize(device: torch.device) -> None:
 
 def train_fully() -> None:
     """Train for 160 epochs on the real images, and print time and accuracy."""
-    task = ob.tasks.Cifar10().build()
-    task = replace(task, model=partial(on_gpu, task.model))
+    task = OnDevice(ob.tasks.Cifar10()).build()
     gradients = EPOCHS * (IMAGES // task.batch)
     method = ob.methods.DanaZero(lr=ob.Warmup(5 * IMAGES // task.batch) * (0.1 / WORKERS), weight_decay=1e-4)
     start = time.perf_counter()
@@ -183,10 +182,6 @@ def train_fully() -> None:
     took = time.perf_counter() - start
     print(f"{torch.cuda.get_device_name()}: {took / 3600:.2f} h, {gradients * task.batch / took:,.0f} images/s")
     print(run.summary())
-
-
-def on_gpu(build) -> nn.Module:
-    return build().to("cuda")
 
 
 if __name__ == "__main__":

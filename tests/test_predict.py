@@ -15,6 +15,7 @@ from crew import ServerThread, run_workers
 import offbeat as ob
 from offbeat import cli
 from offbeat.predict import Fit, advise, calibrated, cluster_of, fit, predict
+from offbeat.predict.scaling_map import nearest_cell
 from offbeat.runtime import meter
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.recording import checked_load
@@ -498,3 +499,18 @@ def test_workers_that_have_left_are_counted() -> None:
     trace = simulate_trace(ob.methods.ASGD(0.01), CLUSTER, 100)
     trace.note(Incident(trace[-1].seconds, 0, "left"))
     assert fit(trace).workers == 2
+
+
+def test_advice_quotes_the_stored_result_of_the_nearest_cluster() -> None:
+    rows = json.loads((Path(__file__).parents[1] / "docs/evidence/scaling-laptop.json").read_text())["rows"]
+    fits = {
+        spread: fit(
+            ob.simulate(ob.ASGD(), ob.tasks.TimeOnly(1000), ob.Cluster(2, ob.Fixed(times)), gradients=400).trace
+        )
+        for spread, times in (("even machines", (1.0, 1.0)), ("uneven machines", (0.5, 1.5)))
+    }
+    for row in rows:
+        spread, cost = row["label"].partition("; ")[2].split(", messages ")
+        record = replace(fits[spread], network=ob.Network(bandwidth=4400 / float(cost)))
+        cell = nearest_cell(record, row["workers"] + 1)
+        assert cell == (spread, float(cost), row["workers"], round(row["values"][0], 1))

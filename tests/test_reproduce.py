@@ -20,8 +20,10 @@ from offbeat.report import canvas, png
 from offbeat.reproduce import STUDIES, Finding, Outcome, Published, Results, Scale, Study, reproduce
 from offbeat.reproduce.study import TITLES, by_workers, over_seeds
 from offbeat.tasks import Digits, MnistMLP
+from offbeat.tasks.recipe import OnDevice
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # for docs.evidence
+
 SMALL = Digits(hidden=4)
 
 
@@ -181,3 +183,18 @@ def test_dana_learns_but_momentum_at_the_server_fails() -> None:
     }
     assert accuracy["NAG-ASGD"] < 0.5
     assert accuracy["DANA-Zero"] > 0.85
+
+
+def test_a_study_runs_on_the_device_that_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert next(OnDevice(SMALL, "meta").build().model().parameters()).is_meta
+    monkeypatch.setitem(STUDIES, "tiny", Tiny())
+    command, rows = ["reproduce", "tiny", "--seeds", "2", "--jobs", "1", "--out", str(tmp_path), "--device"], []
+    for device in ("cpu", "cpu:0"):
+        assert main([*command, device]) == 0
+        rows.append(json.loads((tmp_path / "tiny-laptop.json").read_text())["rows"])
+    assert rows[0] == rows[1]
+    assert len(list((tmp_path / "results").iterdir())) == 2 * 8
+    assert main([*command, "cuda:99"]) == 2
+    assert "choose one that this machine has" in capsys.readouterr().err

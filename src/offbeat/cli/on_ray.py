@@ -32,12 +32,12 @@ def connect() -> None:
         ) from error
 
 
-def executor() -> RayExecutor:
-    """Runs the cells of a comparison on the cluster."""
+def executor(**options: Any) -> RayExecutor:
+    """Runs the cells of a comparison on the cluster. ``options`` are Ray's for each task."""
     connect()
     from ..ray import RayExecutor
 
-    return RayExecutor()
+    return RayExecutor(**options)
 
 
 def train(script: Sequence[str], workers: int, method: Method | None, **options: Any) -> dict[int, str]:

@@ -6,7 +6,7 @@ import contextlib
 import json
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Literal
@@ -19,6 +19,7 @@ from ..figures import outcome
 from ..plain import dumps
 from ..provenance import hardware, versions
 from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce, texts
+from ..tasks.recipe import OnDevice, Recipe
 from .command import Command, UsageError, usage_errors, writable
 from .display import command_line, err, out, progress, shown, table
 from .on_ray import executor
@@ -33,11 +34,13 @@ class Reproduce(Command):
     name: Positional[str | None] = None
     """The study, or all."""
     scale: Scale = "laptop"
-    """laptop: small networks, for two cores; paper: the network, data and length of the paper, for a GPU."""
+    """laptop: small networks, for two cores; paper: the paper's network, data and length, for --device cuda."""
     seeds: int = 3
     """Runs of each cell, with the seeds 0, 1, ..."""
     jobs: Annotated[int | None, arg(help_behavior_hint="(default: one for each CPU that may be used)")] = None
     """Number of processes that run cells. The results do not depend on it."""
+    device: str = "cpu"
+    """The device of models and data, such as cuda. Unless --jobs says otherwise, one process uses a GPU."""
     on: Literal["here", "ray"] = "here"
     """Where cells run: on this machine, or on the Ray cluster that it is part of. All its nodes need the data."""
     out: Path = Path("runs/reproduce")
@@ -65,6 +68,11 @@ class Reproduce(Command):
         began = time.monotonic()
         with usage_errors():
             grids = study.grids(self.scale, range(self.seeds))
+            if on_gpu := self.device != "cpu":
+                grids = [
+                    replace(g, task=OnDevice(g.task, self.device)) if isinstance(g.task, Recipe) else g for g in grids
+                ]
+            where = executor(num_gpus=int(on_gpu)) if self.on == "ray" else None
         lengths = {key: grid.gradients for grid in grids for key in set(grid.keys) - set(results.of(grid))}
         done: list[Key] = []
         with progress(sum(lengths.values())) as show_progress, usage_errors():
@@ -74,7 +82,7 @@ class Reproduce(Command):
                 ended = f"{key}: {outcome(result.figures, result.failure)}"
                 show_progress(sum(lengths[k] for k in done), f", {len(done)} of {len(lengths)} runs; {ended}")
 
-            outcomes = reproduce(grids, results, self.jobs, watch, executor() if self.on == "ray" else None)
+            outcomes = reproduce(grids, results, self.jobs or (1 if on_gpu else None), watch, where)
         rows = study.rows(outcomes)
         out.print(f"{study.paper}\nclaim: {study.claim}\nhere:  {study.setting[self.scale]}", soft_wrap=True)
         titles, *lines = texts(rows)

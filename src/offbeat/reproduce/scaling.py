@@ -12,6 +12,7 @@ from ..core.descent import SGD
 from ..core.method import Method
 from ..experiment import Grid, Key
 from ..methods import ASGD, EASGD, AllReduce, PullGossip
+from ..predict.scaling_map import COSTS, SPREADS, WORKERS
 from ..simulator.network import Network
 from ..simulator.speed import Gamma
 from ..tasks import Digits
@@ -22,16 +23,11 @@ if TYPE_CHECKING:
 
 GRADIENT = 0.25
 """Mean seconds of a gradient."""
-COSTS = (0.02, 0.06, 0.2, 0.6, 2.0)
-"""Times to send the model through a network card, as multiples of the time of a gradient."""
 PAPER_COSTS = COSTS[:3]
 """Our estimate for the paper's even machines: ResNet-18 has 46.8 MB, which take 7 to 37 ms at 56 to 10 Gbit/s, and we
 assume 0.2 to 0.35 s for a gradient of 32 images on a K20X or K80."""
-SPREADS = {"even machines": 0.0, "uneven machines": 0.6}
-"""Coefficients of variation of the machines' mean times."""
 SIZE = 4 * 9610
 """Bytes of the model."""
-WORKERS = (4, 8, 16, 32, 64)
 GOAL = 0.12
 """The test loss to reach; it starts near 2.3."""
 SYNCHRONOUS = "all-reduce"

@@ -12,7 +12,7 @@ from ..core.method import Local, Method
 from ..core.schedule import MultiStep, Warmup
 from ..experiment import Grid, Key
 from ..methods import BMUF, OSGP, SGP, LocalSGD, SlowMo, SlowMoNoAverage
-from ..tasks import Cifar10, Digits
+from ..tasks import Cifar10, Digits, TinyShakespeare
 from .study import Finding, Outcome, Published, Scale, Study, as_they_are, each, finding, ratio, runs
 
 if TYPE_CHECKING:
@@ -42,6 +42,8 @@ OTHERS: dict[str, Callable[[SGD], Method]] = {
     "BMUF": lambda sgd: BMUF(Local(sgd), block_momentum=BETA),
 }
 """Further methods that the paper compares."""
+TEXT, TEXT_STEPS = ", text", 1000
+"""Runs of 8 workers on a task that is too large to be memorised, and the steps of each worker."""
 TITLES = {"train_loss": "training loss", "accuracy": "accuracy"}
 
 
@@ -66,7 +68,8 @@ class SlowMoStudy(Study):
     setting: ClassVar[dict[Scale, str]] = {
         "laptop": f"scikit-learn's digits, a 64-128-10 network, batches of 8, {STEPS} steps of each worker, an average "
         f"every 12 steps unless the row names another number, beta {BETA}; each method at the best of four learning "
-        "rates, which are a factor of 2 apart",
+        "rates, which are a factor of 2 apart; text: Tiny Shakespeare, a transformer of one block, batches of 4, "
+        f"{TEXT_STEPS:,} steps of each worker, three seeds for Local SGD and one for the others",
         "paper": "CIFAR-10, ResNet-18, batches of 128, 200 epochs on 32 workers, an average every 12 steps, the same "
         "learning rates",
     }
@@ -79,6 +82,11 @@ class SlowMoStudy(Study):
             kinds = KINDS if grids else KINDS | OTHERS
             methods = {at(label, lr): make(sgd(lr, steps)) for label, make in kinds.items() for lr in RATES}
             grids.append(as_they_are(methods, task, n, seeds, n * steps))
+        if small:
+            text = TinyShakespeare(dim=32, layers=1, context=32, batch=4)
+            for label, make in KINDS.items():
+                methods = {at(label + TEXT, lr): make(sgd(lr, TEXT_STEPS)) for lr in RATES}
+                grids.append(as_they_are(methods, text, 8, seeds[: 3 if "Local" in label else 1], 8 * TEXT_STEPS))
         return grids
 
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
@@ -97,6 +105,9 @@ class SlowMoStudy(Study):
                 )
                 published = Published(slow / without, "table 1, CIFAR-10") if n == 32 else None
                 rows.append(ratio(f"{base}: training loss with SlowMo / without", n, with_it, alone, published))
+        for label in (kind + TEXT for kind in KINDS if runs(results, at(kind + TEXT, RATES[0]), 8)):
+            chosen = at(label, best_rate(results, label, 8))
+            rows.append(finding(f"{chosen}: test loss", 8, "loss", each(results, chosen, 8, "loss")))
         return rows
 
     def draw(self, results: dict[Key, Outcome]) -> Figure:

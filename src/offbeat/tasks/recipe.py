@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from functools import cached_property
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from typing import Any, Self, cast
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
 from ..core.problem import Point, Shapes
+from ..core.values import refuse
 from .data import Where
 from .recorded_graph import Pair
 from .supervised import Supervised
@@ -86,3 +88,29 @@ class Recipe(ABC):
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in self.__dict__.items() if name != "problem"}
+
+
+@dataclass(frozen=True)
+class OnDevice(Recipe):
+    """A task whose model and data are on a device. Raises ``ValueError`` if torch cannot use that device."""
+
+    task: Recipe
+    """The task."""
+    device: str = "cuda"
+    """The device: cpu, cuda, cuda:1, ..."""
+    seed: int = 0
+    """It replaces the seed of the task."""
+
+    def __post_init__(self) -> None:
+        try:
+            torch.empty(0, device=self.device)
+        except (RuntimeError, AssertionError) as error:
+            refuse(self, "device", self.device, f"choose one that this machine has ({str(error).splitlines()[0]})")
+
+    def build(self) -> Supervised:
+        problem: Supervised = replace(cast(Any, self.task), seed=self.seed).build()
+        return replace(problem, model=partial(_moved, problem.model, self.device))
+
+
+def _moved(model: Callable[[], nn.Module], device: str) -> nn.Module:
+    return model().to(device)
