@@ -55,6 +55,9 @@ PresetName = Annotated[
 
 ModuleNames = Annotated[tuple[str, ...], arg(name="import", metavar="MODULE [MODULE ...]")]
 
+ALIASES = {(Cluster, "workers"): ("--learners",)}
+"""Other names of flags. The papers on DiLoCo call workers learners."""
+
 
 def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
     """The ``command`` (a subclass of `Command`, called ``name``) with the settings of ``argv``."""
@@ -132,7 +135,12 @@ def _registry(command: Any, parts: Sequence[type]) -> ConstructorRegistry:
         flags = [
             StructFieldSpec(
                 name=f.name,
-                type=cast(Any, Annotated[hints[f.name], arg(prefix_name=f.name not in free[cls])]),
+                type=cast(
+                    Any,
+                    Annotated[
+                        hints[f.name], arg(prefix_name=f.name not in free[cls], aliases=ALIASES.get((cls, f.name)))
+                    ],
+                ),
                 default=getattr(info.default, f.name),
                 helptext=helps[f.name],
             )

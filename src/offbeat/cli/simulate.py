@@ -31,6 +31,7 @@ from ..methods import all_methods, find
 from ..names import method_of, read
 from ..plain import dumps
 from ..runtime import snapshot
+from ..simulator.chips import Chips
 from ..simulator.cluster import Cluster
 from ..simulator.gradients import AUTO, Count
 from ..simulator.simulation import Simulation
@@ -120,6 +121,8 @@ class Simulate(Command):
     method: MethodName = "dana-zero"
     task: TaskName = "digits"
     preset: PresetName = None
+    chips: Annotated[int | None, arg(help_behavior_hint="(default: those of the preset)")] = None
+    """With --preset chips: the number of accelerators, which are divided equally among the workers."""
     gradients: int = 4000
     """Number of minibatch gradients, over all workers."""
     evaluations: int = 20
@@ -152,6 +155,15 @@ class Simulate(Command):
         preset = preset_of(value_of(argv, "--preset", ""))
         return cls(settings=method, cluster=preset() if preset else Cluster(), data=task())
 
+    def _cluster(self) -> Cluster:
+        cluster = self.cluster
+        if self.chips is None:
+            return cluster
+        if not isinstance(cluster.speed, Chips):
+            raise ValueError(f"--chips {self.chips} needs --preset chips")
+        require_count(self, "chips", cluster.workers)
+        return replace(cluster, speed=replace(cluster.speed, chips=self.chips // cluster.workers))
+
     @sigterm_as_ctrl_c()
     def run(self, argv: Sequence[str]) -> int:
         workers = self.cluster.workers
@@ -163,7 +175,7 @@ class Simulate(Command):
             task = replace(self.data, seed=self.seed)
             every = max(1, self.gradients // self.evaluations)
             at_once = self.batched, self.threaded
-            simulation = Simulation(method, task, self.cluster, self.gradients, self.seed, every, *at_once)
+            simulation = Simulation(method, task, self._cluster(), self.gradients, self.seed, every, *at_once)
             trackers = {tracker: tracking.find(tracker) for tracker in self.track}
             default = Path("runs") / f"{name}-{self.task}-{workers}w"
             folder = writable(choose(self.out, default, same=_same_command(argv), cure=CURE))

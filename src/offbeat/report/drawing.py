@@ -194,7 +194,15 @@ def label_ends(axes: Axes, ends: dict[str, tuple[float, float]], looks: dict[str
             color=look.color,
             va="center",
             annotation_clip=False,
-            arrowprops={"arrowstyle": "-", "color": look.color, "lw": 0.7, "alpha": 0.6, "shrinkA": 2, "shrinkB": 5},
+            arrowprops={
+                "arrowstyle": "-",
+                "relpos": (0, 0.5),
+                "color": look.color,
+                "lw": 0.7,
+                "alpha": 0.6,
+                "shrinkA": 2,
+                "shrinkB": 5,
+            },
         )
 
 
