@@ -480,7 +480,7 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("simulate --speed Gamma(mean=0)", "Gamma.mean = 0: must be finite and above 0"),
         ("simulate --events Join(1,3.0)", "worker 1 is in the run already"),
         ("simulate --batch 0", "Digits.batch = 0: choose 1 to 1437"),
-        ("simulate --wrkers 3", "Perhaps you meant: --workers INT"),
+        ("simulate --wrkers 3", "Perhaps you meant: --learners, --workers INT"),
         ("simulate --method d-psgd --workers 1 --topology Ring", "cannot read 'Ring'"),
         ("simulate --task mnist", "MNIST: train-images-idx3-ubyte is missing"),
         ("compare --task mnist", "MNIST: train-images-idx3-ubyte is missing"),
