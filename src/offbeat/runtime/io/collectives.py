@@ -128,12 +128,11 @@ class Collectives:
     def all_reduce(self, request: GroupSum) -> None:
         """Start an all-reduce. The first one of a group forms it."""
         group, timeout = self.groups.setdefault(request.group, _Group()), timedelta(seconds=request.timeout)
-        name, pending = request.group, True
+        name = request.group
 
         def report(error: str) -> None:
-            nonlocal pending
-            if pending and self.groups.get(name) is group:
-                pending = False
+            # only the first report counts: a time-out closes the group, and the thread cancels the timer
+            if self.groups.get(name) is group:
                 if error:  # now, because the owner may need the device before it closes the group
                     self.keep(self.groups.keys() - {name})
                 self.owner.handle(GroupSummed(name, error))
