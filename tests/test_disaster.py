@@ -22,7 +22,7 @@ from offbeat.runtime.rendezvous import Rendezvous
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from tests.disaster.mutations import PLANTED, planted
-from tests.disaster.schedule import HOST, TOKEN, Slope, play, read
+from tests.disaster.schedule import HOST, TOKEN, Run, Slope, play, read, unmeasured
 from tests.disaster.world import Process, World
 
 CHUNK = 100
@@ -33,6 +33,14 @@ def test_every_promise_is_kept(first: int) -> None:
     """Waits end, minibatches are used once, weights are conserved over living workers, and errors are explained."""
     broken = {seed: failure for seed in range(first, first + CHUNK) if (failure := play(seed))}
     assert not broken
+
+
+def test_minibatches_that_were_reserved_for_a_lost_worker_are_reported() -> None:
+    """The worker is killed before its first step, when the others have ended their loops."""
+    with unmeasured():
+        run = Run(11459)
+        assert not run.play()
+    assert run.host.close() == 2
 
 
 def test_a_worker_does_not_wait_for_a_host_that_stays_silent() -> None:

@@ -1,15 +1,19 @@
 """Run schedules of failures.
 
 ``python -m tests.disaster SEED`` runs one schedule and prints all its events. ``python -m tests.disaster FIRST LAST``
-runs those from ``FIRST`` to ``LAST`` - 1, and prints the violated guarantees.
+runs those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints the violated guarantees.
 """
 
 from __future__ import annotations
 
 import sys
 import time
+from concurrent.futures import ProcessPoolExecutor
 
 import torch
+from rich.progress import track
+
+from offbeat.cpus import cpus
 
 from .schedule import Run, play, unmeasured
 
@@ -25,12 +29,12 @@ def main(argv: list[str]) -> int:
         return bool(violations)
     first, last = map(int, argv)
     start, failed = time.perf_counter(), 0
-    for seed in range(first, last):
-        if violations := play(seed):
-            failed += 1
-            print(f"{seed}: {'; '.join(violations)[:300]}", flush=True)
-        if not (seed + 1 - first) % 1000:
-            print(f"{seed + 1 - first} of {last - first}", file=sys.stderr)
+    with ProcessPoolExecutor(cpus()) as pool:
+        results = enumerate(pool.map(play, range(first, last), chunksize=100), first)
+        for seed, violations in track(results, "schedules", last - first):
+            if violations:
+                failed += 1
+                print(f"{seed}: {'; '.join(violations)[:300]}", flush=True)
     print(f"{last - first} schedules, {failed} with violated guarantees, {time.perf_counter() - start:.1f} s")
     return bool(failed)
 

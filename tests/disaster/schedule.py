@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from copy import copy
@@ -29,7 +30,7 @@ from offbeat.runtime.entry import enter
 from offbeat.runtime.errors import LinkLost
 from offbeat.runtime.host import machine_kind
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import Record, Save
+from offbeat.runtime.protocol.events import Log, Record, Save
 from offbeat.runtime.protocol.leases import COUNTED, Lease, Opening
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.trace import Event
@@ -105,7 +106,7 @@ class NoMeter:
 
 
 class EventLogHandler(logging.Handler):
-    """Passes log records to `World.log_event`."""
+    """Passes log records to a function."""
 
     def __init__(self, log_event: Callable[[str], None]) -> None:
         super().__init__()
@@ -129,6 +130,11 @@ class Host(Actor):
         process.listen(HOST, 1, self)
         process.set_alarm()
         self._save_regularly()
+
+    def close(self) -> int:
+        """End the run. Returns the number of minibatches that the log then reports as unused."""
+        text = " ".join(effect.text for effect in self.machine.disconnect_all() if isinstance(effect, Log))
+        return sum(map(int, re.findall(r"never used: (\d+)", text)))
 
     def _save_regularly(self) -> None:
         if self.process.alive:
@@ -165,14 +171,14 @@ class Run:
         self.method = METHODS[self.kind]()
         self.workers, self.gradients = rng.randint(2, 4), rng.randint(6, 16)
         self.world = World(self.seed, self.log, encode_frames=rng.random() < 0.05)
-        self.logger = logging.Logger("disaster", logging.INFO if self.log else logging.CRITICAL)
-        self.logger.addHandler(EventLogHandler(self.world.log_event))
+        self.logger = logging.Logger("disaster", logging.INFO if self.log else logging.WARNING)
+        self.logger.addHandler(EventLogHandler(self._on_log))
         # passes over shared data; 0: a task without passes
         self.passes = Random(f"{self.seed}, passes").choice([0, 0, 0, 2, 3])
         self.gradients = max(self.passes, 1) * self.gradients
         bound = None if self.passes else self.gradients
         self.config = RunConfig(self.method, bound, self.workers, seed=1, timeout=12.0, beat=4.0)
-        self.host: Host
+        self.hosts: list[Host] = []  # the last one is the present one
         self.host_crashed = False
         self.faulty: set[int] = set()  # workers of which a handler raises an exception
         self.scripts: dict[int, Process] = {}  # the last process of each worker
@@ -184,6 +190,10 @@ class Run:
         self.done: set[int] = set()  # workers whose scripts have ended before the run was over
         self.last_restart = 100.0  # when `_over` last started a worker because all had ended
 
+    @property
+    def host(self) -> Host:
+        return self.hosts[-1]
+
     def play(self) -> list[str]:
         """Run the schedule to its end, and return the violations."""
         self._start_host(None)
@@ -191,7 +201,8 @@ class Run:
             self.world.at(self.rng.random() ** 4 * 20.0, self._start_worker, worker)
         if self.kind == "pairs" and self.rng.random() < 0.2:
             self.faulty.add(0)
-        for _ in range(self.rng.choice([0, 1, 1, 2, 3, 5, 8])):
+        self.disasters = self.rng.choice([0, 1, 1, 2, 3, 5, 8])
+        for _ in range(self.disasters):
             time = self.rng.random() * 1.5 * self.gradients
             self.world.at(time, self.rng.choice(self._disasters()))
         ledger = (
@@ -208,6 +219,12 @@ class Run:
             )
         self._check_result(over)
         return self.violations
+
+    def _on_log(self, text: str) -> None:
+        """A host survives its own exceptions by dismissing a worker, so only its log shows them."""
+        self.world.log_event(text)
+        if "Traceback" in text and HANDLER_ERROR not in text:
+            self.violations.append(text)
 
     def _is_member(self, worker: int, incarnation: int) -> bool:
         """Whether the host still has this incarnation of a worker."""
@@ -242,9 +259,13 @@ class Run:
                 self.violations.append(f"worker {worker} ended with {result!r}")
         machine = self.host.machine
         used = machine.leases.used
-        unclaimed = sum(len(p.returned) for p in machine.leases.passes.values())  # their last workers have died
-        if over and used + unclaimed != self.gradients:
-            self.violations.append(f"{used} of {self.gradients} minibatches were used, and {unclaimed} are left")
+        if over and used + (unused := self.host.close()) != self.gradients:
+            self.violations.append(
+                f"{used} of {self.gradients} minibatches were used, and {unused} are reported unused"
+            )
+        if over and used < self.gradients and not (self.disasters or self.faulty):
+            self.violations.append(f"{used} of {self.gradients} minibatches were used, although nothing has failed")
+        self.violations += [f"the host has raised {host.process.error!r}" for host in self.hosts if host.process.error]
         if not self.host_crashed and used < self.gradients and (unknown := self.done - machine.finished):
             self.violations.append(f"the host does not know that workers {sorted(unknown)} have ended their loops")
         if over and not self.host_crashed and self.host.gradients != used:
@@ -254,7 +275,7 @@ class Run:
 
     def _start_host(self, snapshot: Any) -> None:
         process = Process(self.world, "host", HOST)
-        self.host = Host(process, self.config, self.logger, snapshot)
+        self.hosts.append(Host(process, self.config, self.logger, snapshot))
 
     def _start_worker(self, worker: int) -> None:
         """Start a worker's process, unless it is running."""

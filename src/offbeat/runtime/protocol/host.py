@@ -445,6 +445,8 @@ class HostMachine(Recording, ABC):
         for session in list(self.links.values()):
             if session.state != State.STAYING:
                 self._end_session(session, False)
+        if self.over:
+            self._log_unused()
         return self._effects
 
     # effects

@@ -13,7 +13,7 @@ from . import frames as f
 from .config import RunConfig
 from .duplicates import IN_A_ROW, DuplicateDetector, sample
 from .events import WARNING, Effect, Log, Record
-from .leases import Grant, Lease, LeaseRequest, Leases, remedy
+from .leases import TASK, Grant, Lease, LeaseRequest, Leases, remedy
 from .sessions import Session, State
 
 QUIET = 20
@@ -114,6 +114,19 @@ class Recording:
             self._warn(
                 f"{session.name} is alive, but its script has not taken a step for {quiet:.0f} s (usually "
                 f"{usual:.2g} s): it evaluates or saves something, or it hangs"
+            )
+
+    def _log_unused(self) -> None:
+        """At the end of the run, warn of minibatches that remain of its limit, or of passes that a worker completed."""
+        passes = self.leases.passes
+        completed = [pass_ for pass_ in passes.values() if pass_.drained and pass_.end < math.inf]
+        unused = min(self.leases.left, sum(p.new + len(p.returned) + len(p.retries) for p in completed))
+        if TASK.key in passes and self.leases.total is not None:
+            unused = self.leases.left
+        if unused > 0 and not self.leases.stopped:
+            self._warn(
+                f"minibatches that were never used: {unused:.0f}. They were assigned to workers that were lost or "
+                "left, and the others had ended their loops"
             )
 
     def _find_duplicates(self, worker: int, step: int, losses: list[float], first: Tensor | None) -> None:
