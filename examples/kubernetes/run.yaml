@@ -3,6 +3,10 @@
 #
 #   kubectl create secret generic offbeat-token --from-literal=token=$(openssl rand -hex 32)
 #   kubectl apply -f run.yaml
+#   kubectl patch job offbeat-worker -p '{"spec": {"completions": 8, "parallelism": 8}}'  # more workers, or fewer
+#   kubectl logs -f offbeat-server-0                                                      # until "the run is over"
+#   kubectl cp offbeat-server-0:/run/offbeat/model.pt model.pt
+#   kubectl delete -f run.yaml; kubectl delete pvc run-offbeat-server-0                   # before the next run
 apiVersion: v1
 kind: Service
 metadata: { name: offbeat-server, labels: { app: offbeat } }
@@ -12,35 +16,30 @@ spec:
   selector: { app: offbeat, role: server }
   ports: [{ name: workers, port: 5000 }]
 ---
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: { name: offbeat-run, labels: { app: offbeat } }
-spec:
-  accessModes: [ReadWriteOnce]
-  resources: { requests: { storage: 20Gi } }
----
-apiVersion: batch/v1
-kind: Job
+apiVersion: apps/v1
+kind: StatefulSet # so that two servers never write to the volume at once
 metadata: { name: offbeat-server, labels: { app: offbeat } }
 spec:
-  backoffLimit: 100
+  serviceName: offbeat-server
+  replicas: 1
+  selector: { matchLabels: { app: offbeat, role: server } }
   template:
     metadata: { labels: { app: offbeat, role: server } }
     spec:
-      restartPolicy: OnFailure
       terminationGracePeriodSeconds: 120 # for workers to leave, and for the last snapshot
       securityContext: { runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000 }
       containers:
         - name: server
           image: offbeat:latest
-          args: [offbeat, server, --host, 0.0.0.0, --port, "5000", --workers, "4", --again, --out, /run/offbeat]
+          args: [offbeat, server, --host, 0.0.0.0, --port, "5000", --workers, "4", --again, --stay, --out, /run/offbeat]
           env:
             - { name: OFFBEAT_TOKEN, valueFrom: { secretKeyRef: { name: offbeat-token, key: token } } }
           ports: [{ containerPort: 5000 }]
-          readinessProbe: { tcpSocket: { port: 5000 }, periodSeconds: 5 }
           resources: { requests: { cpu: "2", memory: 4Gi }, limits: { memory: 8Gi } }
           volumeMounts: [{ name: run, mountPath: /run/offbeat }]
-      volumes: [{ name: run, persistentVolumeClaim: { claimName: offbeat-run } }]
+  volumeClaimTemplates:
+    - metadata: { name: run, labels: { app: offbeat } }
+      spec: { accessModes: [ReadWriteOnce], resources: { requests: { storage: 20Gi } } }
 ---
 apiVersion: batch/v1
 kind: Job

@@ -6,6 +6,8 @@ import importlib.util
 import json
 import os
 import re
+import signal
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,7 @@ from typing import Any
 import pytest
 import torch
 import yaml
-from crew import wait_until
+from crew import time_limit, wait_until
 from namespaces import Machines, missing
 
 import offbeat as ob
@@ -39,7 +41,7 @@ for _ in replica.epochs(3):
 
 
 def read_manifests(name: str = "run") -> dict[str, Any]:
-    """The manifests, with keys such as "Job/offbeat-server"."""
+    """The manifests, with keys such as "StatefulSet/offbeat-server"."""
     manifests = yaml.safe_load_all((ROOT / f"examples/kubernetes/{name}.yaml").read_text())
     return {f"{manifest['kind']}/{manifest['metadata']['name']}": manifest for manifest in manifests}
 
@@ -68,7 +70,7 @@ def test_the_train_job_is_valid() -> None:
 
 
 def pod_command(manifest: dict[str, Any], index: int, folder: Path) -> tuple[list[str], dict[str, str]]:
-    """The command and the environment variables of a Job's pod. ``folder`` stands for its volumes."""
+    """The command and the environment variables of a pod. ``folder`` stands for its volumes."""
     container = manifest["spec"]["template"]["spec"]["containers"][0]
     mounts = {mount["mountPath"]: str(folder) for mount in container["volumeMounts"]}
     arguments = [mounts.get(argument, argument) for argument in container["args"]]
@@ -80,28 +82,44 @@ def pod_command(manifest: dict[str, Any], index: int, folder: Path) -> tuple[lis
     return [*ENTRYPOINT, *arguments], variables
 
 
+def delete_pod(process: subprocess.Popen[str]) -> int:
+    """Send SIGTERM to the entry point of a running pod, as Kubernetes does. Returns its exit status."""
+    (entry_point,) = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+    os.kill(int(entry_point), signal.SIGTERM)
+    process.communicate(timeout=60)
+    return process.returncode
+
+
 @needs_machines
 def test_the_pods_form_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It survives the loss of the server's node. The server is started again with the same volume."""
+    """It survives the loss of the server's node, and a change of the workers. A later restart keeps the results."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     Path("train.py").write_text(TRAIN)
     jobs, run = read_manifests(), tmp_path / "run"
-    server, variables = pod_command(jobs["Job/offbeat-server"], 0, run)
+    server, variables = pod_command(jobs["StatefulSet/offbeat-server"], 0, run)
     worker = jobs["Job/offbeat-worker"]
     machines = Machines(tmp_path, "offbeat-server", "node")
+
+    def start_worker(index: int) -> subprocess.Popen[str]:
+        command, worker_variables = pod_command(worker, index, run)
+        return machines.start("node", *command, **worker_variables)
+
     try:
         machines.start("offbeat-server", *server, **variables)
-        workers = []
-        for index in range(worker["spec"]["completions"]):
-            command, worker_variables = pod_command(worker, index, run)
-            workers.append(machines.start("node", *command, **worker_variables))
+        *workers, removed = map(start_worker, range(worker["spec"]["completions"]))
         trace = run / "trace.jsonl"
-        wait_until(lambda: trace.exists() and trace.read_text().count("\n") > 100, "100 steps")
+        wait_until(lambda: trace.exists() and trace.read_text().count('"worker": 3') > 20, "20 steps of worker 3")
+        delete_pod(removed)
         machines.crash("offbeat-server")
         machines.boot("offbeat-server")
-        restarted = machines.start("offbeat-server", *server, **variables)
-        for process in (*workers, restarted):
+        workers.append(start_worker(4))
+        for _ in ("during the run", "after it"):
+            restarted = machines.start("offbeat-server", *server, **variables)
+            with time_limit():
+                assert any("stays until it is stopped" in line for line in restarted.stdout or ())
+            assert delete_pod(restarted) == 0
+        for process in workers:
             output, _ = process.communicate(timeout=180)
             assert process.returncode == 0, output
     finally:

@@ -79,6 +79,8 @@ class Serve(Command):
     """Resume from the newest complete snapshot in --out, if there is one. All workers must be started again."""
     again: bool = False
     """Resume after this server alone has ended: its workers reconnect, except those that have ended their loops."""
+    stay: bool = False
+    """When the run is over, wait for SIGTERM instead of exiting. A StatefulSet would restart a server that exits."""
     page: Annotated[str | None, arg(metavar="[HOST:]PORT", help_behavior_hint="(default: none)")] = None
     """Serve a live page and metrics of the run at this port (0: any free port). A HOST that other machines can reach
     needs OFFBEAT_TOKEN."""
@@ -155,6 +157,10 @@ class Serve(Command):
                 )
             complete = server.run(_reporter(server, show_status, forward_log), self.evaluations)
             _reporter(server, show_status, over=True)()  # tells a launcher which workers have left
+            if self.stay and complete and not server.stop_requested:
+                SERVER.info(f"the run is over, and its files are in {folder}; this process stays until it is stopped")
+                while not server.stop_requested:
+                    time.sleep(0.2)
         lock.close()
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
