@@ -26,7 +26,7 @@ from offbeat.simulator import gradients as gradients_module
 from offbeat.simulator.gradients import AUTO, Gradients
 from offbeat.simulator.side_by_side import run_all
 from offbeat.simulator.simulation import Simulation
-from offbeat.tasks.recorded_graph import RECORDED_CALL, Function, RecordedGraphs
+from offbeat.tasks.recorded_graph import RECORDED_CALL, Function, RecordedGraphs, alike
 
 METHODS = [
     ob.methods.DanaZero(lr=0.01),
@@ -301,6 +301,16 @@ def test_only_functions_that_do_the_same_at_each_call_are_replayed(function: Fun
     assert len(calls) == (RECORDED_CALL + 3 if replays else 2 * RECORDED_CALL + 1), (
         "expected one more call for the recording, and of replayed calls only the 5th and the 8th, for a comparison"
     )
+
+
+@pytest.mark.parametrize("value", [torch.nan, torch.inf])
+def test_a_run_may_diverge_in_the_call_that_checks_a_recording(value: float) -> None:
+    graphs, x = RecordedGraphs(), torch.tensor([1.0, value])
+    graphs.changed = lambda call: pytest.fail(f"call {call} counts as a change of the function")
+    for call in range(4 * RECORDED_CALL):
+        (y,) = graphs(lambda x: (2 * x,), x if call > RECORDED_CALL + 1 else torch.ones(2))
+    torch.testing.assert_close(y, 2 * x, equal_nan=True)
+    assert not alike(x, 2 * x)
 
 
 def test_a_recording_keeps_no_tensor_alive_that_it_no_longer_needs() -> None:
@@ -678,3 +688,11 @@ def test_a_wrong_number_of_batched_gradients_is_refused(batched: object) -> None
 def test_a_problem_without_batched_gradients_computes_one_at_a_time() -> None:
     run = ob.simulate(ob.methods.ASGD(lr=0.01), ob.tasks.Quadratic(), ob.Cluster(3), gradients=9, batched=4)
     assert run.trace.header["batched"] == 1
+
+
+@pytest.mark.usefixtures("small_mnist")
+@pytest.mark.filterwarnings("ignore:MNIST")
+def test_the_convolutional_net_of_mnist_can_be_batched() -> None:
+    grid = ob.Grid(("gem",), ob.tasks.Mnist(batch=4), workers=(4,), gradients=8, evaluations=1)
+    single, batched = (ob.compare(grid, jobs=1, batched=n).cells[0].figures["loss"] for n in (1, 4))
+    assert batched == pytest.approx(single, rel=1e-4)

@@ -140,9 +140,8 @@ def crop_and_flip(pixels: Tensor, generator: Generator) -> Tensor:
     columns = torch.arange(w, device=pixels.device) + right
     columns = torch.where(mirrored, columns.flip(1), columns)
     padded = F.pad(pixels, (MARGIN,) * 4)
-    image = torch.arange(n, device=pixels.device)[:, None, None]
-    # Indices around a slice put the colours last.
-    return padded[image, :, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2).contiguous()
+    places = rows[:, :, None] * padded.shape[-1] + columns[:, None, :]  # [n, h, w], in a flattened image
+    return padded.flatten(2).gather(2, places.view(n, 1, -1).expand(-1, 3, -1)).view_as(pixels)
 
 
 @cache

@@ -48,6 +48,8 @@ class Net(nn.Module):
     def forward(self, pixels: Tensor) -> Tensor:
         # normalised here and not in advance, so that the images take 55 MB as bytes instead of 220
         x = (pixels.to(self.fc1.weight.dtype) / 255 - 0.1307) / 0.3081
+        # channels last, which halves a CPU's time for the convolutions; `vmap` refuses ``to(memory_format=...)``
+        x = x.view(-1, 28, 28, 1).permute(0, 3, 1, 2)
         x = F.relu(F.max_pool2d(self.conv1(x), 2))
         x = F.relu(F.max_pool2d(self.drop(self.conv2(x)), 2))
         x = F.relu(self.fc1(x.flatten(1)))

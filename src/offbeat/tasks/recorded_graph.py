@@ -113,7 +113,8 @@ def alike(a: Tensor, b: Tensor) -> bool:
     if a.shape != b.shape or not b.is_floating_point():
         return False
     close = 100 * torch.finfo(b.dtype).eps
-    return torch.allclose(a, b, rtol=close, atol=close * float(b.abs().max()) if b.numel() else 0.0, equal_nan=True)
+    largest = float(b.abs().nan_to_num(posinf=0.0).max()) if b.numel() else 0.0  # a run may diverge in this very call
+    return torch.allclose(a, b, rtol=close, atol=close * largest, equal_nan=True)
 
 
 def _kind(inputs: tuple[Tensor, ...]) -> Any:
