@@ -1,66 +1,142 @@
-"""Decoupled DiLoCo and others over links of 20 Mbit/s: steps per second of four learners, one of them slow.
+"""Four learners behind links of 20 Mbit/s, one of them slow: tokens per second and waits, also with one killed.
 
-Each learner has its own network namespace, and a link to a bridge with 20 Mbit/s each way. The network has 0.25 M
-parameters, and a gradient lasts at least 100 ms, mostly by sleeping. This benchmark needs root, and `ip` and `tc` of
-iproute2.
+Each learner and the server has its own network namespace, and a link to a bridge with 20 Mbit/s each way. The model is
+a transformer of 0.25 M parameters, and a gradient lasts at least 100 ms, mostly by sleeping. A killed learner is started
+again at once; with DistributedDataParallel all four are, as by torchrun. This benchmark needs root, and `ip` and `tc`.
 """
 
 from __future__ import annotations
 
+import math
+import os
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from .measure import Row, over
-from .systems import Start, System, in_turn
+from .peers.learner import TOKENS
+from .systems import SCRIPTS, TIMEOUT, Failed, System, last_line
 
 LEARNERS, RATE, REPEATS = 4, "20mbit", 3
-BRIDGE, HOST = "offbeat-bench", "10.79.0.{}"
-
-
-@dataclass(frozen=True)
-class SeparateMachines(System):
-    """A system whose processes each have a network namespace, as if they ran on different machines."""
-
-    ranks: int = LEARNERS
-    workers: int = LEARNERS
-
-    def starts(self, python: Path, port: int) -> list[Start]:
-        variables = {
-            "MASTER_ADDR": HOST.format(1),
-            "GLOO_SOCKET_IFNAME": "wire",
-            "OFFBEAT_TOKEN": "a token of this benchmark",
-        }
-        return [
-            Start(["ip", "netns", "exec", f"{BRIDGE}-{r}", *start.command], {**start.variables, **variables})
-            for r, start in enumerate(super().starts(python, port))
-        ]
-
-
+SERVER, KILLED = LEARNERS, 1
+"""The numbers of two machines."""
+WARM = 24
+"""Steps of each learner before the measurement."""
+SECONDS = 21.0
+"""The length of a measurement: two periods of DiLoCo."""
+BRIDGE, HOST, PORT = "offbeat-bench", "10.79.0.{}", "5000"
 SYSTEMS = [
-    SeparateMachines("DecoupledDiLoCo", "ours_learner.py", "DecoupledDiLoCo"),
-    SeparateMachines("DecoupledDiLoCo, 4 bits", "ours_learner.py", "Compressed"),
-    SeparateMachines("DiLoCo", "ours_learner.py", "DiLoCo"),
-    SeparateMachines("DistributedDataParallel", "ddp_learner.py"),
+    System("DecoupledDiLoCo", "ours_learner.py", "DecoupledDiLoCo"),
+    System("DecoupledDiLoCo, 4 bits", "ours_learner.py", "Compressed"),
+    System("DecoupledDiLoCo, period 96, overlap 8", "ours_learner.py", "Longer"),
+    System("DiLoCo", "ours_learner.py", "DiLoCo"),
+    System("DistributedDataParallel", "ddp_learner.py"),
 ]
+CASES = "one slow", "one slow, one killed"
+
+
+class Step(NamedTuple):
+    """A line of a learner's log."""
+
+    end: float  # seconds of `time.monotonic`
+    waited: float  # seconds in which it did not compute
 
 
 def run() -> list[Row]:
     try:
         with machines():
-            rows = in_turn(SYSTEMS, REPEATS, "steps/s", "")
-    except (OSError, subprocess.CalledProcessError) as error:
-        rows = [Row(s.name, "steps/s", (float("nan"),), "", f"no network can be made: {error}") for s in SYSTEMS]
-    first, _, *others = rows
-    return [*rows, *(over(first, other, f"{first.what} / {other.what}", "", aim=1.0) for other in others)]
+            turns = [{system: measure(system) for system in SYSTEMS} for _ in range(REPEATS)]
+    except (OSError, subprocess.CalledProcessError, Failed) as error:
+        return [Row(system.name, "tokens/s", (math.nan,), note=f"did not run: {error}") for system in SYSTEMS]
+    rows = []
+    for case in CASES:
+        steps = {system: [turn[system][case] for turn in turns] for system in SYSTEMS}
+        first, _, _, *others = rates = [
+            Row(s.name, "tokens/s", tuple(len(turn) * TOKENS / SECONDS for turn in steps[s]), case, peer=not s.ours)
+            for s in SYSTEMS
+        ]
+        rows += [*rates, *(over(first, other, f"{first.what} / {other.what}", case, aim=1.0) for other in others)]
+        for system in SYSTEMS:
+            longest = tuple(1000 * max(step.waited for step in turn) for turn in steps[system])
+            rows.append(Row(system.name, "ms", longest, f"{case}: longest wait", less=True, peer=not system.ours))
+    return rows
+
+
+def measure(system: System) -> dict[str, list[Step]]:
+    """The steps of all learners in each of the `CASES`. The kill is at the beginning of the second."""
+    with tempfile.TemporaryDirectory() as folder, closing(Processes(system, Path(folder))) as processes:
+        processes.start(range(LEARNERS + system.ours))
+        processes.wait(lambda: all(len(processes.steps(rank)) >= WARM for rank in range(LEARNERS)))
+        undisturbed = processes.watch()
+        processes.start([KILLED] if system.ours else range(LEARNERS))
+        return dict(zip(CASES, (undisturbed, processes.watch()), strict=True))
+
+
+class Processes:
+    """The processes of a system, one on each machine. They train until they are killed."""
+
+    def __init__(self, system: System, folder: Path) -> None:
+        self.system, self.folder = system, folder
+        self.running: dict[int, subprocess.Popen[bytes]] = {}
+
+    def start(self, ranks: Sequence[int]) -> None:
+        """Kill the processes of these machines, and start new ones."""
+        self._kill(ranks)
+        for rank in ranks:
+            words = [str(SCRIPTS / self.system.script), self.system.argument]
+            if rank == SERVER:
+                words = ["-m", "offbeat", "server", "--host", "0.0.0.0", "--port", PORT, "--workers", str(LEARNERS)]
+            variables = {**os.environ, "OMP_NUM_THREADS": "1"}
+            if self.system.ours:
+                variables |= {"OFFBEAT_SERVER": f"{HOST.format(SERVER + 1)}:{PORT}", "OFFBEAT_WORKER": str(rank)}
+                variables |= {"OFFBEAT_TOKEN": "a token of this benchmark"}
+            else:
+                variables |= {"MASTER_ADDR": HOST.format(1), "MASTER_PORT": PORT, "GLOO_SOCKET_IFNAME": "wire"}
+                variables |= {"RANK": str(rank), "WORLD_SIZE": str(LEARNERS)}
+            with open(self.folder / f"{rank}.out", "ab") as out, open(self.folder / f"{rank}.err", "wb") as err:
+                words = ["ip", "netns", "exec", f"{BRIDGE}-{rank}", sys.executable, *words]
+                self.running[rank] = subprocess.Popen(words, cwd=self.folder, env=variables, stdout=out, stderr=err)
+
+    def steps(self, rank: int) -> list[Step]:
+        """The steps of a learner so far."""
+        *lines, _ = (self.folder / f"{rank}.out").read_text().split("\n")
+        return [Step(*map(float, line.split())) for line in lines]
+
+    def watch(self) -> list[Step]:
+        """The steps that end in the next `SECONDS`."""
+        end = time.monotonic() + SECONDS
+        self.wait(lambda: time.monotonic() > end)
+        return [step for rank in range(LEARNERS) for step in self.steps(rank) if end - SECONDS < step.end <= end]
+
+    def wait(self, condition: Callable[[], bool]) -> None:
+        """Wait until ``condition()``. Raises `Failed` if a process ends, or if it takes too long."""
+        limit = time.monotonic() + TIMEOUT
+        while not condition():
+            for rank, process in self.running.items():
+                if process.poll() is not None:
+                    raise Failed(f"{self.system.name}: {last_line((self.folder / f'{rank}.err').read_text())}")
+            if time.monotonic() > limit:
+                raise Failed(f"{self.system.name} was not warm within {TIMEOUT:g} s")
+            time.sleep(0.1)
+
+    def close(self) -> None:
+        self._kill(list(self.running))
+
+    def _kill(self, ranks: Sequence[int]) -> None:
+        for process in [self.running.pop(rank) for rank in ranks if rank in self.running]:
+            process.kill()
+            process.wait()
 
 
 @contextmanager
 def machines() -> Iterator[None]:
-    """Create a network namespace for each learner, with a slow link to a common bridge. Remove them at the end."""
-    names = [f"{BRIDGE}-{r}" for r in range(LEARNERS)]
+    """Create a network namespace for each machine, with a slow link to a common bridge. Remove them at the end."""
+    names = [f"{BRIDGE}-{r}" for r in range(LEARNERS + 1)]
     try:
         command("ip", "link", "add", BRIDGE, "type", "bridge")
         command("ip", "link", "set", BRIDGE, "up")
