@@ -93,6 +93,18 @@ def test_the_command_shows_our_results_beside_the_published_ones(
     assert "did you mean dana" in capsys.readouterr().err
 
 
+def test_a_study_without_its_data_does_not_stop_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path))
+    monkeypatch.setattr("offbeat.cli.reproduce.STUDIES", {"gem": STUDIES["gem"], "tiny": Tiny()})
+    assert main(["reproduce", "all", "--jobs", "1", "--out", str(tmp_path)]) == 3
+    errors = capsys.readouterr().err
+    assert "gem: MNIST" in errors
+    assert errors.endswith("for the reasons above: gem\n")
+    assert (tmp_path / "tiny-laptop.json").exists()
+
+
 @pytest.mark.parametrize("study", STUDIES.values(), ids=lambda study: study.name)
 @pytest.mark.parametrize("scale", ["laptop", "paper"])
 def test_a_study_has_each_run_once(study: Study, scale: Scale) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -14,17 +15,22 @@ from typing import Annotated, Literal
 from tyro.conf import Positional, arg
 
 from ..core.values import require, unknown
-from ..experiment import Key
+from ..experiment import CellFailed, Key
 from ..figures import outcome
 from ..plain import dumps
 from ..provenance import hardware, versions
 from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce, texts
 from ..tasks.recipe import OnDevice, Recipe
-from .command import Command, UsageError, usage_errors, writable
+from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import command_line, err, out, progress, shown, table
 from .on_ray import executor
 
 ALL = "all"
+
+
+def clocks() -> dict[str, float]:
+    """The time, and the processor time of this process and its finished children, which other work does not change."""
+    return {"seconds": time.monotonic(), "processor_seconds": sum(os.times()[:4])}
 
 
 @dataclass(frozen=True)
@@ -35,8 +41,8 @@ class Reproduce(Command):
     """The study, or all."""
     scale: Scale = "laptop"
     """laptop: small networks, for two cores; paper: the paper's network, data and length, for --device cuda."""
-    seeds: int = 3
-    """Runs of each cell, with the seeds 0, 1, ..."""
+    seeds: int = 1
+    """Runs of each cell, with the seeds 0, 1, ... Several show the spread; a later call adds only the missing ones."""
     jobs: Annotated[int | None, arg(help_behavior_hint="(default: one for each CPU that may be used)")] = None
     """Number of processes that run cells. The results do not depend on it."""
     device: str = "cpu"
@@ -59,13 +65,23 @@ class Reproduce(Command):
             raise UsageError(unknown("study", self.name, [*STUDIES, ALL]))
         with usage_errors():
             results = Results(writable(self.out) / "results")
-        for study in STUDIES.values() if self.name == ALL else [STUDIES[self.name]]:
-            self._reproduce(study, results, argv)
-        return 0
+        if self.name != ALL:
+            self._reproduce(STUDIES[self.name], results, argv)
+            return 0
+        failed = []
+        for study in STUDIES.values():  # these take hours, so one that lacks its data must not stop the others
+            try:
+                self._reproduce(study, results, argv)
+            except (UsageError, CellFailed) as error:
+                err.print(f"offbeat: {study.name}: {shown(error)}", soft_wrap=True)
+                failed.append(study.name)
+        if failed:
+            err.print(f"offbeat: not finished, for the reasons above: {', '.join(failed)}", soft_wrap=True)
+        return FAILED if failed else 0
 
     def _reproduce(self, study: Study, results: Results, argv: Sequence[str]) -> None:
         """Run the cells of a study that have no result yet. Print its table, and write table and picture."""
-        began = time.monotonic()
+        began = clocks()
         with usage_errors():
             grids = study.grids(self.scale, range(self.seeds))
             if on_gpu := self.device != "cpu":
@@ -88,13 +104,14 @@ class Reproduce(Command):
         titles, *lines = texts(rows)
         out.print(table(titles, lines))
         stem = self.out / f"{study.name}-{self.scale}"
-        before = 0.0  # seconds of earlier calls, whose results are used here
-        with contextlib.suppress(OSError, ValueError, KeyError):
-            before = json.loads(stem.with_suffix(".json").read_text(encoding="utf-8"))["seconds"]
+        spent = {name: now - began[name] for name, now in clocks().items()}
+        with contextlib.suppress(OSError, ValueError):  # add the times of earlier calls, whose results are used here
+            earlier = json.loads(stem.with_suffix(".json").read_text(encoding="utf-8"))
+            spent = {name: seconds + earlier.get(name, 0) for name, seconds in spent.items()}
         content = {
             "command": command_line(argv),
             "date": datetime.now(UTC).date().isoformat(),
-            "seconds": round(before + time.monotonic() - began),
+            **{name: round(seconds) for name, seconds in spent.items()},
             "machine": hardware(),
             "versions": versions(),
             "rows": [row._asdict() for row in rows],

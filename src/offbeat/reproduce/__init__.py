@@ -6,7 +6,7 @@ results yet. The study makes a table and a picture of all results.
 
 from .ablation import Ablation
 from .contention import Contention
-from .dana import Dana
+from .dana import Dana, DanaOnCifar
 from .decoupled import Decoupled
 from .gap_aware import GapAwareStudy
 from .gem import Gem
@@ -22,6 +22,7 @@ STUDIES: dict[str, Study] = {
     study.name: study
     for study in (
         Dana(),
+        DanaOnCifar(),
         GapAwareStudy(),
         Gem(),
         SlowMoStudy(),

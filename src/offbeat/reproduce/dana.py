@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import product
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -52,7 +52,7 @@ METHODS: dict[str, Method] = {
 ALONE = METHODS["NAG-ASGD"]
 """With one worker this is SGD with Nesterov momentum."""
 ONE, PLAIN = "one worker", "ASGD, no momentum"
-UNEVEN, LONGER, COLOUR = ", uneven machines", ", four times as long", ", CIFAR-10"
+UNEVEN, LONGER = ", uneven machines", ", four times as long"
 DECISIVE = (1, 16, 32)
 """Numbers of workers that have several seeds at laptop scale."""
 GAPS = (PLAIN, "NAG-ASGD", "Multi-ASGD", "DANA-Zero")
@@ -81,6 +81,17 @@ def timed(
     return as_they_are(rated, task, workers, seeds, gradients, **settings)
 
 
+def draw_accuracy(axes: Any, rows: Sequence[Finding], labels: Collection[str]) -> None:
+    """Draw the accuracy of some methods over the number of workers, and that of one worker."""
+    from ..report import FAINT
+
+    rows = percent(rows)
+    by_workers(axes, [row for row in rows if row.label in labels], 10.0, ylabel="final test accuracy, %", ylim=(0, 103))
+    one = next(row.mean for row in rows if row.label == ONE)
+    axes.axhline(one, color=FAINT, lw=1, ls=(0, (4, 3)))
+    axes.annotate(ONE, (0.01, one), xycoords=("axes fraction", "data"), xytext=(0, 4), textcoords="offset points")
+
+
 class Dana(Study):
     name = "dana"
     paper = (
@@ -92,8 +103,7 @@ class Dana(Study):
     )
     setting: ClassVar[dict[Scale, str]] = {
         "laptop": "MNIST, a perceptron with batch normalisation, batches of 128, 16,000 gradients in all, learning "
-        "rate 0.1, Nesterov momentum 0.9; several seeds with 1, 16 and 32 workers, otherwise one; for CIFAR-10 a "
-        "convolutional network of 25,114 parameters, 8,000 gradients in all, one seed",
+        "rate 0.1, Nesterov momentum 0.9; several seeds with 1, 16 and 32 workers, otherwise one",
         "paper": "CIFAR-10, ResNet-20, batches of 128, 160 epochs, learning rate 0.1, Nesterov momentum 0.9",
     }
 
@@ -111,16 +121,10 @@ class Dana(Study):
         uneven = chosen(UNEVEN, "NAG-ASGD", "DANA-Zero", "SSGD")
         more: list[Grid] = []
         if scale == "laptop":
-            colour = chosen(COLOUR, "NAG-ASGD", "DANA-Zero", "DANA-DC")
-            gentle = chosen(f"{COLOUR}, rate 0.025", "DANA-Zero")
             slowly = at_rate(METHODS["DANA-Zero"], 0.1, gradients, 64, warmup=0.5)
-            small = Cifar10("convnet")
             more = [
                 *(grid(chosen(LONGER, "DANA-Zero"), workers, long=4) for workers in (32, 64)),
                 as_they_are({"DANA-Zero, warm-up over half of the run": slowly}, task, 64, seeds[:1], gradients),
-                timed({ONE + COLOUR: ALONE}, small, 1, seeds[:1], 8_000),
-                *(timed(colour, small, workers, seeds[:1], 8_000) for workers in (8, 16, 32)),
-                *(timed(gentle, small, workers, seeds[:1], 8_000, 0.025) for workers in (16, 32)),
             ]
         return [
             grid({ONE: ALONE}, 1),
@@ -146,21 +150,11 @@ class Dana(Study):
         return [*over_seeds(results, "accuracy"), *mean_gaps, *sooner]
 
     def draw(self, results: dict[Key, Outcome]) -> Figure:
-        from ..report import FAINT, canvas, label_ends, styles
+        from ..report import canvas, label_ends, styles
 
         figure = canvas(13, 4.8)
         final, gaps = figure.subplots(1, 2, width_ratios=(1.4, 1))
-        rows = percent(row for row in self.rows(results) if row.figure == "accuracy")
-        by_workers(
-            final,
-            [row for row in rows if row.label in METHODS],
-            10.0,
-            ylabel="final test accuracy, %",
-            ylim=(0, 103),
-        )
-        one = next(row.mean for row in rows if row.label == ONE)
-        final.axhline(one, color=FAINT, lw=1, ls=(0, (4, 3)))
-        final.annotate(ONE, (0.01, one), xycoords=("axes fraction", "data"), xytext=(0, 4), textcoords="offset points")
+        draw_accuracy(final, over_seeds(results, "accuracy"), METHODS)
         looks = styles([*METHODS, PLAIN])
         ends: dict[str, tuple[float, float]] = {}
         for label in GAPS:
@@ -171,4 +165,35 @@ class Dana(Study):
                 ends[label] = len(mean) - 1, mean[-1]
         gaps.set(yscale="log" if ends else "linear", xlabel="part of the run, %", ylabel="gap with 16 workers")
         label_ends(gaps, ends, looks)
+        return figure
+
+
+class DanaOnCifar(Study):
+    name = "dana-cifar"
+    paper = Dana.paper
+    claim = "on CIFAR-10, DANA still trains with so many workers that one momentum at the server fails"
+    setting: ClassVar[dict[Scale, str]] = {
+        "laptop": "CIFAR-10, a convolutional network of 25,114 parameters, batches of 128, 8,000 gradients in all, "
+        "learning rate 0.1, Nesterov momentum 0.9",
+        "paper": Dana.setting["paper"],
+    }
+
+    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
+        task, gradients = (Cifar10("convnet"), 8_000) if scale == "laptop" else (Cifar10(), 62_560)
+        methods = {name: METHODS[name] for name in ("NAG-ASGD", "DANA-Zero", "DANA-DC")}
+        slower = {"DANA-Zero, rate 0.025": METHODS["DANA-Zero"]}
+        return [
+            timed({ONE: ALONE}, task, 1, seeds, gradients),
+            *(timed(methods, task, workers, seeds, gradients) for workers in (8, 16, 32)),
+            *(timed(slower, task, workers, seeds, gradients, 0.025) for workers in (16, 32)),
+        ]
+
+    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+        return over_seeds(results, "accuracy")
+
+    def draw(self, results: dict[Key, Outcome]) -> Figure:
+        from ..report import canvas
+
+        figure, rows = canvas(9, 4.4), self.rows(results)
+        draw_accuracy(figure.subplots(), rows, {row.label for row in rows} - {ONE})
         return figure

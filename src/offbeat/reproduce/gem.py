@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 EPOCH = 60_000 // 64
 """Gradients of each worker."""
+SETTING = "as in the paper: MNIST, its convolutional network, batches of 64, one epoch for each worker, rate 0.05"
 LAST = 6
 """How many of the 100 points of a loss curve are steps from 885 on. The paper's curves end with these steps."""
 FIGURE_1 = {
@@ -51,9 +52,8 @@ class Gem(Study):
     )
     claim = "with GEM, more workers reach a lower loss, and 100 train stably; plain asynchronous SGD fails with 20"
     setting: ClassVar[dict[Scale, str]] = {
-        "laptop": "as in the paper: MNIST, its convolutional network, batches of 64, one epoch for each worker, "
-        "learning rate 0.05",
-        "paper": "as at laptop scale, which is that of the paper",
+        "laptop": f"{SETTING}; without the runs with 30 workers, and at twice the rate only with 5",
+        "paper": SETTING,
     }
 
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
@@ -61,13 +61,10 @@ class Gem(Study):
         others = {"Downpour": Downpour(lr=0.05), "adaptive staleness": StalenessAware(lr=0.05, momentum=0.0)}
         fast = {"GEM, rate 0.1": GEM(lr=0.1), "Downpour, rate 0.1": Downpour(lr=0.1)}
         kappas: dict[str, Method] = {f"GEM, kappa {k}": GEM(lr=0.05, kappa=float(k)) for k in (2, 3, 4)}
-        sets = {
-            5: gem | others | fast | kappas,
-            10: gem | others | fast,
-            20: gem | others | fast,
-            30: gem | others,
-            100: gem,
-        }
+        sets = {5: gem | others | fast | kappas, 10: gem | others, 20: gem | others}
+        if scale == "paper":
+            sets |= {10: gem | others | fast, 20: gem | others | fast, 30: gem | others}
+        sets[100] = gem
         shared = [
             as_they_are(
                 {SHARED: GEM(lr=0.05)},

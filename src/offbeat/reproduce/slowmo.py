@@ -44,6 +44,10 @@ OTHERS: dict[str, Callable[[SGD], Method]] = {
 """Further methods that the paper compares."""
 TEXT, TEXT_STEPS = ", text", 1000
 """Runs of 8 workers on a task that is too large to be memorised, and the steps of each worker."""
+ON_TEXT: dict[str, Callable[[SGD], Method]] = KINDS | {
+    "Local SGD + SlowMo, beta 0.3": lambda sgd: SlowMo(Local(sgd), beta=0.3),
+    "Local SGD + SlowMo, beta 0.3, momentum kept": lambda sgd: SlowMo(Local(sgd), beta=0.3, buffering="maintain"),
+}
 TITLES = {"train_loss": "training loss", "accuracy": "accuracy"}
 
 
@@ -69,7 +73,7 @@ class SlowMoStudy(Study):
         "laptop": f"scikit-learn's digits, a 64-128-10 network, batches of 8, {STEPS} steps of each worker, an average "
         f"every 12 steps unless the row names another number, beta {BETA}; each method at the best of four learning "
         "rates, which are a factor of 2 apart; text: Tiny Shakespeare, a transformer of one block, batches of 4, "
-        f"{TEXT_STEPS:,} steps of each worker, three seeds for Local SGD and one for the others",
+        f"{TEXT_STEPS:,} steps of each worker, up to three seeds for Local SGD and one for the others",
         "paper": "CIFAR-10, ResNet-18, batches of 128, 200 epochs on 32 workers, an average every 12 steps, the same "
         "learning rates",
     }
@@ -84,7 +88,7 @@ class SlowMoStudy(Study):
             grids.append(as_they_are(methods, task, n, seeds, n * steps))
         if small:
             text = TinyShakespeare(dim=32, layers=1, context=32, batch=4)
-            for label, make in KINDS.items():
+            for label, make in ON_TEXT.items():
                 methods = {at(label + TEXT, lr): make(sgd(lr, TEXT_STEPS)) for lr in RATES}
                 grids.append(as_they_are(methods, text, 8, seeds[: 3 if "Local" in label else 1], 8 * TEXT_STEPS))
         return grids
@@ -105,7 +109,7 @@ class SlowMoStudy(Study):
                 )
                 published = Published(slow / without, "table 1, CIFAR-10") if n == 32 else None
                 rows.append(ratio(f"{base}: training loss with SlowMo / without", n, with_it, alone, published))
-        for label in (kind + TEXT for kind in KINDS if runs(results, at(kind + TEXT, RATES[0]), 8)):
+        for label in (kind + TEXT for kind in ON_TEXT if runs(results, at(kind + TEXT, RATES[0]), 8)):
             chosen = at(label, best_rate(results, label, 8))
             rows.append(finding(f"{chosen}: test loss", 8, "loss", each(results, chosen, 8, "loss")))
         return rows
