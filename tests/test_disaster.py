@@ -43,6 +43,15 @@ def test_minibatches_that_were_reserved_for_a_lost_worker_are_reported() -> None
     assert run.host.close() == 2
 
 
+def test_a_host_that_has_lost_all_gradients_does_not_end_with_the_untrained_model() -> None:
+    """It crashes without a snapshot when the workers have ended their loops. They join again only to say so."""
+    with unmeasured():
+        run = Run(13094)
+        assert not run.play()
+    assert run.hosts[0].snapshot is None
+    assert run.host.machine.leases.used == run.gradients
+
+
 def test_a_worker_does_not_wait_for_a_host_that_stays_silent() -> None:
     """The host accepts the connection, but does not answer: its process is stopped, for example."""
     world = World(0)

@@ -143,10 +143,17 @@ def test_a_server_resumes_from_the_snapshot_before_a_damaged_one(serve: Serve, t
     assert same(replay(resumed.trace(), SGD, PROBLEM).x, resumed.x())
 
 
+def finish_after_one_step(run: ServerThread, number: int) -> None:
+    """A resumed run without any gradient would wait for workers that train."""
+    worker = connect_worker(run.rendezvous(number), PROBLEM)
+    worker.step(*PROBLEM.grad(worker.x, number, 0))
+    worker.leave(done=True)
+
+
 def test_a_resumed_run_does_not_wait_for_finished_workers(serve: Serve, tmp_path: Path) -> None:
     """The server writes a snapshot when a worker's loop ends, because this worker will not join again."""
     run = serve(config(SGD, None, workers=2))
-    connect_worker(run.rendezvous(0), PROBLEM).leave(done=True)
+    finish_after_one_step(run, 0)
     wait_until(lambda: snapshot.list_snapshots(run.folder / "snapshots"), "a snapshot")
     copy_as_after_crash(run, tmp_path / "again")
     resumed = serve(config(SGD, None, workers=2), folder="again", resume=True)
@@ -158,7 +165,7 @@ def test_a_finished_run_that_is_continued_waits_for_all_workers_again(serve: Ser
     """The run ends when as many workers as before have ended their loops again. Each number counts once."""
     run = serve(config(SGD, None, workers=2))
     for i in range(2):
-        connect_worker(run.rendezvous(i), PROBLEM).leave(done=True)
+        finish_after_one_step(run, i)
     run.join()
     continued = serve(config(SGD, None, workers=2), resume=True, restarted=True)
     assert not continued.server.over()
@@ -197,3 +204,13 @@ def test_a_run_with_other_settings_cannot_be_resumed(serve: Serve, other: RunCon
     wait_for_end(run)
     with pytest.raises(ValueError, match=message):
         serve(other, resume=True)
+
+
+@pytest.mark.parametrize("has_trace", [False, True])
+def test_a_trace_without_a_snapshot_shows_that_gradients_are_lost(
+    has_trace: bool, serve: Serve, tmp_path: Path
+) -> None:
+    (tmp_path / "run").mkdir()
+    if has_trace:
+        (tmp_path / "run/trace.jsonl").touch()
+    assert serve(RunConfig(ob.methods.ASGD()), resume=True).server.machine.resumed == has_trace

@@ -276,6 +276,7 @@ class Run:
     def _start_host(self, snapshot: Any) -> None:
         process = Process(self.world, "host", HOST)
         self.hosts.append(Host(process, self.config, self.logger, snapshot))
+        self.host.machine.resumed = self.host_crashed  # also without a snapshot
 
     def _start_worker(self, worker: int) -> None:
         """Start a worker's process, unless it is running."""

@@ -197,9 +197,10 @@ class Host(Actor):
         super().handle(event)
         # the first worker's method needs the other kind of `HostMachine`; the worker will join again
         if self.machine.other_method is not None:
-            method = self.machine.other_method
+            method, resumed = self.machine.other_method, self.machine.resumed
             self.perform(self.machine.disconnect_all())
             self._create_machine(replace(self.config, method=method))
+            self.machine.resumed = resumed
         if self.machine.over:
             self.attention.set()
 
@@ -376,6 +377,7 @@ class Host(Actor):
         """
         found = self.archive.newest()
         if found is None:
+            self.machine.resumed = (self.archive.folder / "trace.jsonl").exists()  # then all its gradients are lost
             return False
         path, content = found
         if self.config.method is None:  # the first worker had named it; it determines the kind of machine

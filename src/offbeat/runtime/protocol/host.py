@@ -72,7 +72,7 @@ class HostMachine(Recording, ABC):
         self.model_state = ModelState()
         self.joins: dict[int, int] = {}  # how many incarnations each worker has had, with the current one
         self.finished: set[int] = set()  # workers whose training loops have ended
-        self.resumed = False  # whether the run continues from a snapshot, so that gradients may be lost
+        self.resumed = False  # whether an earlier process has hosted the run, so that gradients may be lost
         self.incarnation = epoch  # the last number that was given
         self.other_method: Method | None = None  # the first worker's method, if it needs the other kind of host
         self.idle_since = now  # valid while no worker is joined
@@ -401,9 +401,9 @@ class HostMachine(Recording, ABC):
         """Record that a worker's training loop has ended.
 
         A worker that joins a resumed run only to report this does not count while minibatches are left: it may have
-        used them after the snapshot, and another process must repeat them.
+        used them after the snapshot, or there was none, and another process must repeat them.
         """
-        if not self.resumed or session.moments or self.leases.settled:
+        if not self.resumed or session.moments or (self.gradients and self.leases.settled):
             self.finished.add(session.worker)
 
     def _end_session(self, session: Session, orderly: bool) -> None:
