@@ -98,7 +98,7 @@ def test_engines_know_that_messages_are_compressed(code: Levels | Largest) -> No
     assert ASGD().shared
 
 
-@pytest.mark.parametrize("code", [Levels(4), Levels(8), Largest(0.2)], ids=repr)
+@pytest.mark.parametrize("code", matrix_except([Levels(4), Levels(8), Largest(0.2)], Levels(4)), ids=repr)
 def test_replies_can_be_rounded_in_either_order(code: Levels | Largest) -> None:
     for method in (Rounded(Compressed(ASGD(0.05), code=code)), Compressed(Rounded(ASGD(0.05)), code=code)):
         run = ob.simulate(method, BOWL, ob.Cluster(2), gradients=1000)

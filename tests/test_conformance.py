@@ -257,7 +257,8 @@ def shape(tree: Any) -> Any:
 
 def pure(handler: Callable[..., Any], *args: Any) -> Any:
     """Call ``handler`` twice, and check that it does not change its arguments and draws no random numbers."""
-    before = copy.deepcopy(args, {id(UNNAMED): UNNAMED})  # which is read-only, and cannot be copied
+    copies = {id(t): t.clone() for t in leaves(args)}  # far faster than their `deepcopy`
+    before = copy.deepcopy(args, copies | {id(UNNAMED): UNNAMED})  # which is read-only, and cannot be copied
     result = handler(*args)
     after, kept = leaves(args), leaves(before)
     assert [(t.shape, t.dtype) for t in after] == [(t.shape, t.dtype) for t in kept]

@@ -105,7 +105,7 @@ def numbers(text: str, what: str) -> list[float]:
 @needs_shakespeare
 def test_two_workers_train_the_character_model_with_diloco(launch: Launch, tmp_path: Path) -> None:
     """The loss falls in five blocks of five steps, and after the last average both workers have the same model."""
-    options = ("--examples", "1600", "--period", "5", "--warmup", "5")
+    options = ("--examples", "200", "--batch", "4", "--period", "5", "--warmup", "5")
     texts = launch("examples/chars.py", *options)
     first, last = numbers(texts[0], "loss")
     assert last < first - 1

@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import pytest
 import torch
-from conftest import same
+from conftest import matrix_pairs, same
 from crew import ServerThread, connect_worker, wait_until
 from talk import HostHarness
 from torch import Tensor
@@ -196,8 +196,7 @@ def test_a_learner_of_decoupled_diloco_never_waits() -> None:
     assert streaming.seconds > 2 * run.seconds
 
 
-@pytest.mark.parametrize("quorum", [1, 2, 3, 9])
-@pytest.mark.parametrize("fragments", [1, 3])
+@pytest.mark.parametrize(("quorum", "fragments"), matrix_pairs([1, 2, 3, 9], [3, 1]))
 def test_a_run_never_stops_when_learners_join_leave_and_crash(quorum: int, fragments: int) -> None:
     events = (
         ob.Crash(0, 15.0),

@@ -153,15 +153,14 @@ def test_two_signals_leave_no_process_and_no_handler() -> None:
     assert not any(is_alive(int(Path(i).read_text())) for i in "01")
 
 
-def test_one_signal_ends_a_run_with_a_stuck_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_signal_ends_a_run_with_a_stuck_worker() -> None:
     """The worker is killed after the grace period. Then the server writes a snapshot."""
-    monkeypatch.setattr("offbeat.launcher.supervisor.GRACE", 0.3)
 
     def meanwhile() -> None:
         wait_until(lambda: Path("0").exists() and Path("1").exists(), "the workers")
         os.kill(os.getpid(), signal.SIGHUP)
 
-    result, log_lines = launch(STUCK, meanwhile)
+    result, log_lines = launch(STUCK, meanwhile, grace=0.3)
     assert (result.ending, result.whole) == (Ending.STOPPED, True)
     assert Path("snapshot").exists()
     assert sum("it is killed" in line for line in log_lines) == 2
