@@ -28,6 +28,7 @@ from ray.exceptions import ActorDiedError, GetTimeoutError, RayError, RayTaskErr
 from ray.util.metrics import Gauge
 
 from .core.method import Method
+from .launcher.folder import holds_run
 from .launcher.store import Store
 from .log import SERVER
 from .names import read
@@ -73,7 +74,7 @@ class HostActor:
         self.store = Store(out) if "://" in out else None
         self.folder = Path(out) if self.store is None else Path(tempfile.mkdtemp(prefix="offbeat-"))
         exists = self.store.fetch(self.folder) if self.store else (self.folder / STARTED).exists()
-        if not (restarted or resume) and (self.folder / "trace.jsonl").exists():
+        if not (restarted or resume) and holds_run(self.folder):
             raise ValueError(f"out = {out!r} holds a run: continue it with resume=True, or name another folder")
         if restarted and not exists:
             raise RuntimeError(
