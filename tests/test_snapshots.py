@@ -146,7 +146,7 @@ def test_a_server_resumes_from_the_snapshot_before_a_damaged_one(serve: Serve, t
 def finish_after_one_step(run: ServerThread, number: int) -> None:
     """A resumed run without any gradient would wait for workers that train."""
     worker = connect_worker(run.rendezvous(number), PROBLEM)
-    worker.step(*PROBLEM.grad(worker.x, number, 0))
+    worker.step(PROBLEM.grad(worker.x, number, 0)[0], 0.0)
     worker.leave(done=True)
 
 

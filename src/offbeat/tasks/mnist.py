@@ -50,7 +50,8 @@ class Net(nn.Module):
         x = (pixels.to(self.fc1.weight.dtype) / 255 - 0.1307) / 0.3081
         # channels last, which halves a CPU's time for the convolutions; `vmap` refuses ``to(memory_format=...)``
         x = x.view(-1, 28, 28, 1).permute(0, 3, 1, 2)
-        x = F.relu(F.max_pool2d(self.conv1(x), 2))
+        weight = self.conv1.weight.flatten().view(10, 1, 5, 5)  # so that its gradient has the strides that DDP expects
+        x = F.relu(F.max_pool2d(F.conv2d(x, weight, self.conv1.bias), 2))
         x = F.relu(F.max_pool2d(self.drop(self.conv2(x)), 2))
         x = F.relu(self.fc1(x.flatten(1)))
         x = F.relu(self.fc2(x))
