@@ -82,6 +82,14 @@ def train(folder: Path, pause: float = 0.02) -> str:
     return f"worker {replica.id} has seen the end"
 
 
+def kill_worker(folder: Path, number: int) -> None:
+    """Kill a process of `train`. The host lists a worker before it has written its process ID."""
+    path, end = folder / f"process-{number}", time.monotonic() + 120
+    while not (path.exists() and path.read_text()) and time.monotonic() < end:
+        time.sleep(0.05)
+    os.kill(int(path.read_text()), signal.SIGKILL)
+
+
 def wait_for_status(run: Any, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
     """Poll the run's status until the condition holds for it."""
     end = time.monotonic() + 120
@@ -105,7 +113,7 @@ def check_result(result: Any, workers: int) -> None:
 def test_a_run_survives_its_workers_and_its_host(cluster: Any, tmp_path: Path) -> None:
     run = ob.ray.start(partial(train, tmp_path), 3, out=tmp_path / "run", every=0.5)
     wait_for_status(run, lambda status: len(status["workers"]) == 3 and status["gradients"] > 50)
-    os.kill(int((tmp_path / "process-1").read_text()), signal.SIGKILL)
+    kill_worker(tmp_path, 1)
     wait_for_status(run, lambda status: status["joins"].get(1) == 2)
     before = run.status()["gradients"]
     os.kill(run.status()["process"], signal.SIGKILL)
@@ -193,10 +201,9 @@ def test_ray_train_restarts_only_the_worker_that_has_failed(cluster: Any, tmp_pa
         (tmp_path / message.replace(" ", "-")).touch()
 
     def kill() -> None:
-        process = tmp_path / "process-0"
         while not (tmp_path / "run/trace.jsonl").exists() or len(ob.Trace.read(tmp_path / "run/trace.jsonl")) < 60:
             time.sleep(0.1)
-        os.kill(int(process.read_text()), signal.SIGKILL)
+        kill_worker(tmp_path, 0)
 
     killer = threading.Thread(target=kill, daemon=True)
     killer.start()
