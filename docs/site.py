@@ -43,9 +43,9 @@ API = {
     "records": ("Records and failures", "The trace of a run, and the errors that can end it.", ("trace", "failure")),
     "tasks": ("Tasks", "Problems for simulations, and for workers without a script.", ("tasks",)),
     "methods": ("Kinds of method", "The base classes that methods derive from.", ("core.method", "core.master", "core.gossip", "core.periodic", "core.problem")),
-    "values": ("Rules, schedules, topologies", "The parts of methods.", ("core.descent", "core.schedule", "core.topology")),
+    "values": ("Rules, schedules, topologies", "The parts of methods.", ("core",)),
 }  # fmt: skip
-"""Pages of the API: title, description, and the modules whose public names are on the page."""
+"""Pages of the API: title, description, and modules. A public name is on the first page that has its module."""
 
 
 def on_files(files: Files, config: Any) -> Files:
