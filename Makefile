@@ -51,10 +51,10 @@ bench: install
 performance: bench
 	$(BIN)/python -m benchmarks.page docs/performance.md
 
-# The site, into build/site. A warning ends it.
+# The site, into build/site. A warning ends it; with --quiet it would not.
 docs: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[docs]'
-	$(BIN)/mkdocs build --strict --quiet --site-dir build/site
+	$(BIN)/mkdocs build --strict --site-dir build/site
 
 # Wheel and sdist, checked; and the wheel in an environment of its own, where it must work.
 dist: install

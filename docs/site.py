@@ -52,8 +52,9 @@ def on_files(files: Files, config: Any) -> Files:
     """Add the generated pages. mkdocs calls this with the files of the site."""
     for name, source in COPIED.items():
         files.append(File.generated(config, name, content=relinked((ROOT / source).read_text("utf-8"))))
-    for path in sorted((ROOT / "examples").glob("*.py")):
-        files.append(File.generated(config, f"examples/{path.name}.md", content=example(path)))
+    examples = [path for path in (ROOT / "examples").rglob("*") if path.suffix in (".py", ".sh", ".yaml")]
+    for path in (*sorted(examples), ROOT / "Dockerfile"):
+        files.append(File.generated(config, f"{path.relative_to(ROOT).as_posix()}.md", content=example(path)))
     for name, content in (*method_pages(), *api_pages()):
         files.append(File.generated(config, name, content=content))
     config.nav = navigation(config.nav, {file.src_uri for file in files.documentation_pages()})
@@ -63,20 +64,20 @@ def on_files(files: Files, config: Any) -> Files:
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     """Change links to examples and to files in the root folder, so that they lead to pages of the site."""
     up = "../" * page.file.src_uri.count("/")
-    markdown = re.sub(r"\]\((?:\.\./)+(examples/\w+\.py)\)", rf"]({up}\1.md)", markdown)
+    markdown = re.sub(r"\]\((?:\.\./)+(examples/[\w/]+\.\w+|Dockerfile)\)", rf"]({up}\1.md)", markdown)
     return re.sub(r"\]\((?:\.\./)+([A-Z]+)\.md\)", lambda found: f"]({up}{found[1].lower()}.md)", markdown)
 
 
 def relinked(text: str) -> str:
     """The text of a file in the root folder, with links that work on the site."""
     text = re.sub(r"\]\(docs/", "](", text)
-    text = re.sub(r"\]\((examples/\w+\.py)\)", r"](\1.md)", text)
+    text = re.sub(r"\]\((examples/[\w/]+\.\w+|Dockerfile)\)", r"](\1.md)", text)
     return re.sub(r"\]\(([A-Z]+)\.md\)", lambda found: f"]({found[1].lower()}.md)", text)
 
 
 def example(path: Path) -> str:
     """The page of an example: its source."""
-    return f"# {path.name}\n\n```python\n{path.read_text('utf-8').rstrip()}\n```\n"
+    return f"# {path.name}\n\n```{path.suffix[1:] or 'docker'}\n{path.read_text('utf-8').rstrip()}\n```\n"
 
 
 # methods
@@ -195,7 +196,8 @@ def navigation(nav: list[Any], pages: set[str]) -> list[Any]:
     sections = {title: content for entry in nav for title, content in entry.items() if isinstance(content, list)}
     sections["Examples"], sections["Decisions"] = [], []
     for page in sorted(pages - named, key=lambda page: (not page.endswith("README.md"), page.lower())):
-        sections[folders[page.rpartition("/")[0]]].append(page)
+        folder = "examples" if page.startswith(("examples/", "Dockerfile")) else page.rpartition("/")[0]
+        sections[folders[folder]].append(page)
     sections["Recipes"].append({"Examples": sections["Examples"]})
     sections["Project"].append({"Decisions": sections["Decisions"]})
     return nav

@@ -376,7 +376,7 @@ class Mixing(Topology):
     """
 
     shares: tuple[tuple[float, ...], ...] = ((1.0,),)
-    """The square matrix W[to][from]. Its entries are at least 0, its columns sum to 1, and its diagonal is positive."""
+    """The square matrix ``W[to][from]``. Entries are at least 0, columns sum to 1, and the diagonal is positive."""
 
     def __post_init__(self) -> None:
         n = len(self.shares)
