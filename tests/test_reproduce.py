@@ -124,12 +124,12 @@ def invented_outcome(key: Key, failed: bool) -> Outcome:
     return Outcome(dict.fromkeys(figures, value), "", curves, evaluations)
 
 
-@pytest.mark.parametrize("failed", [(1,), (0, 1)], ids=["one seed failed", "all failed"])
+@pytest.mark.parametrize("failed", [(), (1,), (0, 1)], ids=["none failed", "one seed failed", "all failed"])
 @pytest.mark.parametrize("study", STUDIES.values(), ids=lambda study: study.name)
 def test_a_study_has_a_table_and_a_picture_even_if_runs_failed(study: Study, failed: tuple[int, ...]) -> None:
     keys = [key for grid in study.grids("laptop", (0, 1)) for key in grid.keys]
-    if study.name in ("contention", "goodput"):
-        failed = ()  # time alone cannot diverge
+    if study.name in ("contention", "goodput") and failed:
+        pytest.skip("time alone cannot diverge")
     results = {key: invented_outcome(key, key.seed in failed) for key in keys}
     rows = study.rows(results)
     assert rows
