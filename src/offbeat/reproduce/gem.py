@@ -52,7 +52,7 @@ class Gem(Study):
     )
     claim = "with GEM, more workers reach a lower loss, and 100 train stably; plain asynchronous SGD fails with 20"
     setting: ClassVar[dict[Scale, str]] = {
-        "laptop": f"{SETTING}; without the runs with 30 workers, and at twice the rate only with 5",
+        "laptop": f"{SETTING}; without the runs with 10 and 30 workers, and at twice the rate only with 5",
         "paper": SETTING,
     }
 
@@ -61,10 +61,9 @@ class Gem(Study):
         others = {"Downpour": Downpour(lr=0.05), "adaptive staleness": StalenessAware(lr=0.05, momentum=0.0)}
         fast = {"GEM, rate 0.1": GEM(lr=0.1), "Downpour, rate 0.1": Downpour(lr=0.1)}
         kappas: dict[str, Method] = {f"GEM, kappa {k}": GEM(lr=0.05, kappa=float(k)) for k in (2, 3, 4)}
-        sets = {5: gem | others | fast | kappas, 10: gem | others, 20: gem | others}
+        sets = {5: gem | others | fast | kappas, 20: gem | others, 100: gem}
         if scale == "paper":
             sets |= {10: gem | others | fast, 20: gem | others | fast, 30: gem | others}
-        sets[100] = gem
         shared = [
             as_they_are(
                 {SHARED: GEM(lr=0.05)},
@@ -76,7 +75,7 @@ class Gem(Study):
             )
             for n in (1, 2, 4, 8, 16)
         ]
-        return [*(as_they_are(methods, Mnist(), n, seeds, n * EPOCH) for n, methods in sets.items()), *shared]
+        return [*(as_they_are(methods, Mnist(), n, seeds, n * EPOCH) for n, methods in sorted(sets.items())), *shared]
 
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
         published = {
