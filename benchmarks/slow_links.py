@@ -33,7 +33,7 @@ BRIDGE, HOST, PORT = "offbeat-bench", "10.79.0.{}", "5000"
 SYSTEMS = [
     System("DecoupledDiLoCo", "ours_learner.py", "DecoupledDiLoCo"),
     System("DecoupledDiLoCo, 4 bits", "ours_learner.py", "Compressed"),
-    System("DecoupledDiLoCo, period 96, overlap 8", "ours_learner.py", "Longer"),
+    System("DecoupledDiLoCo, no overtime", "ours_learner.py", "Waiting"),
     System("DiLoCo", "ours_learner.py", "DiLoCo"),
     System("DistributedDataParallel", "ddp_learner.py"),
 ]

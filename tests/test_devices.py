@@ -54,8 +54,8 @@ def each(classes: list[Any]) -> Any:
 
 
 def short(cls: type[Any]) -> Any:
-    """The method with blocks so short that a short run has several."""
-    shortened = {"period": 2, "fragments": 2, "start": 4}
+    """The method with blocks so short that a short run has several, and whose lengths do not depend on time."""
+    shortened = {"period": 2, "fragments": 2, "start": 4, "overtime": 0}
     return cls(**{f.name: shortened[f.name] for f in fields(cls) if f.init and f.name in shortened})
 
 

@@ -52,6 +52,11 @@ def test_a_host_that_has_lost_all_gradients_does_not_end_with_the_untrained_mode
     assert run.host.machine.leases.used == run.gradients
 
 
+def test_a_worker_whose_only_message_is_lost_reports_the_end_of_its_loop() -> None:
+    """The host has none of its gradients when it joins again, although the run has not begun anew."""
+    assert not play(38542)
+
+
 def test_a_worker_does_not_wait_for_a_host_that_stays_silent() -> None:
     """The host accepts the connection, but does not answer: its process is stopped, for example."""
     world = World(0)

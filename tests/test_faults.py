@@ -391,10 +391,16 @@ def missing_steps(run: ob.Run) -> dict[int, tuple[int, set[int]]]:
     return {worker: (max(taken), set(range(max(taken))) - taken) for worker, taken in steps.items()}
 
 
+def steps_in_an_exchange(cls: type[ob.Method]) -> int:
+    """The most steps that a worker takes while its message is under way. If it crashes in one of them, the trace also
+    lacks the last gradient of the message."""
+    return cls().late + cls().overtime if issubclass(cls, ob.ServerMethod) else 0
+
+
 @each_method
 def test_crashes_are_a_function_of_seed_worker_and_step(cls: type[ob.Method]) -> None:
     """A run has exactly the crashes that the fault returns, whatever other faults there are."""
-    crashes, late = Crashes(0.1, 2.0), issubclass(cls, ob.ServerMethod) and cls().late
+    crashes, exchange = Crashes(0.1, 2.0), steps_in_an_exchange(cls)
     others = [(), (Straggler(1, 5.0), Partition((0,), end=9.0), Loss(0.2))]
     patterns = set()
     for seed in (0, 1):
@@ -402,8 +408,9 @@ def test_crashes_are_a_function_of_seed_worker_and_step(cls: type[ob.Method]) ->
             run = simulate(stable(cls), crashes, *faults, seed=seed)
             for worker, (last, missing) in missing_steps(run).items():
                 crashed = {step for step in range(last) if crashes.crash(seed, worker, step)}
-                unserved = {step - 1 for step in crashed} if late else set()  # their messages were under way then
+                unserved = {step - 1 - k for step in crashed for k in range(exchange)}
                 assert crashed <= missing <= crashed | unserved
+                assert len(missing) <= 2 * len(crashed)
                 patterns.add((seed, worker, frozenset(step for step in range(10) if crashes.crash(seed, worker, step))))
     assert len({steps for *_, steps in patterns}) > 3
 
@@ -443,7 +450,9 @@ def test_the_faults_of_one_worker_do_not_change_those_of_others(cls: type[ob.Met
     for worker in (0, 2, 3):
         a, b = ({e.step: e.compute for e in run.trace if e.worker == worker} for run in (both, one))
         common = min(max(a), max(b))
-        assert {k: t for k, t in a.items() if k <= common} == {k: t for k, t in b.items() if k <= common}
+        assert all(a[k] == b[k] for k in a.keys() & b.keys())
+        for k in a.keys() ^ b.keys():  # whether a message arrives before a crash depends on the others' traffic
+            assert k > common or any(crashes.crash(0, worker, k + 1 + j) for j in range(steps_in_an_exchange(cls)))
 
 
 # ---------------------------------------------------------------- bad input

@@ -47,7 +47,8 @@ LAYERS = Layers(d=27, noise=0.3)
 
 
 def decoupled(rule: Fragmentation, fragments: int = 3, **settings: Any) -> DecoupledDiLoCo:
-    return DecoupledDiLoCo(SGD, period=2 * fragments, fragments=fragments, fragmentation=rule, **settings)
+    """Without overtime, so that the result of a real run does not depend on when replies arrive."""
+    return DecoupledDiLoCo(SGD, period=2 * fragments, fragments=fragments, fragmentation=rule, overtime=0, **settings)
 
 
 @given(

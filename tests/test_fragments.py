@@ -196,6 +196,15 @@ def test_a_learner_of_decoupled_diloco_never_waits() -> None:
     assert streaming.seconds > 2 * run.seconds
 
 
+@pytest.mark.parametrize(("overtime", "steps", "waited"), [(0, 2, 3.5), (3, 5, 0.5), (4, 6, 0.0), (8, 6, 0.0)])
+def test_a_learner_trains_on_while_its_reply_is_overdue(overtime: int, steps: int, waited: float) -> None:
+    """An exchange lasts as long as 5.5 steps. The next one is postponed until it has ended, and no longer."""
+    cluster = ob.Cluster(1, ob.Fixed((1.0,)), network=ob.Network(latency=2.75))
+    trace = ob.simulate(DecoupledDiLoCo(SGD, overtime=overtime), BOWL, cluster, gradients=60).trace
+    assert trace.column("waited")[10:].max() == waited
+    assert set(trace.column("sent").nonzero().flatten().diff()[1:-1].tolist()) == {steps}
+
+
 @pytest.mark.parametrize(("quorum", "fragments"), matrix_pairs([1, 2, 3, 9], [3, 1]))
 def test_a_run_never_stops_when_learners_join_leave_and_crash(quorum: int, fragments: int) -> None:
     events = (
@@ -317,7 +326,9 @@ def test_a_refused_gradient_does_not_delay_other_learners() -> None:
 # ---------------------------------------------------------------- real runs
 
 
-@pytest.mark.parametrize("method", [StreamingDiLoCo(SGD), DecoupledDiLoCo(SGD, period=12, fragments=4)], ids=repr)
+@pytest.mark.parametrize(
+    "method", [StreamingDiLoCo(SGD), DecoupledDiLoCo(SGD, period=12, fragments=4, overtime=0)], ids=repr
+)
 def test_a_real_run_sends_one_fragment_at_a_time_and_can_be_replayed(
     serve: Callable[..., ServerThread], method: StreamingDiLoCo
 ) -> None:
@@ -335,4 +346,27 @@ def test_a_real_run_sends_one_fragment_at_a_time_and_can_be_replayed(
     run.stop()
     trace = run.trace()
     assert {float(sent) for sent in trace.column("sent")} == {0.0, 8 * (3 + 3), 8 * (1 + 3)}  # with three counts each
+    assert same(replay(trace, method, MODULE).x, run.x())
+
+
+@pytest.mark.parametrize("overlap", [1, 2])
+def test_a_real_learner_has_the_minibatches_to_train_on_without_a_reply(
+    serve: Callable[..., ServerThread], overlap: int
+) -> None:
+    """One thread runs both learners of a quorum, so a wait for the reply, or for its leases, would never end."""
+    method = DecoupledDiLoCo(SGD, period=4, fragments=2, overlap=overlap, overtime=5, quorum=2)
+    run = serve(RunConfig(method, None, 2, beat=0.05, timeout=20.0, transport="tcp"))
+    first, second = (connect_worker(run.rendezvous(k), MODULE) for k in range(2))
+    for worker, steps in (first, 2), (second, 2), (first, 2 + overlap + 4), (second, 2), (first, 3):
+        worker.master()  # waits for the last reply
+        for _ in range(steps):
+            worker.use(worker.draw())
+            g, loss = MODULE.grad(worker.x, worker.terms.worker, worker.node.step)
+            worker.step(g, float(loss))
+    for worker in (second, first):
+        worker.leave(done=True)
+    wait_until(run.server.over, "the end")
+    run.stop()
+    trace = run.trace()
+    assert [event.step for event in trace if event.extra["overdue"] == 1][:5] == list(range(3 + overlap, 8 + overlap))
     assert same(replay(trace, method, MODULE).x, run.x())

@@ -480,7 +480,7 @@ def test_a_message_has_the_size_of_its_tensors(
 def test_half_the_bytes_are_as_good_as_twice_the_bandwidth(cls: type[ob.Method]) -> None:
     """Messages in float32 instead of float64 cost less, but keep their values."""
     half, fast = (simulate(stable(cls), n) for n in (Network(0.1, 50.0, dtype="float32"), Network(0.1, 100.0)))
-    if cls is ob.methods.Rounded:  # its messages have half precision already
+    if cls in (ob.methods.Rounded, ob.methods.Compressed):  # their messages have a precision of their own
         assert half.trace.column("sent").equal(fast.trace.column("sent"))
         return
     assert [e._replace(sent=2 * e.sent) for e in half.trace] == list(fast.trace)

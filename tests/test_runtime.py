@@ -171,7 +171,7 @@ def test_two_servers_give_one_worker_the_same_bits_as_one_server(serve: Serve, c
 
 def test_two_servers_merge_fragments_to_the_same_bits_as_one_server(serve: Serve) -> None:
     """Each server has a part of every fragment. Merging by `WeightedMean` needs no norms of whole tensors."""
-    method = ob.methods.DecoupledDiLoCo(ob.SGD(0.05), period=6, fragments=3, merge=ob.methods.WeightedMean())
+    method = ob.methods.DecoupledDiLoCo(ob.SGD(0.05), period=6, fragments=3, overtime=0, merge=ob.WeightedMean())
 
     def trained(count: int) -> Tensor:
         servers = start_shards(serve, method, count, 36, 1)

@@ -9,7 +9,7 @@ import offbeat as ob
 M = ob.methods
 METHODS = {
     "DecoupledDiLoCo": M.DecoupledDiLoCo(),
-    "Longer": M.DecoupledDiLoCo(period=96, overlap=8),
+    "Waiting": M.DecoupledDiLoCo(overtime=0),
     "Compressed": M.Compressed(M.DecoupledDiLoCo()),
     "DiLoCo": M.DiLoCo(period=24),
 }

@@ -265,6 +265,10 @@ class Run:
             )
         if over and used < self.gradients and not (self.disasters or self.faulty):
             self.violations.append(f"{used} of {self.gradients} minibatches were used, although nothing has failed")
+        # a minibatch that was never leased must have been reserved: at most one of each pass for each other worker
+        unleased = max((pass_.new for pass_ in machine.leases.passes.values()), default=0)
+        if over and self.passes and not self.host_crashed and unleased >= len(machine.joins):
+            self.violations.append(f"{unleased} minibatches of a pass were never leased")
         self.violations += [f"the host has raised {host.process.error!r}" for host in self.hosts if host.process.error]
         if not self.host_crashed and used < self.gradients and (unknown := self.done - machine.finished):
             self.violations.append(f"the host does not know that workers {sorted(unknown)} have ended their loops")

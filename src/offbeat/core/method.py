@@ -310,6 +310,9 @@ class ServerMethod(Method):
     """Number of gradients that a worker computes before it uses a reply, so that computation and exchange overlap. If
     it is above 0, `pull` gets None right after the push, and `arrived` gets the reply after so many gradients, but
     always before the next push."""
+    overtime: ClassVar[int] = 0
+    """The most gradients that a worker computes in addition, instead of waiting for a `late` reply that is overdue. Its
+    next push then comes later by as many gradients."""
 
     def arrived(self, w: Any, reply: Message) -> Any:
         """The worker's state after a `late` reply has arrived, for which `pull` got None."""

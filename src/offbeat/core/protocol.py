@@ -60,7 +60,9 @@ class Post(NamedTuple):
 
 
 class Collect(NamedTuple):
-    """Wait for the reply to the last `Post`. Answer: that reply."""
+    """Get the reply to the last `Post`. Answer: that reply; None if it has not arrived, and the loop does not wait."""
+
+    wait: bool = True
 
 
 class Send(NamedTuple):
@@ -150,7 +152,7 @@ def _server_loop(method: ServerMethod, node: Node) -> Loop:
         steps = method.length(node.state)
         for k in range(steps + 1):
             if under_way and k == min(method.late, steps):
-                node.state, under_way = method.arrived(node.state, (yield Collect())), False
+                yield from _collect(method, node)
             if k < steps:
                 g = yield Gradient(method.params(node.state), k == 0)
                 node.state = method.local(node.state, g)
@@ -158,6 +160,16 @@ def _server_loop(method: ServerMethod, node: Node) -> Loop:
         msg, under_way = method.push(node.state), method.late > 0
         reply = yield Post(SERVER, msg) if under_way else Ask(SERVER, msg)
         node.state = method.pull(node.state, reply)
+
+
+def _collect(method: ServerMethod, node: Node) -> Loop:
+    """Use the reply that is due. Until it arrives, take up to ``method.overtime`` further steps, and then wait."""
+    end = node.step + method.overtime
+    while (reply := (yield Collect(wait=node.step == end))) is None:
+        g = yield Gradient(method.params(node.state), False)
+        node.state = method.local(node.state, g)
+        node.step += 1
+    node.state = method.arrived(node.state, reply)
 
 
 @loop.register

@@ -56,6 +56,10 @@ class MethodWrapper(ServerMethod):
     def late(self) -> int:  # type: ignore[override]
         return self.method.late
 
+    @property
+    def overtime(self) -> int:  # type: ignore[override]
+        return self.method.overtime
+
     def arrived(self, w: Any, reply: Message) -> Any:
         return self.method.arrived(w, reply)
 

@@ -75,6 +75,7 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     each time that the others' moves are merged. A slow learner therefore sends its move since it last received the
     fragment. Learners count their own steps and drift apart, so many moves arrive after their merge. The paper drops
     such a move. Here the server repeats its last outer step with it, for which it keeps the state before that step.
+    If a reply is overdue, its learner trains on and postpones its next exchange, so a slow link lengthens the period.
     Embeddings are merged like all other tensors. A tensor that spans two fragments or servers is merged as two.
     Weight decay is part of the inner rule. Evaluation uses the server's point. A newcomer gets the whole model from the
     server. When a learner leaves, its steps since its last exchanges are lost.
@@ -87,6 +88,8 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     """Parts of the model that are exchanged in turn (P), at least 1; the paper has 24."""
     overlap: int = 2
     """Steps that a learner takes during an exchange (tau), at least 0 (it waits), at most until its next exchange."""
+    overtime: int = 8  # type: ignore[misc]
+    """The most steps that a learner adds to an ``overlap`` above 0 while the reply has not arrived, at least 0."""
     alpha: float = 0.0
     """Share of its own parameters that a learner keeps when a fragment arrives, in [0, 1]."""
     merge: Merge = Radial()
@@ -99,6 +102,7 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     def __post_init__(self) -> None:
         super().__post_init__()
         require_count(self, "quorum")
+        require_count(self, "overtime", 0)
         require(self, "grace", 0 <= self.grace < 1, "must be in [0, 1)")
 
     @property

@@ -110,6 +110,10 @@ class HostLink:
         if self.link.pending:
             self.network.wait(lambda: not self.link.pending or self.lost is not None)
 
+    def readable(self) -> bool:
+        """Whether `receive` would return or raise at once."""
+        return bool(self.frames) or self.lost is not None
+
     def receive(self, kind: type[F], what: str, length: int = 0) -> tuple[F, Tensor]:
         """Wait for the next frame, which must be a ``kind`` with ``length`` bytes of payload. Returns the frame and the
         payload.
@@ -131,7 +135,7 @@ class HostLink:
     def _next(self, detail: str) -> tuple[f.Frame, Tensor]:
         """Wait for the next frame, and return it with its payload. Raises `LinkLost` if the connection is lost, with a
         message that ends with ``detail``, and the exception that `refusal` returns if the host refuses."""
-        self.network.wait(lambda: bool(self.frames) or self.lost is not None)
+        self.network.wait(self.readable)
         if not self.frames:
             self._raise_lost(detail)
         frame, payload = self.frames.popleft()

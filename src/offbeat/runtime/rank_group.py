@@ -148,6 +148,9 @@ class ShardedExchange(Exchange):
             reply, grant = self.server.reply()
         return self.ranks.join(reply, self.parameters), self.ranks.broadcast(grant)
 
+    def would_wait(self) -> bool:
+        return self.ranks.any(self.server.would_wait())
+
     def request_leases(self, request: LeaseRequest) -> Grant:
         with self.ranks:
             grant = self.server.request_leases(request) if not self.ranks.rank else Grant()

@@ -151,6 +151,9 @@ class RemoteServer(Exchange):
                 grants.append(frame.leases)
             return self._combined(replies), grants[0]
 
+    def would_wait(self) -> bool:
+        return not all(shard.host.readable() for shard in self.shards)  # the background thread receives replies
+
     def request_leases(self, request: LeaseRequest) -> Grant:
         host = self.shards[0].host
         with self._translated_errors():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -41,6 +42,10 @@ class Exchange(Protocol):
         Raises `LinkLost` if the connection is lost, and `MessageRejected` if the server has refused the message.
         """
         ...
+
+    def would_wait(self) -> bool:
+        """Whether `reply` would have to wait now."""
+        return False
 
     def request_leases(self, request: LeaseRequest) -> Grant:
         """Return leases, request others, or open a pass: see `Leases.handle`."""
@@ -217,6 +222,9 @@ class Worker(Driver):
     def _answer(self, request: Any) -> Message:
         """The answer to a request of the loop other than `Gradient`."""
         if isinstance(request, Collect):
+            if not request.wait and self._unanswered and self.exchange.would_wait():
+                self.report.overdue.append(len(self.report.losses) - 1)
+                return None
             self._await_reply()
             return self._early_reply
         self._push(request.msg)
@@ -225,14 +233,22 @@ class Worker(Driver):
     def _push(self, msg: Message) -> None:
         """Send a message, with the report on its gradients and a request for the next leases."""
         report, self.report = self.report, Progress()
-        count = 0
-        if self.current_pass is not None:  # a late reply arrives after the next gradient, which needs a lease too
-            count = max(1, len(report.used)) + (self.method.late > 0 and not self._undrawn)
+        count = 0 if self.current_pass is None else self._leases_needed(report)
         report.load = self.meter.read(self.node.step)
         self._unanswered = len(report.losses)
         self.exchange.push(
             msg, report, LeaseRequest(returned=self._pop_unused(), minibatches=count, this_pass_only=True)
         )
+
+    def _leases_needed(self, report: Progress) -> int:
+        """How many leases to request with the message that ``report`` belongs to."""
+        method, used = self.method, max(1, len(report.used))
+        if not method.late:
+            return used
+        # leases arrive with replies, so those for the steps during an exchange must come with the reply before
+        steps = len(report.losses)
+        reserve = math.ceil(used / steps) * (min(method.late, steps) + method.overtime)
+        return max(0, used + reserve - self._undrawn)
 
     def master(self) -> Tensor:
         def call() -> Tensor:
@@ -245,6 +261,7 @@ class Worker(Driver):
     def _leave(self, done: bool) -> None:
         """Leave in good order. If the connection is lost before the server knows that this worker is done, join again
         to report it."""
+        acknowledged = self.node.step - len(self.report.losses) - self._unanswered  # gradients that the server had
         while True:
             try:
                 self._await_reply()
@@ -257,10 +274,9 @@ class Worker(Driver):
                 return
             except LinkLost as lost:
                 if done:
-                    steps = self.node.step
                     with contextlib.suppress(LinkLost, ValueError):
                         self._rejoin(LinkLost(str(lost)))  # a `MessageRejected` would be counted as a failed step
-                        done = self.node.step > 0 or not steps  # else the run has begun anew, without its gradients
+                        done = self.node.step > 0 or not acknowledged  # else the run has begun anew, without them
                         continue
                 self.log.warning(f"{lost}, while this worker was leaving")
                 self.exchange.leave(False, Progress())

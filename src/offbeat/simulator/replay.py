@@ -33,18 +33,18 @@ class _ReplayedWorker:
         self.request: Any = next(self.loop)
         self.reply: Any = None  # to its last `Post`
 
-    def step(self, g: Tensor, sends: bool) -> Message | None:
+    def step(self, g: Tensor, event: Event) -> Message | None:
         """Use the gradient ``g`` [d]. Returns the message that the worker then sends to the server, or None.
 
-        ``sends``: whether the trace records a message. It may be the last one, in the middle of a block.
+        ``event`` is the gradient in the trace. If it has sent bytes in the middle of a block, the worker has left there.
         """
         request = self.loop.send(g)
-        if isinstance(request, Collect):  # the reply has arrived by now
-            request = self.loop.send(self.reply)
+        if isinstance(request, Collect):
+            request = self.loop.send(None if event.extra.get("overdue") == 1 else self.reply)
         self.request = self.loop.send(None) if isinstance(request, Post) else request
         if isinstance(request, Ask | Post):
             return request.msg
-        return self.method.push(self.node.state) if sends else None
+        return self.method.push(self.node.state) if event.sent > 0 else None
 
     def take(self, reply: Message) -> None:
         """Handle a reply of the server."""
@@ -94,7 +94,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
                 worker.dial.value = lr
             server.set_rate(lr)
             worker.node.count_of(problem, entry.step)
-            msg = worker.step(g, entry.sent > 0)
+            msg = worker.step(g, entry)
             steps[entry.worker] = entry.step + 1
             event = entry._replace(loss=float(loss), lag=lag)
             replayed.add(event)

@@ -395,7 +395,7 @@ class Simulation:
         while True:
             request = worker.loop.send(answer)
             if isinstance(request, Collect):
-                if worker.owed:
+                if worker.owed and request.wait:
                     if computed:  # it has its effect at the worker now
                         self._record(worker, computed, None)
                     worker.waits = request

@@ -172,6 +172,8 @@ class Progress(Frame, tag=7):
     """Minibatches whose gradient was not finite."""
     sent: list[Count] = []
     """Of a peer: bytes of payload that it had sent to other peers between the gradient before and each gradient."""
+    overdue: list[Count] = []
+    """The gradients, by index, after which the worker continued without a reply that was due."""
     load: Load | None = None
     """Processor times of the worker's process and machine; None: not measured."""
     operations: list[list[Any]] = []

@@ -22,8 +22,9 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Any, NamedTuple
+
+from .passes import Pass
 
 Key = tuple[int, int]
 """The series and the number of a pass. Series 0, 1, ... are the passes within an epoch, and the number is the epoch."""
@@ -113,53 +114,6 @@ class Grant(NamedTuple):
     """Whether all minibatches of the run are used or leased, if the epoch was requested."""
     warning: str = ""
     """A warning for the worker's log, or empty."""
-
-
-@dataclass
-class Pass:
-    """An unfinished pass."""
-
-    length: int | None  # as in `Opening`
-    order: str
-    end: float = math.inf  # its number of minibatches; below `length` if a sampler yields fewer
-    next: int = 0  # the first minibatch that was never leased
-    returned: list[int] = field(default_factory=list)  # a heap of minibatches
-    retries: list[int] = field(default_factory=list)  # minibatches that failed once, and are to be leased again
-    failed: set[int] = field(default_factory=set)  # all minibatches that failed once
-    served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
-    leased: int = 0  # its leases that workers hold
-    drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
-
-    def __post_init__(self) -> None:
-        if self.length is not None:
-            self.end = min(self.end, self.length)
-
-    @property
-    def new(self) -> float:
-        """How many minibatches were never leased."""
-        return self.end - self.next
-
-    @property
-    def over(self) -> bool:
-        """Whether no minibatch is left, and none is leased."""
-        return not (self.new or self.returned or self.retries or self.leased)
-
-    def draw(self, worker: int, count: int, reserved: int) -> Iterator[int]:
-        """Yield up to ``count`` minibatches. The worker's first one may be reserved for another worker. After it, the
-        last ``reserved`` ones are left, not counting those that failed."""
-        for _ in range(count):
-            if len(self.returned) + self.new > (reserved if worker in self.served else 0):
-                if self.returned:
-                    index = heapq.heappop(self.returned)
-                else:
-                    index, self.next = self.next, self.next + 1
-            elif self.retries:  # last, so that other workers may retry them, at other parameters
-                index = self.retries.pop(0)
-            else:
-                return
-            self.leased += 1
-            self.served.add(worker)
-            yield index
 
 
 class Leases:
@@ -331,6 +285,16 @@ class Leases:
     def left(self) -> float:
         """How many more minibatches the run can lease now."""
         return math.inf if self.total is None else self.total - self.used - self.leased
+
+    @property
+    def unused(self) -> int:
+        """How many minibatches remain of a task's limit, or of passes that a worker has completed; 0 if stopped."""
+        if self.stopped:
+            return 0
+        if TASK.key in self.passes and self.total is not None:
+            return max(0, int(self.left))
+        completed = [pass_ for pass_ in self.passes.values() if pass_.drained and pass_.end < math.inf]
+        return max(0, int(min(self.left, sum(p.new + len(p.returned) + len(p.retries) for p in completed))))
 
     @property
     def settled(self) -> bool:

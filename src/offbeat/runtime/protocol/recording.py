@@ -13,7 +13,7 @@ from . import frames as f
 from .config import RunConfig
 from .duplicates import IN_A_ROW, DuplicateDetector, sample
 from .events import WARNING, Effect, Log, Record
-from .leases import TASK, Grant, Lease, LeaseRequest, Leases, remedy
+from .leases import Grant, Lease, LeaseRequest, Leases, remedy
 from .sessions import Session, State
 
 QUIET = 20
@@ -82,12 +82,14 @@ class Recording:
         losses, compute, waited, rates = (
             _padded(values, count) for values in (report.losses, report.compute, report.waited, report.rates)
         )
-        sent = report.sent + [0] * count
+        sent, overdue = report.sent + [0] * count, set(report.overdue)
         self._find_duplicates(session.worker, step, losses, first)
         for k in range(count):
             figures = extra if k == count - 1 else {}
             if math.isfinite(rates[k]):
                 figures = {**figures, "lr": rates[k]}
+            if k in overdue:
+                figures = {**figures, "overdue": 1.0}
             entry = Gradient(
                 now, session.worker, step + k, session.lag, session.gap, math.nan,
                 losses[k], compute[k], waited[k], float(sent[k]), extra=figures,
@@ -117,15 +119,10 @@ class Recording:
             )
 
     def _log_unused(self) -> None:
-        """At the end of the run, warn of minibatches that remain of its limit, or of passes that a worker completed."""
-        passes = self.leases.passes
-        completed = [pass_ for pass_ in passes.values() if pass_.drained and pass_.end < math.inf]
-        unused = min(self.leases.left, sum(p.new + len(p.returned) + len(p.retries) for p in completed))
-        if TASK.key in passes and self.leases.total is not None:
-            unused = self.leases.left
-        if unused > 0 and not self.leases.stopped:
+        """At the end of the run, warn of minibatches that should have been used."""
+        if unused := self.leases.unused:
             self._warn(
-                f"minibatches that were never used: {unused:.0f}. They were assigned to workers that were lost or "
+                f"minibatches that were never used: {unused}. They were assigned to workers that were lost or "
                 "left, and the others had ended their loops"
             )
 

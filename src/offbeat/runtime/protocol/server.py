@@ -184,8 +184,8 @@ class ServerMachine(HostMachine):
         server, worker, report = self.server, session.worker, session.take_report()
         assert server is not None
         step, length = self.steps.get(worker, 0), session.length
-        # the last message of a worker that leaves may have fewer gradients
-        valid = length in (None, push.gradients) or (push.leases is None and push.gradients < length)
+        fewest = 1 if push.leases is None else length or 1  # the last message of a worker that leaves may be shorter
+        valid = length is None or fewest <= push.gradients <= length + server.method.overtime
         if push.step != step or not valid:
             raise f.Corrupt(
                 f"worker {worker} sends {push.gradients} gradients from its step {push.step} on; expected: "
