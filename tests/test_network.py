@@ -576,7 +576,7 @@ def test_a_newcomer_waits_for_the_models_transfer(cls: type[ob.Method]) -> None:
     """The model costs latency and bandwidth like any message. The first workers have it from the start."""
     network = Network(0.25, 14.0)
     run = simulate(stable(cls), network, 2, 80, ob.Fixed(1.0), events=(Join(5, 3.5),))
-    first = {worker: next(e for e in run.trace if e.worker == worker) for worker in (0, 1, 5)}
+    first = {worker: min((e for e in run.trace if e.worker == worker), key=lambda e: e.step) for worker in (0, 1, 5)}
     assert first[0].waited == first[1].waited == 0
     assert first[5].waited >= 0.25 + 56 / 14
     free = simulate(stable(cls), Network(), 2, 80, ob.Fixed(1.0), events=(Join(5, 3.5),))

@@ -226,7 +226,7 @@ class Form:
         parts = leaves(message)
         self.check(parts)
         if out is None and len(parts) == 1 and rounded_up(parts[0].nbytes) == parts[0].nbytes and parts[0].is_cpu:
-            flat = parts[0].detach().contiguous().reshape(-1)
+            flat = parts[0] if parts[0].stride() == (1,) else parts[0].contiguous().reshape(-1)  # see `_views`
             if flat.storage_offset() * flat.element_size() % 8 == 0:  # `checksum` views it as words of 8 bytes
                 return flat.view(torch.uint8)
         out = torch.zeros(self.bytes, dtype=torch.uint8) if out is None else out
