@@ -282,6 +282,14 @@ def test_a_learner_that_leaves_is_no_longer_counted_among_those_that_wait() -> N
     assert float(method.leave(merged, own).offers) == 0
 
 
+@pytest.mark.parametrize("fragments", [1, 2])
+def test_a_learner_that_leaves_during_an_exchange_sends_no_move_twice(fragments: int) -> None:
+    method = DecoupledDiLoCo(ob.SGD(1.0), period=2, fragments=fragments)
+    w = method.local(method.init(ParameterServer.start(method, torch.zeros(4)).join(0)), torch.ones(4))
+    sent, last = method.push(w)[0], method.push(method.pull(w, None))[0]
+    assert sent.sum() + last.sum() == 4
+
+
 def test_the_first_message_of_a_learner_counts_at_least_one_step() -> None:
     """Another server may have admitted the learner earlier, so that the number of its steps seems not to have grown."""
     method = DecoupledDiLoCo(SGD, period=1, fragments=1, outer_lr=1.0, outer_momentum=0.0)

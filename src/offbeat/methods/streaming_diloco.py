@@ -168,6 +168,8 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
 
     def pull(self, w: Learner, reply: Reply | None) -> Learner:
         w = w._replace(turn=(w.turn + 1) % self.fragments)
+        if self.fragments == 1:  # if the learner leaves before the reply, its last message must not repeat this move
+            w = w._replace(start=w.x)
         return w if reply is None else self.arrived(w, reply)
 
     def arrived(self, w: Learner, reply: Reply) -> Learner:
