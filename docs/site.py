@@ -23,6 +23,8 @@ from offbeat.cli.simulate import kind
 sys.path.insert(0, str(Path(__file__).parent))
 from timeline import timeline
 
+EXAMPLE = r"examples/[\w/]+\.\w+|Dockerfile"
+"""The path of a file that becomes a page of the examples."""
 ROOT = Path(__file__).parent.parent
 COPIED = {
     "index.md": "README.md",
@@ -64,14 +66,14 @@ def on_files(files: Files, config: Any) -> Files:
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     """Change links to examples and to files in the root folder, so that they lead to pages of the site."""
     up = "../" * page.file.src_uri.count("/")
-    markdown = re.sub(r"\]\((?:\.\./)+(examples/[\w/]+\.\w+|Dockerfile)\)", rf"]({up}\1.md)", markdown)
+    markdown = re.sub(rf"\]\((?:\.\./)+({EXAMPLE})\)", rf"]({up}\1.md)", markdown)
     return re.sub(r"\]\((?:\.\./)+([A-Z]+)\.md\)", lambda found: f"]({up}{found[1].lower()}.md)", markdown)
 
 
 def relinked(text: str) -> str:
     """The text of a file in the root folder, with links that work on the site."""
     text = re.sub(r"\]\(docs/", "](", text)
-    text = re.sub(r"\]\((examples/[\w/]+\.\w+|Dockerfile)\)", r"](\1.md)", text)
+    text = re.sub(rf"\]\(({EXAMPLE})\)", r"](\1.md)", text)
     return re.sub(r"\]\(([A-Z]+)\.md\)", lambda found: f"]({found[1].lower()}.md)", text)
 
 

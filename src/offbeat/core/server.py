@@ -215,8 +215,10 @@ class ParameterServer:
     def gap(self, point: Tensor) -> float:
         """The root-mean-square difference between the model and ``point`` [d], at which a gradient was computed."""
         x = self.x()
-        blocks = zip(torch.split(x, BLOCK), torch.split(point, BLOCK), strict=True)
-        squares = math.fsum(float((a - b).double().square().sum()) for a, b in blocks)
+        is_small = x.numel() <= BLOCK  # then the number of tensor operations decides the time
+        blocks = [(x, point)] if is_small else zip(torch.split(x, BLOCK), torch.split(point, BLOCK), strict=True)
+        differences = ((a - b).double() for a, b in blocks)
+        squares = math.fsum(float(torch.dot(d, d)) for d in differences)
         return math.sqrt(squares / x.numel())
 
     def figures(self, worker: int, msg: Message) -> dict[str, float]:
