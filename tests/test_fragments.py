@@ -17,6 +17,7 @@ import offbeat as ob
 from offbeat.core.merge import Merge
 from offbeat.core.server import ParameterServer
 from offbeat.methods import ClippedMean, DecoupledDiLoCo, DiLoCo, Radial, StreamingDiLoCo, TrimmedMean, WeightedMean
+from offbeat.runtime.driver import Driver
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.simulator.replay import replay
@@ -334,6 +335,20 @@ def test_a_refused_gradient_does_not_delay_other_learners() -> None:
 # ---------------------------------------------------------------- real runs
 
 
+def take_step(worker: Driver) -> None:
+    g, loss = MODULE.grad(worker.x, worker.terms.worker, worker.node.step)
+    worker.step(g, float(loss))
+
+
+def end_run(run: ServerThread, *workers: Driver) -> ob.Trace:
+    """Let the workers leave in this order, and return the trace."""
+    for worker in workers:
+        worker.leave(done=True)
+    wait_until(run.server.over, "the end")
+    run.stop()
+    return run.trace()
+
+
 @pytest.mark.parametrize(
     "method", [StreamingDiLoCo(SGD), DecoupledDiLoCo(SGD, period=12, fragments=4, overtime=0)], ids=repr
 )
@@ -346,13 +361,8 @@ def test_a_real_run_sends_one_fragment_at_a_time_and_can_be_replayed(
     second = connect_worker(run.rendezvous(1), MODULE)
     for _ in range(30):
         for worker in (first, second):
-            g, loss = MODULE.grad(worker.x, worker.terms.worker, worker.node.step)
-            worker.step(g, float(loss))
-    for worker in (first, second):
-        worker.leave(done=True)
-    wait_until(run.server.over, "the end")
-    run.stop()
-    trace = run.trace()
+            take_step(worker)
+    trace = end_run(run, first, second)
     assert {float(sent) for sent in trace.column("sent")} == {0.0, 8 * (3 + 3), 8 * (1 + 3)}  # with three counts each
     assert same(replay(trace, method, MODULE).x, run.x())
 
@@ -369,12 +379,7 @@ def test_a_real_learner_has_the_minibatches_to_train_on_without_a_reply(
         worker.master()  # waits for the last reply
         for _ in range(steps):
             worker.use(worker.draw())
-            g, loss = MODULE.grad(worker.x, worker.terms.worker, worker.node.step)
-            worker.step(g, float(loss))
-    for worker in (second, first):
-        worker.leave(done=True)
-    wait_until(run.server.over, "the end")
-    run.stop()
-    trace = run.trace()
+            take_step(worker)
+    trace = end_run(run, second, first)
     assert [event.step for event in trace if event.extra["overdue"] == 1][:5] == list(range(3 + overlap, 8 + overlap))
     assert same(replay(trace, method, MODULE).x, run.x())

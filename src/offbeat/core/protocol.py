@@ -166,8 +166,7 @@ def _collect(method: ServerMethod, node: Node) -> Loop:
     """Use the reply that is due. Until it arrives, take up to ``method.overtime`` further steps, and then wait."""
     end = node.step + method.overtime
     while (reply := (yield Collect(wait=node.step == end))) is None:
-        g = yield Gradient(method.params(node.state), False)
-        node.state = method.local(node.state, g)
+        yield from _step(method, node, free=False)
         node.step += 1
     node.state = method.arrived(node.state, reply)
 
