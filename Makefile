@@ -1,7 +1,8 @@
 # Every target sets up what it needs: the first call makes .venv and installs the project with pinned versions.
 PYTHON ?= python3
 BIN := .venv/bin
-PARALLEL := --numprocesses auto --dist loadfile
+# Files run in the order that tests/conftest.py gives them. xdist would put those with few tests last, the slow ones.
+PARALLEL := --numprocesses auto --dist loadfile --no-loadscope-reorder
 
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=

@@ -57,6 +57,10 @@ def test_a_worker_whose_only_message_is_lost_reports_the_end_of_its_loop() -> No
     assert not play(38542)
 
 
+def test_a_pass_is_repeated_after_a_crash_although_the_last_worker_had_none_of_it() -> None:
+    assert not play(21003)
+
+
 def test_a_worker_does_not_wait_for_a_host_that_stays_silent() -> None:
     """The host accepts the connection, but does not answer: its process is stopped, for example."""
     world = World(0)

@@ -24,7 +24,8 @@ from ..trace import Trace
 from .errors import LinkLost, MessageRejected
 from .meter import Meter
 from .protocol.frames import Progress
-from .protocol.leases import KEPT, TASK, Grant, Key, Lease, LeaseRequest, Opening, remedy
+from .protocol.history import PassHistory
+from .protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, remedy
 
 T = TypeVar("T")
 
@@ -64,9 +65,7 @@ class Driver(ABC):
         self.current_pass: Opening | None = None  # the pass from which minibatches are drawn
         self.leases: dict[Key, deque[Lease]] = {}  # received and not yet drawn, for each open pass
         self.unused: list[Lease] = []  # leases that will not be used; the next request returns them
-        self.stepped_pass: Opening | None = None  # the pass of the last step
-        self.finished_passes: deque[Opening] = deque(maxlen=KEPT)  # sent once in each incarnation: see `LeaseRequest`
-        self._finished_sent = 0  # the value of `joins` when they were last sent
+        self.history = PassHistory()
         self.begun_leases: list[Lease] = []  # of minibatches that were begun since the last step
         self.step_leases: list[Lease] = []  # of the minibatches in the last step
         self.report = Progress()  # sent to the host with the next message
@@ -126,6 +125,7 @@ class Driver(ABC):
                     self.log.warning(grant.warning)
                 queue.extend(grant.leases)
                 self.drawn_order, self.may_get_more = grant.order or opening.order, grant.wait
+            self.history.empty = None if served or queue else opening
             return queue.popleft() if queue and not self.left else None
 
     def close_pass(self, opening: Opening, completed: bool = True) -> None:
@@ -138,8 +138,8 @@ class Driver(ABC):
         if not completed:
             self.unused.extend(lease for lease in self.begun_leases if lease.key == opening.key)
             self.begun_leases = [lease for lease in self.begun_leases if lease.key != opening.key]
-        elif opening == self.stepped_pass and opening.length is not None:
-            self.finished_passes.append(opening)
+        else:
+            self.history.complete(opening)
         self.current_pass = None if self.current_pass == opening else self.current_pass
 
     @property
@@ -165,6 +165,7 @@ class Driver(ABC):
         for queue in self.leases.values():
             queue.clear()
         self.unused, self.begun_leases, self.report = [], [], Progress()
+        self.history.rejoin()
 
     def _pop_unused(self) -> list[Lease]:
         unused, self.unused = self.unused, []
@@ -172,9 +173,7 @@ class Driver(ABC):
 
     def _full_request(self, request: LeaseRequest) -> LeaseRequest:
         """``request`` with the unused leases and, once in each incarnation, the finished passes."""
-        finished = () if self._finished_sent == self.joins else tuple(self.finished_passes)
-        self._finished_sent = self.joins
-        return request._replace(returned=self._pop_unused(), finished=finished)
+        return request._replace(returned=self._pop_unused(), finished=self.history.report())
 
     def _skip_gradient(self, problem: str, step: int) -> None:
         """Log that a gradient is skipped, because it is not finite. Raises `Diverged` after too many in a row."""
@@ -244,7 +243,7 @@ class Driver(ABC):
         """Report the gradient that was just computed. Its exchange begins."""
         now = time.perf_counter()
         self.meter.begin_exchange()
-        self.stepped_pass = self.current_pass
+        self.history.stepped = self.current_pass
         report = self.report
         report.losses.append(loss)
         report.compute.append(now - self._phase_start)
