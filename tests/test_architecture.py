@@ -25,7 +25,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "tasks": ({"core", "tasks"}, ANY_PACKAGE),
     "plain": (set(), set()),
     "formats": ({"__version__"}, set()),
-    "trace": ({"plain", "formats"}, {"torch"}),
+    "trace": ({"plain", "formats"}, {"msgspec", "torch"}),
     "failure": ({"trace"}, {"torch"}),
     "cpus": (set(), set()),
     "exposure": (set(), set()),

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, overload
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -109,7 +110,9 @@ def line(what: Event | Note | dict[str, Any]) -> str:
         extra = fields.pop("extra")
         reserved = {name: value for name, value in extra.items() if name in _RESERVED}
         fields |= {name: value for name, value in extra.items() if name not in reserved}
-        return dumps(fields | ({"extra": reserved} if reserved else {}))
+        # a host writes such a line for each gradient, which would take a tenth of its time with `dumps`
+        text = msgspec.json.encode(fields | ({"extra": reserved} if reserved else {}), enc_hook=float)
+        return msgspec.json.format(text, indent=0).decode()
     return dumps({type(what).__name__.lower(): fields})
 
 

@@ -14,7 +14,10 @@ def leaves(tree: Any) -> list[Tensor]:
     """The tensors of a tree, in order."""
     if isinstance(tree, Tensor):
         return [tree]
-    return [leaf for part in _branches(tree) for leaf in leaves(part)]
+    found: list[Tensor] = []
+    for part in _branches(tree):
+        found += leaves(part)
+    return found
 
 
 def rebuild(like: Any, tensors: Iterable[Any]) -> Any:
@@ -82,7 +85,7 @@ def _square_sum(t: Tensor) -> float:
     return float(torch.dot(t, t) if t.dim() == 1 else t.double().square().sum())
 
 
-def _branches(tree: Any) -> tuple[Any, ...]:
-    if isinstance(tree, Mapping):
-        return tuple(tree.values())
-    return tuple(tree) if isinstance(tree, tuple | list) else ()
+def _branches(tree: Any) -> Iterable[Any]:
+    if isinstance(tree, (tuple, list)):
+        return tree
+    return tree.values() if isinstance(tree, Mapping) else ()

@@ -395,8 +395,9 @@ class Visits:
 
     def exact(self, s: Any, own: Any, msg: Message) -> tuple[Any, Any, Message]:
         """The results of ``serve`` with the same bits each time, whatever has been compiled or measured."""
-        sums = self.sums.exact(*self._rate(), s, own, msg) if self.sums else ()
-        new: tuple[Any, Any, Message] = self.serve.exact(s, own, msg, *sums)
+        call = Kernel.exact if self.size >= LARGE else Kernel.eager  # the same choice, without a look at each tensor
+        sums = call(self.sums, *self._rate(), s, own, msg) if self.sums else ()
+        new: tuple[Any, Any, Message] = call(self.serve, s, own, msg, *sums)
         return new
 
     def transaction(self, s: Any, own: Any, msg: Message, into: Sequence[Tensor] = ()) -> tuple[Any, Any, Message]:

@@ -106,7 +106,6 @@ class Parameters:
         old = torch.split(x, self._sizes)
         return [name for name, a, b in zip(self.names, parts, old, strict=True) if not _same(a.reshape(-1), b)]
 
-    @torch.no_grad()
     def gradient(self, out: Tensor | None = None) -> Tensor:
         """The gradients after ``backward()``, 0 for a parameter without one, in ``out`` or in new memory. [d]"""
         parts = []
@@ -116,8 +115,9 @@ class Parameters:
                 g = torch.zeros_like(local(p))
             elif not self.whole:
                 g = local(g)
+            g = g.detach() if g.requires_grad else g  # after `backward(create_graph=True)`
             parts.append(g if g.layout is torch.strided else g.to_dense())
-        return _flat(parts) if out is None else torch.cat([part.reshape(-1) for part in parts], out=out)
+        return _flat(parts) if out is None else torch.cat([part.flatten() for part in parts], out=out)
 
     def scale_gradients(self, scale: Tensor) -> None:
         """Divide the gradients in place by ``scale``, 0-dim."""

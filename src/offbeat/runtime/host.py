@@ -82,7 +82,6 @@ class Host(Actor):
         self.config, self.folder, self.parse = config, folder, parse
         self.archive = Archive(folder, log)
         self.visits: Visits  # the method's compiled handler
-        self.reply_vectors: Sequence[Tensor] = ()  # memory of the connection, for the reply to the current message
         self._create_machine(config)
         self.stopping = threading.Event()  # ends the thread that serves connections
         self.attention = threading.Event()  # wakes the thread that calls `run`
@@ -106,7 +105,6 @@ class Host(Actor):
         if isinstance(self.machine, ServerMachine):
             self.machine.handler = self._make_handler
             self.machine.payload_buffer = lambda link, length: link.payload_buffer(length)
-            self.machine.offer_reply_buffers = self._set_reply_vectors
 
     @property
     def lock(self) -> threading.RLock:
@@ -120,7 +118,6 @@ class Host(Actor):
         admission, (part, of) = self.machine.admission, self.config.shard
         assert isinstance(self.machine, ServerMachine)
         if not method.plain or self.machine.device.type != "cpu":
-            self.machine.offer_reply_buffers = lambda places: None
             serve = transaction(method)
             return lambda s, own, msg: serve(s, own, rebuild(msg, [t.clone() for t in leaves(msg)]))
         self.visits = visits = Visits(method, torch.empty(admission.parameters, dtype=admission.dtype))
@@ -131,12 +128,13 @@ class Host(Actor):
             )
         if admission.parameters >= LARGE:
             self.spawn("the search for the fastest handler", self._find_fastest_handler)
-        return lambda s, own, msg: visits.transaction(s, own, msg, self.reply_vectors)
+        return lambda s, own, msg: visits.transaction(s, own, msg, self._reply_vectors() if visits.tuned else ())
 
-    def _set_reply_vectors(self, places: Sequence[Tensor]) -> None:
-        """Have the next reply written to ``places``, if these are aligned and the fastest handler is known."""
-        usable = self.visits.tuned and not any(t.data_ptr() % ALIGNED for t in places)
-        self.reply_vectors = places if usable else ()
+    def _reply_vectors(self) -> Sequence[Tensor]:
+        """The connection's memory for the reply to the current message, if it is aligned for compiled handlers."""
+        assert isinstance(self.machine, ServerMachine)
+        places = self.machine.reply_buffers()
+        return () if any(t.data_ptr() % ALIGNED for t in places) else places
 
     def _find_fastest_handler(self) -> None:
         """Compile and measure the handler for a large model, while training goes on."""

@@ -224,9 +224,10 @@ class RemoteServer(Exchange):
 
     def _combined(self, replies: list[Message], join: Callable[[list[Tensor]], Tensor] = torch.cat) -> Message:
         """One reply made of those of all servers: ``join`` unites vectors, and 0-dim tensors are the first server's."""
+        if len(replies) == 1:
+            return replies[0]
         parts = zip(*map(leaves, replies), strict=True)
-        tensors = [join(list(part)) if len(part) > 1 and part[0].dim() else part[0] for part in parts]
-        return rebuild(replies[0], tensors)
+        return rebuild(replies[0], [join(list(part)) if part[0].dim() else part[0] for part in parts])
 
     def _disconnect(self) -> None:
         for shard in self.shards:

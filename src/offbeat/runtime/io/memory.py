@@ -37,7 +37,7 @@ class _Slot:
     """A part of the shared memory that holds one payload at a time."""
 
     def __init__(self, memory: Tensor) -> None:
-        self.memory = memory
+        self.memory, self.size = memory, memory.numel()
         self.parts: dict[int, tuple[Tensor, memoryview]] = {}  # the results of `part`; few lengths occur
 
     def part(self, length: int) -> tuple[Tensor, memoryview]:
@@ -122,7 +122,7 @@ class Memory:
 
     def take(self, length: int) -> tuple[Tensor, int]:
         """Take the next payload from its slot. Returns it and its checksum."""
-        if not self.into or length > len(self.into[0].memory):
+        if not self.into or length > self.into[0].size:
             raise Corrupt(f"a payload of {length:,} bytes, which is too large for the shared memory")
         slot = self.into[self.received % len(self.into)]
         self.received += 1
@@ -146,7 +146,7 @@ class Memory:
         self.close_descriptor()
 
     def _free_slot(self, length: int) -> _Slot | None:
-        if not self.out or self.sent - self.freed >= len(self.out) or length > len(self.out[0].memory):
+        if not self.out or self.sent - self.freed >= len(self.out) or length > self.out[0].size:
             return None
         return self.out[self.sent % len(self.out)]
 

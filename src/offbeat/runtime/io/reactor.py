@@ -89,13 +89,15 @@ class Reactor:
                     seconds = 0.0
                     if not (spin and time.perf_counter() < spin_until):
                         spin, now = False, time.monotonic()
-                        self._run_timers(now)
-                        self._flush()
+                        if (deadline := self._next_deadline()) <= now:
+                            self._run_timers(now)
+                            self._flush()
+                            deadline = self._next_deadline()
                         if self._is_met(condition):
                             return True
                         if now >= until:
                             return False
-                        seconds = min(until, self._next_deadline()) - now
+                        seconds = min(until, deadline) - now
                 if spin and hasattr(os, "sched_yield"):
                     os.sched_yield()
                 ready = self._select(seconds)

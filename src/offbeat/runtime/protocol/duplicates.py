@@ -18,8 +18,8 @@ KEPT = 1000
 
 def sample(t: Tensor) -> Hashable:
     """Up to 63 elements, spread evenly over ``t``, that distinguish it from other tensors."""
-    flat = t.reshape(-1)
-    return tuple(flat[:: max(1, len(flat) // 32)].tolist())
+    flat = t if t.dim() == 1 else t.flatten()
+    return tuple(flat[:: max(1, t.numel() // 32)].tolist())
 
 
 class DuplicateDetector:

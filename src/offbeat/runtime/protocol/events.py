@@ -7,9 +7,9 @@ the same machine runs on sockets and in a simulation.
 from __future__ import annotations
 
 from collections.abc import Hashable
-from dataclasses import dataclass
 from typing import Any
 
+from msgspec import Struct
 from torch import Tensor
 
 from ...trace import Event as Gradient
@@ -24,8 +24,7 @@ Link = Any
 # events
 
 
-@dataclass(frozen=True, slots=True)
-class Opened:
+class Opened(Struct, frozen=True):
     """A connection is established, and both ends have proven that they know the token."""
 
     link: Link
@@ -35,8 +34,7 @@ class Opened:
     """Whether both ends can share memory."""
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(Struct, frozen=True):
     """A frame has arrived."""
 
     link: Link
@@ -45,15 +43,13 @@ class Received:
     """``uint8 Tensor[n]``. A later payload on this connection may overwrite it: see `wire.Arrived`."""
 
 
-@dataclass(frozen=True, slots=True)
-class PartReceived:
+class PartReceived(Struct, frozen=True):
     """A part of a frame has arrived. The rest may take long, but the other end is alive."""
 
     link: Link
 
 
-@dataclass(frozen=True, slots=True)
-class Closed:
+class Closed(Struct, frozen=True):
     """A connection has ended, or could not be established. In the second case ``link`` may be None."""
 
     link: Link
@@ -64,13 +60,11 @@ class Closed:
     """What the other end did wrong, if that is the reason."""
 
 
-@dataclass(frozen=True, slots=True)
-class DeadlinePassed:
+class DeadlinePassed(Struct, frozen=True):
     """The machine's deadline has passed."""
 
 
-@dataclass(frozen=True, slots=True)
-class GroupSummed:
+class GroupSummed(Struct, frozen=True):
     """The `GroupSum` of this ``group`` has ended."""
 
     group: int
@@ -83,8 +77,7 @@ Event = Opened | Received | PartReceived | Closed | DeadlinePassed | GroupSummed
 # effects
 
 
-@dataclass(frozen=True, slots=True)
-class Connect:
+class Connect(Struct, frozen=True):
     """Connect to ``address``. An `Opened` or `Closed` with the same ``key`` follows."""
 
     key: Hashable
@@ -93,8 +86,7 @@ class Connect:
     """The name of the other end, for messages."""
 
 
-@dataclass(frozen=True, slots=True)
-class ShareMemory:
+class ShareMemory(Struct, frozen=True):
     """Send payloads through shared memory if possible. The fields are those of `frames.SharedMemory`."""
 
     link: Link
@@ -102,8 +94,7 @@ class ShareMemory:
     places: int
 
 
-@dataclass(frozen=True, slots=True)
-class Transmit:
+class Transmit(Struct, frozen=True):
     """Send a frame. Its ``payload``, ``uint8 Tensor[n]``, must not be modified afterwards."""
 
     link: Link
@@ -111,35 +102,30 @@ class Transmit:
     payload: Tensor | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Close:
+class Close(Struct, frozen=True):
     """Close a connection after all frames for it are sent. No `Closed` follows."""
 
     link: Link
 
 
-@dataclass(frozen=True, slots=True)
-class Log:
+class Log(Struct, frozen=True):
     """Write ``text`` to the log."""
 
     text: str
     level: int = WARNING
 
 
-@dataclass(frozen=True, slots=True)
-class Record:
+class Record(Struct, frozen=True):
     """Write an entry to the run's trace."""
 
     entry: Gradient | Note
 
 
-@dataclass(frozen=True, slots=True)
-class Save:
+class Save(Struct, frozen=True):
     """Write a snapshot."""
 
 
-@dataclass(frozen=True, slots=True)
-class GroupSum:
+class GroupSum(Struct, frozen=True):
     """Replace ``data`` [n] by its sum over a process group. A `GroupSummed` follows within ``timeout`` seconds."""
 
     group: int
@@ -151,8 +137,7 @@ class GroupSum:
     timeout: float
 
 
-@dataclass(frozen=True, slots=True)
-class KeepGroups:
+class KeepGroups(Struct, frozen=True):
     """Close all process groups except these. No `GroupSummed` follows for a closed one."""
 
     groups: frozenset[int]

@@ -141,21 +141,26 @@ class Reducer:
 
     def _group_mean(self, message: Message, group: CachedGroup) -> Generator[None, None, Message]:
         """Take the mean of ``message`` over the members of a group."""
+        if isinstance(message, Tensor) and message.dim() == 1:  # the usual message needs no packing
+            return (yield from self._vector_mean(message, group, True))
         by_dtype: dict[torch.dtype, list[Tensor]] = {}  # in the same order at all members
         for t in leaves(message):
             by_dtype.setdefault(t.dtype, []).append(t)
         means = {}
         for dtype, tensors in by_dtype.items():
-            flat = torch.cat([t.reshape(-1) for t in tensors]) if len(tensors) > 1 else tensors[0].reshape(-1)
-            if len(group.workers) > 1:
-                total = (yield from self._backend_sum(flat, group)) if any(t.dim() for t in tensors) else None
-                if total is None:
-                    total = yield from self._all_reduce(flat.cpu(), group)
-                flat = total.div_(len(group.workers)) if total.is_floating_point() else total / len(group.workers)
-            sizes = [t.numel() for t in tensors]
-            flat = flat.to(self.device)
-            means[dtype] = iter(torch.split(flat, sizes) if len(sizes) > 1 else (flat,))
+            flat = torch.cat([t.flatten() for t in tensors]) if len(tensors) > 1 else tensors[0].flatten()
+            flat = yield from self._vector_mean(flat, group, any(t.dim() for t in tensors))
+            means[dtype] = iter(torch.split(flat, [t.numel() for t in tensors]) if len(tensors) > 1 else (flat,))
         return rebuild(message, [next(means[t.dtype]).view(t.shape) for t in leaves(message)])
+
+    def _vector_mean(self, data: Tensor, group: CachedGroup, by_backend: bool) -> Generator[None, None, Tensor]:
+        """Take the mean of ``data`` [d] over the members; ``by_backend``: in their process group, if they have one."""
+        if (size := len(group.workers)) > 1:
+            total = (yield from self._backend_sum(data, group)) if by_backend else None
+            if total is None:
+                total = yield from self._all_reduce(data.cpu(), group)
+            data = total.div_(size) if total.is_floating_point() else total / size
+        return data.to(self.device)
 
     def _all_reduce(self, data: Tensor, group: CachedGroup) -> Generator[None, None, Tensor]:
         """Take the sum of all members' ``data`` [d]. All get the same bits."""
@@ -185,7 +190,7 @@ class Reducer:
             yield
         dtype = next(iter(outgoing.values())).dtype
         received = {worker: data.view(dtype) for worker, data in self.parts.pop(key).items()}
-        if like is not None and any(len(part) != len(like) for part in received.values()):
+        if like is not None and any(part.numel() != like.numel() for part in received.values()):
             raise IncarnationLost(f"a member's part of an average has another length than {len(like)}")
         return received
 

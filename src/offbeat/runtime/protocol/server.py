@@ -71,7 +71,7 @@ def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype) -> Vis
 class ServerMachine(HostMachine):
     """The host of a method with a server.
 
-    A driver may set `handler`, `payload_buffer` and `offer_reply_buffers` for faster visits.
+    A driver may set `handler` and `payload_buffer` for faster visits.
     """
 
     kind = ServerMethod
@@ -84,8 +84,7 @@ class ServerMachine(HostMachine):
         """Makes the function that serves messages, from the run's method: see `ParameterServer.handler`."""
         self.payload_buffer: Callable[[Link, int], Tensor | None] = lambda link, length: None
         """Returns memory into which the next payload for a connection may be written, which saves a copy, or None."""
-        self.offer_reply_buffers: Callable[[Sequence[Tensor]], None] = lambda places: None
-        """Called before each visit with memory into which the handler may write the vectors of the reply."""
+        self._visitor = -1  # the worker whose message the handler serves
 
     @property
     def running(self) -> bool:
@@ -202,7 +201,7 @@ class ServerMachine(HostMachine):
         lag = server.lag(worker)
         gap, extra = self._measure(session, message)
         self._send_replies(server.elapse(self.seconds))
-        self.offer_reply_buffers(self._reply_buffers(session))
+        self._visitor = worker
         try:
             replies = server.visit(worker, message)
         except NotFinite as error:
@@ -239,8 +238,9 @@ class ServerMachine(HostMachine):
             if (session := self.sessions.get(worker)) is not None:
                 self._send_reply(session, reply)
 
-    def _reply_buffers(self, session: WorkerSession) -> Sequence[Tensor]:
-        """Memory for the vectors of the worker's next reply, inside its payload; empty if there is none."""
+    def reply_buffers(self) -> Sequence[Tensor]:
+        """For the `handler`, during a visit: memory for the vectors of the reply, inside its payload; or empty."""
+        session = self.sessions[self._visitor]
         buffer = self.payload_buffer(session.link, session.reply_form.bytes)
         return () if buffer is None else [t for t in leaves(session.reply_form.unpack(buffer)) if t.dim()]
 

@@ -55,7 +55,7 @@ class Place(IntEnum):
 class Header(NamedTuple):
     """What a header contains about payloads."""
 
-    place: Place
+    place: int  # a `Place`
     taken: int  # payloads that the sender has taken from shared memory so far, modulo 2**32
     length: int  # bytes of the frame's payload
     checksum: int  # of the frame's payload
@@ -151,8 +151,8 @@ class Decoder:
         if available < SIZE:
             self._make_room(SIZE)
             return False
-        head = bytes(memoryview(self.buffer)[self.begin : self.begin + SIZE])
-        magic, place, size, crc, taken, length, payload_checksum = _HEADER.unpack(head[:-4])
+        head = self.buffer[self.begin : self.begin + SIZE]
+        magic, place, size, crc, taken, length, payload_checksum = _HEADER.unpack_from(head)
         if magic != MAGIC or zlib.crc32(head[:-4]) != int.from_bytes(head[-4:], "little"):
             raise Corrupt("bytes that are no header of a frame")
         if size > MAX_FRAME or place > Place.SHARED or bool(length) != bool(place):
@@ -166,10 +166,12 @@ class Decoder:
             raise Corrupt("a frame that does not match its checksum")
         frame = frames.decode(data)
         self.admit(frame, length)
-        self.frame, self.header = frame, Header(Place(place), taken, length, payload_checksum)
+        self.frame, self.header = frame, Header(place, taken, length, payload_checksum)
         self.begin = begin + size
-        self.payload = self._area(length) if place == Place.INLINE else NOTHING
-        self.missing = view(self.payload) if length and place == Place.INLINE else memoryview(b"")
+        self.payload = NOTHING
+        if place == Place.INLINE:
+            self.payload = self._area(length)
+            self.missing = view(self.payload)
         return True
 
     def _make_room(self, needed: int) -> None:
@@ -188,7 +190,7 @@ class Decoder:
         """Memory for a payload, ``uint8 Tensor[length]``. Two areas are used alternately, because new memory costs more
         time than receiving the payload."""
         self.areas.reverse()
-        if len(self.areas[0]) < length:
+        if self.areas[0].numel() < length:
             self.areas[0] = torch.empty(rounded_up(length), dtype=torch.uint8, pin_memory=self.pinned)
         return self.areas[0][:length]
 
@@ -232,7 +234,7 @@ class Form:
         out = torch.zeros(self.bytes, dtype=torch.uint8) if out is None else out
         for t, target in zip(parts, self._views(out), strict=True):
             if t.data_ptr() != target.data_ptr():
-                target.copy_(t.detach())
+                target.copy_(t.detach() if t.requires_grad else t)
         return out
 
     def unpack(self, data: Tensor, device: torch.device = CPU) -> Message:
@@ -252,12 +254,11 @@ class Form:
 
     def check(self, parts: list[Tensor]) -> None:
         """Raise `Corrupt` unless the tensors have the shapes and dtypes of this form."""
-        tensors = leaves(self.like)
-        for t, due in zip(parts, tensors, strict=False):
-            if t.shape != due.shape or t.dtype != due.dtype:
-                raise Corrupt(f"a tensor {tuple(t.shape)} {t.dtype} where {tuple(due.shape)} {due.dtype} is due")
-        if len(parts) != len(tensors):
-            raise Corrupt(f"{len(parts)} tensors where {len(tensors)} are due")
+        for t, (_, _, dtype, shape) in zip(parts, self.parts, strict=False):
+            if t.shape != shape or t.dtype != dtype:
+                raise Corrupt(f"a tensor {tuple(t.shape)} {t.dtype} where {tuple(shape)} {dtype} is due")
+        if len(parts) != len(self.parts):
+            raise Corrupt(f"{len(parts)} tensors where {len(self.parts)} are due")
 
 
 def rounded_up(length: int) -> int:
