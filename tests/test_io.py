@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import math
+import mmap
 import os
 import selectors
 import socket
@@ -20,7 +21,7 @@ from crew import wait_until
 from ends import PAYLOAD_BYTES, TOKEN, Endpoint, connected_pair, each_transport, linux_only, open_files, serve_until
 
 from offbeat.runtime.io import connection
-from offbeat.runtime.io.memory import SEALS, Memory
+from offbeat.runtime.io.memory import SEALS, Memory, receive_buffer
 from offbeat.runtime.io.network import MAX_STRANGERS
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import DeadlinePassed, Event, PartReceived
@@ -504,3 +505,10 @@ def test_too_little_room_for_shared_memory_is_reported_with_the_size(monkeypatch
     with pytest.raises(OSError, match=r"there is no room for [0-9,]+ bytes of shared memory"):
         Memory.make((1 << 60, 0), 1)
     assert open_files() == before
+
+
+@linux_only
+def test_a_large_receive_buffer_begins_at_a_page_and_lives_as_long_as_its_views() -> None:
+    part = receive_buffer(1 << 22).fill_(7)[:8]
+    assert part.data_ptr() % mmap.PAGESIZE == 0
+    assert part.tolist() == [7] * 8

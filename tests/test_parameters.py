@@ -24,6 +24,17 @@ def vector(module: nn.Module) -> Tensor:
     return parameters_to_vector(module.parameters()).detach().clone()
 
 
+def test_a_gradient_is_detached_from_its_graph() -> None:
+    model = net()
+    flat = Parameters(model)
+    gradients = torch.autograd.grad(model(torch.ones(6)).square().sum(), flat.tensors, create_graph=True)
+    for p, g in zip(flat.tensors, gradients, strict=True):
+        p.grad = g
+    for out in (None, torch.empty_like(flat.held)):
+        assert not flat.gradient(out).requires_grad
+        assert torch.equal(flat.gradient(out), parameters_to_vector(gradients))
+
+
 def test_the_vector_is_read_and_written() -> None:
     model = net()
     flat, start = Parameters(model), vector(model)

@@ -28,6 +28,7 @@ from ..core.rates import Dial, rate_of, with_rate
 from ..core.server import checked
 from ..core.tree import far_from_overflow, finite, leaves, rebuild, unshared
 from . import streaming_stores
+from .pages import PAGE, has_own_pages, own_pages
 
 BLOCKS = 1 << 15, 1 << 17, 1 << 19
 """Possible numbers of elements in a block. The second is the default, before `Kernel.warm` has measured them."""
@@ -36,8 +37,6 @@ LARGE = 8_000_000
 """Number of parameters from which blocks are faster than eager execution, which then needs new pages for each vector.
 (Measured: equal at 2 to 4 million, three times as fast at 11 million, slower below a million.)"""
 
-PAGE = 1 << 20
-"""Bytes from which a vector gets pages of its own."""
 
 Program = Callable[[list[Tensor], list[Tensor]], list[Tensor]]
 """``program(inputs, vectors)`` writes the new vectors and returns the new scalars."""
@@ -55,15 +54,13 @@ def vector(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     faults. On Linux it has huge pages. (On a GPU, torch's own allocator recycles memory.)
     """
     length = size * dtype.itemsize
-    if device.type != "cpu" or length < PAGE or not hasattr(mmap, "MAP_ANONYMOUS"):
+    if device.type != "cpu" or not has_own_pages(length):
         return torch.empty(size, dtype=dtype, device=device)
     free = _free[length]
     try:
         memory = free.pop()
     except IndexError:
-        memory = mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        if hasattr(mmap, "MADV_HUGEPAGE"):
-            memory.madvise(mmap.MADV_HUGEPAGE)
+        memory = own_pages(length)
     view = memoryview(memory)  # referred to only by the tensor's storage
     weakref.finalize(view, free.append, memory).atexit = False
     return torch.frombuffer(view, dtype=dtype)

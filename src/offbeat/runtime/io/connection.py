@@ -22,7 +22,7 @@ from ..protocol.events import Closed, Opened, PartReceived, Received
 from ..protocol.frames import Corrupt, Frame, Refused, SharedMemory
 from ..protocol.handshake import ENCRYPTED, NONCE, Handshake
 from ..protocol.wire import AT_ONCE, Decoder, Place, checksum, encode, view
-from .memory import Memory, on_gpu
+from .memory import Memory, receive_buffer
 from .reactor import Owner, Reactor
 from .tls import TlsSocket
 
@@ -70,7 +70,7 @@ class Connection:
         self.memory: Memory | None = None
         self._descriptors = array("i")  # received file descriptors that are not mapped yet
         self._payloads_taken = 0  # payloads taken from shared memory so far, modulo 2**32
-        self._decoder = Decoder(self._admit, self._shared_payload, on_gpu())
+        self._decoder = Decoder(self._admit, self._shared_payload, receive_buffer)
         self._handshake: Handshake | None = Handshake(token, secrets.token_bytes(NONCE), dials, name)
         self._tls_pending = encrypted  # whether the TLS key exchange is not complete
         self._handshake_data = b""  # the received part of the next handshake message

@@ -15,6 +15,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
+from ...kernels.pages import has_own_pages, own_pages
 from ..protocol.frames import Corrupt
 from ..protocol.wire import WORD_MASK, rounded_up, view
 
@@ -151,7 +152,18 @@ class Memory:
         return self.out[self.sent % len(self.out)]
 
 
-def on_gpu() -> bool:
+def receive_buffer(length: int) -> Tensor:
+    """New memory for payloads that come through a socket, ``uint8 Tensor[length]``.
+
+    With a GPU it is pinned, for faster copies. Otherwise a large buffer has pages of its own, which a socket fills up
+    to three times as fast as memory from torch's allocator.
+    """
+    if _on_gpu() or not has_own_pages(length):
+        return torch.empty(length, dtype=torch.uint8, pin_memory=_on_gpu())
+    return torch.frombuffer(own_pages(length), dtype=torch.uint8)
+
+
+def _on_gpu() -> bool:
     """Whether this process uses a GPU."""
     return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
 
@@ -175,7 +187,7 @@ def _pin(memory: Tensor) -> int:
 
     Returns its address, or 0 if it is not pinned. Memory that cannot be pinned works too, but slower.
     """
-    if not on_gpu():
+    if not _on_gpu():
         return 0
     if not int(torch.cuda.cudart().cudaHostRegister(memory.data_ptr(), memory.nbytes, 0)):  # type: ignore[no-untyped-call]
         return memory.data_ptr()

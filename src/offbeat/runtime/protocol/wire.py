@@ -90,16 +90,16 @@ class Decoder:
 
     ``admit`` is called with each frame and the length of its payload before there is memory for the payload, and raises
     `Corrupt` if they are not due. ``take_shared`` returns a payload of a given length in shared memory, and its
-    checksum. ``pinned`` is whether payloads are received into pinned memory, from which copies to a GPU are faster.
+    checksum. ``allocate`` returns new memory for payloads of a given length, ``uint8 Tensor[length]``.
     """
 
     def __init__(
         self,
         admit: Callable[[Frame, int], None],
         take_shared: Callable[[int], tuple[Tensor, int]],
-        pinned: bool = False,
+        allocate: Callable[[int], Tensor] = lambda length: torch.empty(length, dtype=torch.uint8),
     ) -> None:
-        self.admit, self.take_shared, self.pinned = admit, take_shared, pinned
+        self.admit, self.take_shared, self.allocate = admit, take_shared, allocate
         self.buffer = bytearray(AT_ONCE)
         self.begin = self.end = 0  # the bytes in `buffer` that are not decoded yet
         self.areas = [NOTHING, NOTHING]  # memory for payloads, used alternately
@@ -191,7 +191,7 @@ class Decoder:
         time than receiving the payload."""
         self.areas.reverse()
         if self.areas[0].numel() < length:
-            self.areas[0] = torch.empty(rounded_up(length), dtype=torch.uint8, pin_memory=self.pinned)
+            self.areas[0] = self.allocate(rounded_up(length))
         return self.areas[0][:length]
 
 
