@@ -76,6 +76,7 @@ def synchronous(task: ob.Problem, gradients: int, seconds: float, slow: float, o
     finally:
         for rank in ranks:
             rank.kill()
+            rank.wait()
     trace = ob.Trace({"engine": THEIRS, "method": THEIRS, "problem": repr(task), "seed": 0, "gradients": gradients})
     records = [json.loads((out / f"rank-{i}.json").read_text()) for i in range(WORKERS)]
     for step, moments in enumerate(zip(*records, strict=True)):
@@ -87,12 +88,21 @@ def synchronous(task: ob.Problem, gradients: int, seconds: float, slow: float, o
 
 
 def rank(task: ob.Problem, me: int, gradients: int, seconds: float, slow: float, out: Path) -> None:
-    """Train as one process of DistributedDataParallel, with the rank ``me``.
+    """Be one process of DistributedDataParallel, with the rank ``me``."""
+    dist.init_process_group("gloo", init_method=f"file://{(out / 'store').resolve()}", rank=me, world_size=WORKERS)
+    # The model must be freed before the group. Otherwise its destructor holds the GIL while it waits for gloo's
+    # threads, and these may need the GIL to free their last operation.
+    train(task, me, gradients, seconds, slow, out)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+def train(task: ob.Problem, me: int, gradients: int, seconds: float, slow: float, out: Path) -> None:
+    """Take the steps of the rank ``me``, and write their times and losses into the folder ``out``.
 
     It sleeps before the backward pass, because that waits for the other processes. The backward pass takes about twice
     as long as the forward pass, so three times the time of the forward pass is part of ``seconds``.
     """
-    dist.init_process_group("gloo", init_method=f"file://{(out / 'store').resolve()}", rank=me, world_size=WORKERS)
     problem = task.problem  # type: ignore[attr-defined]
     module = problem.model()
     vector_to_parameters(problem.x0(), module.parameters())
@@ -121,8 +131,6 @@ def rank(task: ob.Problem, me: int, gradients: int, seconds: float, slow: float,
     (out / f"rank-{me}.json").write_text(json.dumps(moments))
     if me == 0:
         torch.save(points, out / "points.pt")
-    dist.barrier()
-    dist.destroy_process_group()
 
 
 def cell(label: str, trace: ob.Trace) -> Cell:

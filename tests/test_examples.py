@@ -8,12 +8,14 @@ import runpy
 import signal
 import subprocess
 import sys
+import weakref
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
 from crew import ForkServer
+from torch.nn.parallel import DistributedDataParallel
 
 import offbeat as ob
 
@@ -96,3 +98,24 @@ def test_the_demo_compares_dana_zero_with_lockstep(
     comparison = ob.Comparison.read(tmp_path)
     assert [len(cell.trace) for cell in comparison.cells] == [40, 40]
     assert (tmp_path / "index.html").stat().st_size > 10_000
+
+
+def test_a_rank_of_the_demo_frees_its_model_before_its_process_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In the other order, one of eight runs on a busy machine ended in a deadlock inside torch."""
+    rank, destroy = runpy.run_path(str(EXAMPLES / "demo.py"))["rank"], torch.distributed.destroy_process_group
+    models, alive = [], []
+
+    def wrap(module: torch.nn.Module) -> torch.nn.Module:
+        models.append(weakref.ref(model := DistributedDataParallel(module)))
+        return model
+
+    def count_and_destroy() -> None:
+        alive.extend(model() is not None for model in models)
+        destroy()
+
+    rank.__globals__.update(WORKERS=1, DistributedDataParallel=wrap)
+    monkeypatch.setattr(torch.distributed, "destroy_process_group", count_and_destroy)
+    rank(ob.tasks.Digits(), 0, 2, 0.0, 1.0, tmp_path)
+    assert alive == [False]
