@@ -110,21 +110,36 @@ def take_steps(driver: Driver, count: int) -> None:
         driver.step(g, float(loss))
 
 
+def break_at_the_end(driver: Any) -> None:
+    take_steps(driver, 3)
+    cut_connection(driver)
+    driver.leave(True)
+
+
 @pytest.mark.parametrize("method", [ob.methods.PushGossip(), ob.methods.DPSGD(topology=Ring())], ids=type)
 def test_a_peer_joins_again_to_report_the_end_of_its_loop(method: ob.Method, start_run: Callable[..., Run]) -> None:
     """Its connection breaks after the last gradient. Without this report the run would never end."""
     run = start_run(method, 2, None)
-
-    def break_at_the_end(driver: Any) -> None:
-        take_steps(driver, 3)
-        cut_connection(driver)
-        driver.leave(True)
-
     run.start_worker(0, break_at_the_end)
     run.start_worker(1, take_gradients(3, done=True))
     x, trace = run.wait()
     assert [i.what for i in trace.incidents if i.worker == 0] == ["joined", "crashed", "joined", "left"], run.log_lines
     assert torch.isfinite(x).all()
+
+
+def test_a_peer_reports_the_end_of_its_loop_even_if_its_donor_has_taken_no_step(start_run: Callable[..., Run]) -> None:
+    """It begins again at step 0, as in a run that has lost all gradients."""
+    run = start_run(ob.methods.PushGossip(), 2, None)
+
+    def begin_late(driver: Any) -> None:
+        wait_until(lambda: driver.machine.newcomers, "the other peer's return", 30)
+        take_steps(driver, 3)
+        driver.leave(True)
+
+    run.start_worker(0, break_at_the_end)
+    run.start_worker(1, begin_late)
+    _, trace = run.wait()
+    assert [i.what for i in trace.incidents if i.worker == 0] == ["joined", "crashed", "joined", "left"], run.log_lines
 
 
 def test_a_peer_gives_up_after_several_incarnations_without_progress(

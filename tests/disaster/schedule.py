@@ -187,6 +187,8 @@ class Run:
         self.evaluation = Random(f"{self.seed}, evaluation").choice([0.0, 0.0, 5.0, 20.0])
         # how many workers, the first ones, offer process groups for their averages
         self.with_backend = Random(f"{self.seed}, backend").choice([0, 0, 0, 2, 9, 9])
+        # seconds that the first gradient of worker 1 takes longer, as if it compiled its model
+        self.compilation = Random(f"{self.seed}, compilation").choice([0.0] * 7 + [40.0])
         self.done: set[int] = set()  # workers whose scripts have ended before the run was over
         self.last_restart = 100.0  # when `_over` last started a worker because all had ended
 
@@ -270,7 +272,7 @@ class Run:
         if over and self.passes and not self.host_crashed and unleased >= len(machine.joins):
             self.violations.append(f"{unleased} minibatches of a pass were never leased")
         self.violations += [f"the host has raised {host.process.error!r}" for host in self.hosts if host.process.error]
-        if not self.host_crashed and used < self.gradients and (unknown := self.done - machine.finished):
+        if not self.host_crashed and (unknown := self.done - machine.finished):
             self.violations.append(f"the host does not know that workers {sorted(unknown)} have ended their loops")
         if over and not self.host_crashed and self.host.gradients != used:
             self.violations.append(f"{self.host.gradients} gradients were recorded of {used} minibatches")
@@ -299,12 +301,14 @@ class Run:
         stopped = lambda: worker in self.asked_to_leave  # noqa: E731
         adapt = (lambda method: with_failing_handler(method)) if worker in self.faulty else (lambda method: method)
         driver = enter(rendezvous, problem.x0(), self.method, {}, read, self.logger, stopped, adapt, network=process)  # type: ignore[arg-type]
+        compilation = self.compilation if worker == 1 else 0.0
         for lease in self._minibatches(driver, process):
             if stopped() and driver.free:
                 driver.unused.append(lease)
                 break
             driver.use(lease)
-            process.sleep(pace * self.rng.uniform(0.5, 1.5))
+            process.sleep(pace * self.rng.uniform(0.5, 1.5) + compilation)
+            compilation = 0.0
             driver.step(*problem.grad(driver.x, worker, driver.node.step))
         process.sleep(self.evaluation)
         done = not stopped()

@@ -308,11 +308,10 @@ class Peer(Driver):
                 self._wait(lambda: False)
             except LinkLost as lost:
                 if done and not machine.may_leave:
-                    has_finished_a_block = machine.first_round or machine.begin_round_count > 1
                     with contextlib.suppress(LinkLost, ValueError):
                         self._rejoin(lost)
-                        # else the run has begun anew, without its gradients
-                        done = self.node.step > 0 or not has_finished_a_block
+                        # else the run has begun anew. Step 0 alone does not show that: it may be a slow donor's.
+                        done = self.ranks.any(self.machine.welcome.known) or self.node.step > 0
                         continue
                 self.log.warning(f"{lost}, while this worker was leaving")
             self._disconnect()

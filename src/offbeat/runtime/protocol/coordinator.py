@@ -121,7 +121,8 @@ class CoordinatorMachine(HostMachine):
             session.worker, session.incarnation, _checked_address(hello.address), endpoint=hello.endpoint
         )
         training = self.running and bool(self.membership.participants)
-        return {"round": self._first_open_round() if self.running else 0, "running": training}
+        round = self._first_open_round() if self.running else 0
+        return {"round": round, "running": training, "known": session.worker in self.joins}
 
     def _first_open_round(self) -> int:
         """The first round that a worker could begin with if it joined now."""

@@ -125,6 +125,8 @@ class Welcome(Frame, tag=3):
     """For a peer: the first round that a newcomer could begin with now."""
     running: bool = False
     """For a peer: whether other peers are training."""
+    known: bool = False
+    """For a peer: whether it has joined before, as far as the coordinator knows."""
 
 
 class StateTensor(Frame, tag=4):
@@ -482,13 +484,9 @@ KINDS: tuple[type[Frame], ...] = tuple(
     sorted(Frame.__subclasses__(), key=lambda kind: int(kind.__struct_config__.tag or 0))
 )
 """All classes of frames, in the order of their tags."""
-_encoder = msgspec.msgpack.Encoder()
+encode = msgspec.msgpack.Encoder().encode
+"""Returns a frame as MessagePack."""
 _decoder = msgspec.msgpack.Decoder(Union[KINDS])  # noqa: UP007
-
-
-def encode(frame: Frame) -> bytes:
-    """``frame`` as MessagePack."""
-    return _encoder.encode(frame)
 
 
 def decode(data: bytes | memoryview) -> Frame:
