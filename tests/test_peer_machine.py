@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from conftest import matrix_except_every
-from machines import PROBLEM, TIMEOUT, End, Peer, World
+from conftest import matrix_except, matrix_except_every
+from machines import PROBLEM, TIMEOUT, X0, End, Peer, World
 from peers import PEERS, with_short_blocks
 
 import offbeat as ob
@@ -18,7 +18,8 @@ from offbeat.core.topology import Ring
 from offbeat.runtime.protocol import coordinator
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Closed, Received
-from offbeat.runtime.protocol.peer import PeerMachine, PeerState
+from offbeat.runtime.protocol.incoming import MAX_INBOX
+from offbeat.runtime.protocol.peer import MAX_OPERATIONS, PeerMachine, PeerState
 from offbeat.trace import Operations
 
 FREE = [ob.methods.ADPSGD, ob.methods.GoSGD, ob.methods.PushGossip]
@@ -312,6 +313,50 @@ def test_peers_that_push_do_not_wait() -> None:
     finish(world, 60)
     assert [peer.incarnations for peer in world.ended] == [1, 1, 1]
     check_replay(world)
+
+
+def test_a_peer_whose_script_pauses_for_five_minutes_keeps_few_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Further pushes are declined, and their weights return to the senders."""
+    monkeypatch.setattr("machines.GRADIENT_SECONDS", 0.5)
+    world = founded(ob.methods.GoSGD(probability=1.0), 3)
+    paused = world.peers[0]
+    world.run_until(lambda: paused.computes)
+    paused.stuck, end = True, world.now + 300
+    world.run_until(lambda: world.now > end)
+    assert len(paused.machine.inbox) == 2 * MAX_INBOX
+    assert world.sent[f.Declined] > 100
+    paused.stuck = False
+    finish(world, paused.steps + 2)
+    assert [peer.incarnations for peer in world.ended] == [1, 1, 1]
+    machines = [peer.machine for peer in world.ended]
+    weights = [m.node.state.weight for m in machines] + [entry.message[1] for m in machines for entry in m.inbox]
+    assert float(sum(weights)) == pytest.approx(3.0, rel=1e-9)
+    check_replay(world)
+
+
+@pytest.mark.parametrize("visits", matrix_except([25_000, 1_000_000], 25_000))
+def test_a_peer_goes_on_after_many_visits_during_one_gradient(visits: int) -> None:
+    """It reports them in parts meanwhile, so neither its memory nor a frame grows with their number."""
+    world = founded(ob.methods.ADPSGD(), 2)
+    visited, visitor = world.peers.values()
+    visited.stuck = visitor.stuck = True
+    world.run_until(lambda: not world.next_events())
+    machine, link = visited.machine, visited.machine.delivery.alive[visitor.worker].link
+    message, first = machine.forms.message.pack(X0), visitor.machine.delivery.number + 1
+    visitor.machine.delivery.number += visits  # the visits are made in its name
+    answers = 0
+    for number in range(first, first + visits):
+        for effect in machine.handle(Received(link, f.PeerVisit(number), message), world.now):
+            if effect.link is link:
+                answers += effect.frame == f.Answer(number)
+            else:
+                assert len(effect.frame.operations) <= MAX_OPERATIONS
+                world.perform(visited, [effect])
+        assert len(machine.operations) <= MAX_OPERATIONS
+    assert answers == visits
+    visited.stuck = visitor.stuck = False
+    finish(world, max(visited.steps, visitor.steps) + 2)
+    assert [peer.incarnations for peer in world.ended] == [1, 1]
 
 
 def test_a_visited_peer_may_keep_the_message(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,6 +6,7 @@ runs those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints the violated 
 
 from __future__ import annotations
 
+import gc
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
@@ -28,6 +29,7 @@ def main(argv: list[str]) -> int:
         print("\n".join(violations) or "all guarantees hold")
         return bool(violations)
     first, last = map(int, argv)
+    gc.freeze()  # each full collection would visit all objects of torch
     start, failed = time.perf_counter(), 0
     with ProcessPoolExecutor(cpus()) as pool:
         results = enumerate(pool.map(play, range(first, last), chunksize=100), first)

@@ -60,9 +60,9 @@ class Planted(NamedTuple):
 
 
 PLANTED: dict[Callable[[Any], Any], Planted] = {
-    acknowledgement_dropped: Planted(PeerMachine, "_on_numbered_frame", 4),
-    change_too_early: Planted(RoundMembership, "_change", 460),
-    returned_twice: Planted(PeerMachine, "_take_back", 0),
+    acknowledgement_dropped: Planted(PeerMachine, "_on_numbered_frame", 343),
+    change_too_early: Planted(RoundMembership, "_change", 35),
+    returned_twice: Planted(PeerMachine, "_take_back", 13),
     reply_to_old_incarnation: Planted(ServerMachine, "_send_reply", 18),
 }
 

@@ -1,4 +1,4 @@
-"""One schedule: a run of some method, and failures at random times. The seed determines both.
+"""One schedule: a run of some method, and failures at random times or after random events. The seed determines both.
 
 `play` returns the violations of the guarantees in ``docs/protocol.md``.
 """
@@ -20,6 +20,8 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.core.protocol import SERVER
+from offbeat.core.server import transaction
 from offbeat.core.topology import Ring
 from offbeat.failure import Diverged
 from offbeat.names import read as read_name
@@ -65,6 +67,8 @@ WITH_WEIGHTS = "rounds, push-sum", "rounds, overlapped", "pushes"
 WITH_AVERAGES = "averages", "blocks", "blocks of rounds"
 """Kinds in which all members of a group must get the same average."""
 read = cache(read_name)
+EVENTS = 15
+"""About so many events belong to each minibatch."""
 HANDLER_ERROR = "this handler fails"
 TOKEN, HOST = "a token for all", "10.0.0.1"
 
@@ -80,17 +84,23 @@ class Slope:
         return x * 0.5, 0.5 + worker + 0.001 * step
 
 
-def with_failing_handler(method: Any) -> Any:
-    """A copy of ``method`` whose handler ``meet`` raises an exception at its third call."""
-    visits, meet, method = count(1), method.meet, copy(method)
+def failing(handler: Callable[..., Any]) -> Callable[..., Any]:
+    """``handler``, except that its third call raises an exception."""
+    calls = count(1)
 
-    def failing_meet(w: Any, msg: Any) -> Any:
-        if next(visits) == 3:
+    def call(*args: Any) -> Any:
+        if next(calls) == 3:
             raise RuntimeError(HANDLER_ERROR)
-        return meet(w, msg)
+        return handler(*args)
 
-    object.__setattr__(method, "meet", failing_meet)
-    return method
+    return call
+
+
+def with_failing_handler(method: Any) -> Any:
+    """A copy of ``method`` whose handler ``meet`` is `failing`."""
+    faulty = copy(method)
+    object.__setattr__(faulty, "meet", failing(method.meet))
+    return faulty
 
 
 class NoMeter:
@@ -119,9 +129,9 @@ class EventLogHandler(logging.Handler):
 class Host(Actor):
     """Replaces `offbeat.runtime.host.Host`. It keeps its snapshot in memory instead of writing files."""
 
-    def __init__(self, process: Process, config: RunConfig, log: logging.Logger, snapshot: Any = None) -> None:
+    def __init__(self, process: Process, config: RunConfig, log: logging.Logger, snapshot: Any, resumed: bool) -> None:
         super().__init__(process, log)  # type: ignore[arg-type]
-        self.machine: Any = machine_kind(config.method)(config, read, process.now(), int(process.now() * 1000))
+        self.machine: Any = machine_kind(config.method)(config, read, process.now(), int(process.now() * 1000), resumed)
         self.process, self.snapshot, self.disk_full = process, snapshot, False
         self.gradients = 0  # gradients that were recorded in the trace
         if snapshot is not None:
@@ -170,7 +180,7 @@ class Run:
             self.kind = Random(f"{self.seed}, which server").choice([self.kind, *ADDED_LATER])
         self.method = METHODS[self.kind]()
         self.workers, self.gradients = rng.randint(2, 4), rng.randint(6, 16)
-        self.world = World(self.seed, self.log, encode_frames=rng.random() < 0.05)
+        self.world = World(self.seed, self.log, as_bytes=rng.random() < 0.1)
         self.logger = logging.Logger("disaster", logging.INFO if self.log else logging.WARNING)
         self.logger.addHandler(EventLogHandler(self._on_log))
         # passes over shared data; 0: a task without passes
@@ -180,7 +190,7 @@ class Run:
         self.config = RunConfig(self.method, bound, self.workers, seed=1, timeout=12.0, beat=4.0)
         self.hosts: list[Host] = []  # the last one is the present one
         self.host_crashed = False
-        self.faulty: set[int] = set()  # workers of which a handler raises an exception
+        self.faulty: set[int] = set()  # nodes of which a handler raises an exception
         self.scripts: dict[int, Process] = {}  # the last process of each worker
         self.asked_to_leave: set[int] = set()
         # seconds for which a script evaluates its model after its last step
@@ -203,10 +213,16 @@ class Run:
             self.world.at(self.rng.random() ** 4 * 20.0, self._start_worker, worker)
         if self.kind == "pairs" and self.rng.random() < 0.2:
             self.faulty.add(0)
+        if isinstance(self.method, ob.ServerMethod) and Random(f"{self.seed}, handler").random() < 0.1:
+            self.faulty.add(SERVER)
+            self.host.machine.handler = lambda method: failing(transaction(method))
         self.disasters = self.rng.choice([0, 1, 1, 2, 3, 5, 8])
         for _ in range(self.disasters):
-            time = self.rng.random() * 1.5 * self.gradients
-            self.world.at(time, self.rng.choice(self._disasters()))
+            when, disaster = self.rng.random(), self.rng.choice(self._disasters())
+            if self.seed % 5 < 2:  # most of the time passes in gradients, but most events belong to exchanges
+                self.world.after(1 + int(when * EVENTS * self.gradients), disaster)
+            else:
+                self.world.at(when * 1.5 * self.gradients, disaster)
         ledger = (
             Ledger() if self.kind in WITH_WEIGHTS else Averages(self._is_member) if self.kind in WITH_AVERAGES else None
         )
@@ -281,8 +297,7 @@ class Run:
 
     def _start_host(self, snapshot: Any) -> None:
         process = Process(self.world, "host", HOST)
-        self.hosts.append(Host(process, self.config, self.logger, snapshot))
-        self.host.machine.resumed = self.host_crashed  # also without a snapshot
+        self.hosts.append(Host(process, self.config, self.logger, snapshot, self.host_crashed))
 
     def _start_worker(self, worker: int) -> None:
         """Start a worker's process, unless it is running."""

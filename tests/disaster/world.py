@@ -1,5 +1,5 @@
-"""A simulated world for the processes of a run: a virtual clock, and a network that delays frames and breaks
-connections.
+"""A simulated world for the processes of a run: a virtual clock, and a network that delays, splits and repeats
+frames, and breaks connections.
 
 The drivers of the runtime run in it unchanged. Each process is a greenlet, which continues when the condition that it
 waits for holds. So all events have one order, which the seed determines.
@@ -11,7 +11,7 @@ import contextlib
 import heapq
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable
 from itertools import count
 from random import Random
 from typing import Any
@@ -20,21 +20,33 @@ import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 from torch import Tensor
 
-from offbeat.runtime.protocol.events import Closed, DeadlinePassed, Event, GroupSum, GroupSummed, Opened, Received
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.events import (
+    Closed,
+    DeadlinePassed,
+    Event,
+    GroupSum,
+    GroupSummed,
+    Opened,
+    PartReceived,
+    Received,
+)
 from offbeat.runtime.protocol.fields import Endpoint
-from offbeat.runtime.protocol.frames import Corrupt, Frame, Heartbeat, Refused, decode, encode
+from offbeat.runtime.protocol.frames import Corrupt, Frame, Heartbeat, Refused
+from offbeat.runtime.protocol.wire import NOTHING, Decoder, Place, checksum, encode, view
 
-NOTHING = torch.empty(0, dtype=torch.uint8)
+NUMBERED = f.PeerMessage, f.FirstState, f.Inherit, f.PeerVisit, f.AskMean, f.Accepted, f.Declined, f.Answer, f.Mean
+"""The frames that may arrive twice. Others are never sent again, and a connection repeats nothing."""
 
 
 class World:
     """The virtual clock and all future events.
 
-    ``log`` is called with a line for each event. ``encode_frames``: encode each frame to bytes and decode it again.
+    ``log`` is called with a line for each event. With ``as_bytes`` all connections are `ByteLink`s, which are slower.
     """
 
-    def __init__(self, seed: int, log: Callable[[str], None] | None = None, encode_frames: bool = False) -> None:
-        self.rng, self.log, self.encode_frames = Random(seed), log, encode_frames
+    def __init__(self, seed: int, log: Callable[[str], None] | None = None, as_bytes: bool = False) -> None:
+        self.rng, self.log, self.link_class = Random(seed), log, ByteLink if as_bytes else Link
         self.dials = Random(f"{seed}, dials")  # decides which of them fail at once, as without free descriptors
         self.now = 0.0
         self.events = 0  # the number of past events
@@ -45,10 +57,15 @@ class World:
         self.all_reduces: dict[Any, dict[int, Tensor]] = {}  # what each rank has contributed
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = count()
+        self._after: dict[int, list[Callable[[], None]]] = {}  # by the number of an event
 
     def at(self, time: float, action: Callable[..., None], *args: Any) -> None:
         """Call ``action(*args)`` at this time."""
         heapq.heappush(self._heap, (max(time, self.now), next(self._serial), action, args))
+
+    def after(self, events: int, action: Callable[[], None]) -> None:
+        """Call ``action()`` directly after so many events."""
+        self._after.setdefault(events, []).append(action)
 
     def run(self, over: Callable[[], bool], until: float, max_events: int) -> bool:
         """Handle events until ``over()`` is true. Returns False if the time ``until`` or ``max_events`` comes first."""
@@ -59,6 +76,8 @@ class World:
                 return False
             self.now = time
             action(*args)
+            for action in self._after.get(self.events, ()):
+                action()
         return over()
 
     def log_event(self, text: str) -> None:
@@ -71,7 +90,7 @@ class World:
 
 
 class Link:
-    """One end of a connection."""
+    """One end of a connection that carries frames as objects."""
 
     def __init__(self, process: Process, owner: Any, name: str, key: Hashable, is_local: bool) -> None:
         self.process, self.owner, self.name, self.key, self.is_local = process, owner, name, key, is_local
@@ -89,44 +108,50 @@ class Link:
         pass
 
     def send(self, frame: Frame, payload: Tensor | None = None) -> None:
-        if self.closed:
-            return
+        if not self.closed:
+            payload = payload.clone() if payload is not None and payload.numel() else NOTHING
+            self.process.world.at(self._next_arrival(), self.other.deliver, frame, payload)
+
+    def _next_arrival(self) -> float:
+        """A random time at which something arrives that is sent now."""
         world = self.process.world
         self.last_arrival = max(world.now + world.random_delay(), self.last_arrival)
-        if world.encode_frames:
-            frame = decode(encode(frame))
-        payload = payload.clone() if payload is not None and payload.numel() else NOTHING
-        world.at(self.last_arrival, self.other.deliver, frame, payload)
+        return self.last_arrival
 
-    def deliver(self, frame: Frame, payload: Tensor) -> None:
-        """Pass a frame that arrives at this end to its owner."""
+    def deliver(self, *data: Any) -> None:
+        """Handle what arrives at this end. A frame that the owner refuses ends the connection."""
         if self.closed or not self.process.alive:
             return
         if self.process.paused:
-            self.process.postponed.append((self.deliver, (frame, payload)))
+            self.process.postponed.append((self.deliver, data))
             return
-        world = self.process.world
-        if world.log is not None and not isinstance(frame, Heartbeat):
-            world.log_event(f"{self.name} -> {self.process.name}: {frame}"[:300])
         try:
-            self.owner.admit(self, frame, payload.numel())
+            self._read(*data)
         except Corrupt as error:
+            self.process.world.log_event(f"{self.process.name} refuses a frame: {error}")
             self.send(Refused(str(error), "lost"))
             self.lose(str(error), error)
-            return
-        if payload.numel():
+
+    def _read(self, frame: Frame, payload: Tensor) -> None:
+        self.owner.admit(self, frame, length := payload.numel())
+        if length:
             self.delivered.append(payload)
             if len(self.delivered) > 2:
                 self.delivered.popleft().fill_(255)  # a real connection reuses this memory; these bytes are NaN
+        self._pass_on(frame, payload)
+
+    def _pass_on(self, frame: Frame, payload: Tensor) -> None:
+        world = self.process.world
+        if world.log is not None and not isinstance(frame, Heartbeat):
+            world.log_event(f"{self.name} -> {self.process.name}: {frame}"[:300])
         self.process.handle(self.owner, Received(self, frame, payload))
 
     def close(self) -> None:
         """Close the connection. The other end notices it after all frames that were sent."""
         if not self.closed:
             self.closed = True
-            world = self.process.world
-            self.last_arrival = max(world.now + world.random_delay(), self.last_arrival)
-            world.at(self.last_arrival, self.other.lose, f"{self.process.name} has closed the connection")
+            reason = f"{self.process.name} has closed the connection"
+            self.process.world.at(self._next_arrival(), self.other.lose, reason)
 
     def lose(self, reason: str, error: Exception | None = None) -> None:
         """Report to the owner that the connection is lost."""
@@ -147,6 +172,43 @@ class Link:
         world = self.process.world
         for end in (self, self.other):
             world.at(world.now + world.random_delay(), end.lose, "the connection broke")
+
+
+class ByteLink(Link):
+    """One end of a connection that carries the bytes of the wire format.
+
+    Some frames arrive in two parts, so that other events fall between a frame's admission and its payload, and a crash
+    can leave half a frame. Some of those that are `NUMBERED` arrive twice.
+    """
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.decoder = Decoder(lambda frame, length: self.owner.admit(self, frame, length), NotImplemented)
+
+    def send(self, frame: Frame, payload: Tensor | None = None) -> None:
+        if self.closed:
+            return
+        world = self.process.world
+        if payload is None or not payload.numel():
+            data = encode(frame)
+        else:
+            data = encode(frame, Place.INLINE, payload.numel(), checksum(payload)) + view(payload)
+        parts = [data]
+        if world.rng.random() < 0.3:
+            half = len(data) - world.rng.choice([1, world.rng.randrange(1, len(data))])
+            parts = [data[:half], data[half:]]
+        if isinstance(frame, NUMBERED) and world.rng.random() < 0.2:
+            parts.append(data)
+        for k, part in enumerate(parts):
+            self.last_arrival = self._next_arrival() + (world.random_delay() if k else 0.0)
+            world.at(self.last_arrival, self.other.deliver, part)
+
+    def _read(self, data: bytes) -> None:  # type: ignore[override]
+        self.decoder.free_space()[: len(data)] = data
+        if arrived := list(self.decoder.received(len(data))):
+            self._pass_on(arrived[0].frame, arrived[0].payload)  # no part has more than one frame
+        else:
+            self.process.handle(self.owner, PartReceived(self))
 
 
 class Listener:
@@ -249,11 +311,12 @@ class Process:
             self.world.main_greenlet.switch()
 
     def locked(self) -> contextlib.AbstractContextManager[None]:
-        return self._locked()
+        return self
 
-    @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
-        yield
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *error: object) -> None:
         if self.world.main_greenlet is not getcurrent():  # otherwise `handle` does this after the event
             self.set_alarm()
 
@@ -273,8 +336,8 @@ class Process:
         if listener is None or not listener.process.alive or self.world.dials.random() < 0.05:
             self.handle(owner, Closed(None, f"cannot connect to {address}", key))
             return
-        dialling = Link(self, owner, name, key, True)
-        accepting = Link(listener.process, listener.owner, self.name, None, True)
+        dialling = self.world.link_class(self, owner, name, key, True)
+        accepting = self.world.link_class(listener.process, listener.owner, self.name, None, True)
         dialling.other, accepting.other = accepting, dialling
         for link in (accepting, dialling):
             link.process.links.append(link)
@@ -330,10 +393,10 @@ class Process:
 
     def set_alarm(self) -> None:
         """Schedule `_on_alarm` for the earliest deadline of the owners."""
-        deadline = min((owner.deadline for owner in self.owners), default=math.inf)
-        if deadline < self._alarm:
-            self._alarm = deadline
-            self.world.at(deadline, self._on_alarm, deadline)
+        for owner in self.owners:
+            if (deadline := owner.deadline) < self._alarm:
+                self._alarm = deadline
+                self.world.at(deadline, self._on_alarm, deadline)
 
     def _on_alarm(self, deadline: float) -> None:
         """Send `DeadlinePassed` to the owners whose deadline has passed. An alarm that was replaced does nothing."""

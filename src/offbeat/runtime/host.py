@@ -96,12 +96,12 @@ class Host(Actor):
         self.listener = self.network.listen(host, port, self, log.warning)
         self.port = self.listener.port
 
-    def _create_machine(self, config: RunConfig) -> None:
+    def _create_machine(self, config: RunConfig, resumed: bool = False) -> None:
         """Create the `HostMachine` for ``config.method``: that of a server if the first worker is to name the
-        method."""
+        method. ``resumed`` is passed on to it."""
         self.config = config
         epoch = time.time_ns() // 1_000_000
-        self.machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch)
+        self.machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch, resumed)
         if isinstance(self.machine, ServerMachine):
             self.machine.handler = self._make_handler
             self.machine.payload_buffer = lambda link, length: link.payload_buffer(length)
@@ -195,10 +195,8 @@ class Host(Actor):
         super().handle(event)
         # the first worker's method needs the other kind of `HostMachine`; the worker will join again
         if self.machine.other_method is not None:
-            method, resumed = self.machine.other_method, self.machine.resumed
             self.perform(self.machine.disconnect_all())
-            self._create_machine(replace(self.config, method=method))
-            self.machine.resumed = resumed
+            self._create_machine(replace(self.config, method=self.machine.other_method), self.machine.resumed)
         if self.machine.over:
             self.attention.set()
 
@@ -375,7 +373,7 @@ class Host(Actor):
         """
         found = self.archive.newest()
         if found is None:
-            self.machine.resumed = (self.archive.folder / "trace.jsonl").exists()  # then all its gradients are lost
+            self._create_machine(self.config, (self.folder / "trace.jsonl").exists())  # then all its gradients are lost
             return False
         path, content = found
         if self.config.method is None:  # the first worker had named it; it determines the kind of machine

@@ -58,13 +58,13 @@ class HostMachine(Recording, ABC):
 
     Incarnations are numbered from ``epoch`` + 1 on. Each new host process of a run needs an ``epoch`` above all earlier
     numbers, such as the time in milliseconds: a crashed host may have given numbers after its last snapshot, to workers
-    that are still alive.
+    that are still alive. ``resumed``: an earlier process has hosted the run, so that gradients may be lost.
     """
 
     kind: ClassVar[type[Method]]
     """The base class of the methods that it can run."""
 
-    def __init__(self, config: RunConfig, parse: Parse, now: float, epoch: int = 0) -> None:
+    def __init__(self, config: RunConfig, parse: Parse, now: float, epoch: int = 0, resumed: bool = False) -> None:
         super().__init__(config, now)
         self.admission = Admission(config, parse, self.kind)
         self.links: dict[Link, Session] = {}  # all open connections
@@ -72,7 +72,7 @@ class HostMachine(Recording, ABC):
         self.model_state = ModelState()
         self.joins: dict[int, int] = {}  # how many incarnations each worker has had, with the current one
         self.finished: set[int] = set()  # workers whose training loops have ended
-        self.resumed = False  # whether an earlier process has hosted the run, so that gradients may be lost
+        self.resumed = resumed
         self.incarnation = epoch  # the last number that was given
         self.other_method: Method | None = None  # the first worker's method, if it needs the other kind of host
         self.idle_since = now  # valid while no worker is joined
