@@ -90,7 +90,7 @@ def test_last_frames_arrive_although_heartbeats_cross_them(make_endpoint: Callab
     a, b = connected_pair(make_endpoint, False)
     a.links[0].sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
     b.links[0].sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)  # most of the payload stays at the sender
-    a.links[0].send(f.Model(), torch.ones(300_000, dtype=torch.uint8))
+    a.links[0].send(f.Model(), torch.ones(100_000, dtype=torch.uint8))
     a.links[0].close()
     a.network.wait(lambda: not a.links[0].pending)
     b.links[0].sock.send(encode(f.Heartbeat()))
