@@ -116,6 +116,13 @@ def with_short_blocks(cls: type[ob.Method]) -> ob.Method:
     return cls(**{name: value for name, value in {"period": 2, "start": 4}.items() if name in names})
 
 
+def take_steps(driver: Driver, count: int) -> None:
+    """Take ``count`` gradients without minibatches of the coordinator."""
+    for _ in range(count):
+        g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.step)
+        driver.step(g, float(loss))
+
+
 def take_gradients(count: int, done: bool = False) -> Callable[[Driver], None]:
     """A function for `Run.start_worker`: take at least ``count`` gradients, and leave as soon as the method allows it.
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from crew import wait_until
 from machines import NOTHING, World
-from peers import Run, start_run, take_gradients
+from peers import Run, start_run, take_gradients, take_steps
 from torch import Tensor
 
 import offbeat as ob
@@ -66,7 +66,10 @@ def test_a_handler_that_raises_ends_only_its_own_worker(
 
     def act(driver: Driver) -> None:
         all_joined.wait(60)
-        take_gradients(8 if driver.terms.worker == 2 else 40, done=driver.terms.worker != 2)(driver)
+        stays = driver.terms.worker != 2
+        while stays and not run.errors:  # else the peer that leaves might find no heir
+            take_steps(driver, 1)
+        take_gradients(8, done=stays)(driver)
 
     for worker in range(3):
         run.start_worker(worker, act)

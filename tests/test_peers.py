@@ -22,6 +22,7 @@ from peers import (
     start_later,
     start_run,
     take_gradients,
+    take_steps,
     train_all,
     with_short_blocks,
 )
@@ -101,13 +102,6 @@ def test_peers_join_leave_and_crash(cls: type[ob.Method], start_run: Callable[..
     assert run.host.machine.leases.used == 300
     assert torch.isfinite(x).all()
     assert PROBLEM.evaluate(x)["loss"] < PROBLEM.evaluate(PROBLEM.x0())["loss"]
-
-
-def take_steps(driver: Driver, count: int) -> None:
-    """Take ``count`` gradients without minibatches of the coordinator."""
-    for _ in range(count):
-        g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.step)
-        driver.step(g, float(loss))
 
 
 def break_at_the_end(driver: Any) -> None:
