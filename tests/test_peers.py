@@ -31,7 +31,7 @@ import offbeat as ob
 from offbeat.core.topology import Ring
 from offbeat.names import read
 from offbeat.runtime import snapshot
-from offbeat.runtime.driver import Driver, train
+from offbeat.runtime.driver import train
 from offbeat.runtime.errors import LinkLost
 from offbeat.runtime.host import Host
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
