@@ -155,8 +155,7 @@ class ServerThread:
         self.join()
 
     def trace(self) -> ob.Trace:
-        with self.server.lock:
-            self.server.archive.journal.flush()
+        self.server.flush()
         return ob.Trace.read(self.folder / "trace.jsonl")
 
     def x(self) -> Tensor:

@@ -12,6 +12,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -25,13 +26,13 @@ from torch import Tensor
 import offbeat as ob
 from offbeat.cli.run import _exit_if_busy
 from offbeat.log import SERVER, Lines, lines_to
-from offbeat.runtime import host, journal, snapshot
+from offbeat.runtime import host, snapshot, trace_writer
 from offbeat.runtime.driver import train
 from offbeat.runtime.host import Host
 from offbeat.runtime.io import network
-from offbeat.runtime.journal import Journal, gradients_after, intact_length
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
+from offbeat.runtime.trace_writer import TraceWriter, gradients_after, intact_length
 from offbeat.runtime.worker import Worker
 
 PROBLEM = ob.tasks.Quadratic(d=11)
@@ -93,7 +94,7 @@ class DiskFile:
 @pytest.fixture
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     disk = Disk(tmp_path)
-    for module in (journal, snapshot):
+    for module in (trace_writer, snapshot):
         monkeypatch.setattr(module, "open", disk.open, raising=False)
     monkeypatch.setattr(host, "RETRY_PAUSE", 0.05)
     monkeypatch.setattr(host, "STOP_PATIENCE", 0.2)
@@ -223,8 +224,8 @@ def test_a_run_resumes_after_a_full_disk(serve: Serve, disk: Disk) -> None:
     disk.full = True
     step(worker, 4)
     assert not run.server.save()
-    with run.server.lock:  # nothing more is written, as after SIGKILL
-        run.server.archive.journal.close()
+    with run.server.archive.writing:  # nothing more is written, as after SIGKILL
+        run.server.archive.trace.close()
     files = {path: path.read_bytes() for path in run.folder.rglob("*") if path.is_file()}
     run.stop()
     worker.leave(done=False)
@@ -245,21 +246,52 @@ def test_a_run_resumes_after_a_full_disk(serve: Serve, disk: Disk) -> None:
     assert ob.experiment.rerun(second_run.trace(), PROBLEM).x.equal(second_run.x())
 
 
+def test_training_continues_while_the_disk_does_not_respond(
+    serve: Serve, disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A write to a network file system may block for minutes. The snapshot belongs to the moment at which it began."""
+    run, blocked, responds, write = serve(config()), threading.Event(), threading.Event(), DiskFile.write
+    worker = connect_worker(run.rendezvous(0), PROBLEM)
+
+    def blocking_write(file: DiskFile, data: Any) -> int:
+        blocked.set()
+        assert responds.wait(120)
+        return write(file, data)
+
+    def save_after_steps() -> bool:
+        with run.server.archive.writing:  # so that the snapshot has these steps to write
+            step(worker, 3)
+            monkeypatch.setattr(DiskFile, "write", blocking_write)
+            return bool(run.server.save())
+
+    with ThreadPoolExecutor(1) as pool:
+        saved = pool.submit(save_after_steps)
+        assert blocked.wait(120)
+        step(worker, 5)
+        responds.set()
+        assert saved.result(120)
+    found = snapshot.newest(run.folder / "snapshots", make_logger())
+    assert found is not None
+    assert len(run.trace()) == 8
+    assert (found[1]["steps"], gradients_after(run.folder / "trace.jsonl", found[1]["trace"])[0]) == ({0: 3}, 5)
+    worker.leave(done=True)
+
+
 def test_few_trace_entries_wait_in_memory(tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "MAX_PENDING", 200)
+    monkeypatch.setattr(trace_writer, "MAX_PENDING", 5)
     messages: list[str] = []
-    trace_journal = Journal(tmp_path / "trace.jsonl", 0, make_logger(messages))
+    writer = TraceWriter(tmp_path / "trace.jsonl", 0, make_logger(messages))
     disk.full = True
     for k in range(100):
-        trace_journal.add({"k": k})
-        assert not trace_journal.flush()
+        writer.add({"k": k})
+        assert not writer.flush()
     disk.full = False
-    assert trace_journal.flush()
+    assert writer.flush()
     lines = (tmp_path / "trace.jsonl").read_text().splitlines()
     assert 3 <= len(lines) < 10
     assert f"{100 - len(lines)} entries are missing in the trace" in messages[-1]
-    trace_journal.add({"k": 100})
-    assert trace_journal.close()
+    writer.add({"k": 100})
+    assert writer.close()
     assert (tmp_path / "trace.jsonl").read_text().splitlines()[-1].endswith('"k": 100}')
 
 

@@ -99,8 +99,8 @@ def test_the_trace_of_a_resumed_run_replays_to_its_model(
         assert run.server.save()
         saved = snapshot.newest(run.folder / "snapshots", make_logger())
         wait_until(lambda: sum(run.machine.steps.values()) >= 40, "more gradients")
-        with run.server.lock:
-            run.server.archive.journal.flush()
+        with run.server.archive.writing, run.server.lock:
+            run.server.flush()
             copy_as_after_crash(run, tmp_path / "again")
             done = sum(run.machine.steps.values())
         work.result(60)
@@ -129,7 +129,7 @@ def test_a_server_resumes_from_the_snapshot_before_a_damaged_one(serve: Serve, t
             run.server.save()
         worker.use(worker.draw())
         worker.step(PROBLEM.grad(worker.x, 0, count)[0], 0.0)
-    with run.server.lock:
+    with run.server.archive.writing:
         copy_as_after_crash(run, tmp_path / "again")
     kill(worker.exchange)  # type: ignore[arg-type]
     newest = snapshot.list_snapshots(tmp_path / "again/snapshots")[0]

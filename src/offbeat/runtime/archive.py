@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from . import snapshot
-from .journal import Journal, WriteReporter, gradients_after, intact_length
 from .protocol.model_state import ModelState
+from .trace_writer import TraceWriter, WriteReporter, gradients_after, intact_length
 
 STATE = "shared-state.pt"
 """The file, in the folder of the snapshots, with the first worker's frozen parameters and buffers."""
@@ -27,8 +27,9 @@ class Archive:
         self.folder, self.log = folder, log
         self.snapshots = folder / "snapshots"
         self.number = 0  # of the last snapshot
-        self.journal: Any = None
-        self.saving = threading.Lock()  # held while a snapshot is written
+        self.trace: Any = None  # a `TraceWriter`, once the run has begun
+        self.writing = threading.RLock()
+        """Held while files are written. A disk may block, so the network's lock must not be held when it is taken."""
         self.reporter = WriteReporter("a snapshot", folder, log)
         self._state_written = False
 
@@ -45,26 +46,25 @@ class Archive:
                 f"the last {size - intact:,} of {size:,} bytes of the trace are missing, as after a power cut: it "
                 "continues after its last whole line, and cannot be replayed"
             )
-        self.journal = Journal(path, intact, self.log)
+        self.trace = TraceWriter(path, intact, self.log)
         if not intact:
-            self.journal.add(header)
+            self.trace.add(header)
         return lost
 
     def save(self, content: dict[str, Any], model: Callable[[], dict[str, Any]], state: ModelState) -> bool:
-        """Write a snapshot of ``content`` and the entries of ``model()``. Returns whether it is written; logs
-        errors."""
-        with self.saving:
-            content |= model()
-            try:
-                self._write_state(state)
-                self.journal.sync()  # otherwise a power cut could leave a trace that is too short for the snapshot
-                snapshot.write(self.snapshots, self.number + 1, content)
-            except OSError as error:
-                self.reporter.failed(error)
-                return False
-            self.reporter.succeeded()
-            self.number += 1
-            return True
+        """Write a snapshot of ``content`` and the entries of ``model()``, which belong to the present end of the trace
+        file. Returns whether it is written; logs errors. The caller holds `writing`."""
+        content |= model() | {"trace": self.trace.size}
+        try:
+            self._write_state(state)
+            self.trace.sync()  # otherwise a power cut could leave a trace that is too short for the snapshot
+            snapshot.write(self.snapshots, self.number + 1, content)
+        except OSError as error:
+            self.reporter.failed(error)
+            return False
+        self.reporter.succeeded()
+        self.number += 1
+        return True
 
     def newest(self) -> tuple[Path, dict[str, Any]] | None:
         """The path and the content of the newest intact snapshot. None if there is none."""

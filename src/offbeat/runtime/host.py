@@ -35,7 +35,6 @@ from .acting import Actor
 from .archive import Archive
 from .evaluation import Evaluator
 from .io.network import ProcessNetwork
-from .journal import WriteReporter
 from .meter import Meter
 from .parts import MODEL, file_content
 from .protocol.admission import Refusal
@@ -45,6 +44,7 @@ from .protocol.events import Event, Record, Save
 from .protocol.host import HostMachine
 from .protocol.server import ServerMachine
 from .shutdown import SAME_SIGNAL
+from .trace_writer import WriteReporter
 
 Parse = Callable[[str], Any]
 RETRY_PAUSE = 5.0
@@ -184,7 +184,7 @@ class Host(Actor):
             evaluator.begin_if_due()
             with self.lock:
                 if self.machine.running and (load := meter.read(self.machine.gradients)):
-                    self.archive.journal.add(load._replace(seconds=self.seconds, worker=-1))
+                    self.archive.trace.add(load._replace(seconds=self.seconds, worker=-1))
             self.flush()
             if self.snapshot_requested or time.monotonic() >= snapshot_due:
                 self.snapshot_requested = False
@@ -203,9 +203,9 @@ class Host(Actor):
     def perform_other(self, effect: Any) -> None:
         match effect:
             case Record(entry):
-                if self.archive.journal is None:
+                if self.archive.trace is None:
                     self.archive.open(0, self._header())
-                self.archive.journal.add(entry)
+                self.archive.trace.add(entry)
             case Save():
                 self.snapshot_requested = True
                 self.attention.set()
@@ -285,8 +285,8 @@ class Host(Actor):
             complete = self._write_last(watch)
             if evaluator is not None:
                 self._evaluate_last(evaluator, watch)
-            with self.lock:
-                complete = self.archive.journal.close() and complete
+            with self.archive.writing:
+                complete = self.archive.trace.close() and complete
         else:
             complete = True
         until = time.monotonic() + 2.0
@@ -357,13 +357,14 @@ class Host(Actor):
 
     def save(self) -> bool:
         """Write a snapshot while the run goes on: states are never changed in place. Returns whether it is written."""
-        with self.lock:
-            if not self.machine.running or not self.archive.journal.flush():
-                return False
-            self.machine.now = self.network.now()
-            content = {**self.machine.snapshot(), "trace": self.archive.journal.size}
-            model = self.machine.content()
-        return self.archive.save(content, model, self.machine.model_state)
+        archive = self.archive
+        with archive.writing:
+            with self.lock:
+                if not self.machine.running:
+                    return False
+                self.machine.now = self.network.now()
+                content, model, entries = self.machine.snapshot(), self.machine.content(), len(archive.trace.pending)
+            return archive.trace.flush(entries) and archive.save(content, model, self.machine.model_state)
 
     def resume(self, restarted: bool = False) -> bool:
         """Resume the run from the newest intact snapshot in the folder. Returns False if there is none.
@@ -390,9 +391,9 @@ class Host(Actor):
 
     def flush(self) -> None:
         """Write the recorded entries to the trace file."""
-        with self.lock:
-            if self.machine.running:
-                self.archive.journal.flush()
+        with self.archive.writing:
+            if self.archive.trace is not None:
+                self.archive.trace.flush()
 
     def evaluate(self, problem: Problem) -> None:
         """Evaluate the model that would be shipped now, and record the figures. Training goes on meanwhile."""
@@ -401,8 +402,7 @@ class Host(Actor):
             seconds = self.seconds if self.machine.sessions else self.machine.last_gradient_at
         figures = {name: float(value) for name, value in problem.evaluate(x).items()}
         with self.lock:
-            self.archive.journal.add(Evaluation(seconds, gradients, figures))
-            self.archive.journal.flush()
+            self.archive.trace.add(Evaluation(seconds, gradients, figures))
 
     def _header(self) -> dict[str, Any]:
         """The header of the trace."""

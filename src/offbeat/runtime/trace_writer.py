@@ -6,13 +6,14 @@ import contextlib
 import json
 import logging
 import os
+from collections import deque
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from ..trace import Event, Note, line
 
-MAX_PENDING = 1 << 28
-"""Bytes of unwritten lines that are kept in memory: about a million gradients. Later lines are dropped."""
+MAX_PENDING = 1_000_000
+"""Unwritten entries that are kept in memory. Later ones are dropped."""
 
 
 class WriteReporter:
@@ -36,56 +37,58 @@ class WriteReporter:
         self.error = None
 
 
-class Journal:
+class TraceWriter:
     """A trace file of which the first ``size`` bytes are kept; they must be whole lines, see `intact_length`.
 
     New entries wait in memory until `flush`. The host flushes five times a second and before each snapshot, so a host
-    that is killed loses only the lines of its last moment. Lines that cannot be written stay in memory, up to
-    `MAX_PENDING` bytes. Not thread-safe.
+    that is killed loses only the lines of its last moment. While the disk is full or does not respond, up to
+    `MAX_PENDING` entries wait. `add` may be called during another method; no other calls may overlap.
     """
 
     def __init__(self, path: Path, size: int, log: logging.Logger) -> None:
         self.path, self.size, self.log = path, size, log
         self.reporter = WriteReporter("the trace", path.parent, log)
         self.closed = False
-        self.dropped = 0
+        self.pending: deque[Event | Note | dict[str, Any]] = deque()
+        self._dropped = self._reported = 0  # entries for which there was no room, and how many of them the log has
         self._file: BinaryIO | None = None
-        self._entries: list[Event | Note | dict[str, Any]] = []
         self._lines = bytearray()  # of earlier entries, as far as they are not in the file
 
     def add(self, entry: Event | Note | dict[str, Any]) -> None:
         """Record a gradient, a note or the header. Entries after `close` are ignored: they are not part of the run."""
-        self._entries.append(entry)
+        if len(self.pending) < MAX_PENDING:
+            self.pending.append(entry)
+            return
+        if self._dropped == self._reported:
+            self.log.warning(
+                f"the part of the trace that is kept in memory has reached its limit of {MAX_PENDING:,} entries: new "
+                "ones are dropped until it can be written"
+            )
+        self._dropped += 1
 
-    def flush(self) -> bool:
-        """Write all lines to the file, where they survive the end of this process. Returns whether that succeeded."""
-        entries, self._entries = self._entries, []
+    def flush(self, count: int | None = None) -> bool:
+        """Write the first ``count`` `pending` entries (None: all) to the file, where they survive the end of this
+        process. Returns whether that succeeded."""
         if self.closed:
             return True
-        for entry in entries:
-            if len(self._lines) < MAX_PENDING:
-                self._lines += line(entry).encode("utf-8", "surrogateescape") + b"\n"
-            else:
-                self._drop()
         try:
-            file = self._file = self._file or self._open()
-            while self._lines:
-                written = file.write(self._lines)
-                del self._lines[:written]
-                self.size += written
+            self._write_lines()  # first, so that entries stay within their limit while writing fails
+            for _ in range(len(self.pending) if count is None else count):
+                self._lines += line(self.pending.popleft()).encode("utf-8", "surrogateescape") + b"\n"
+            self._write_lines()
         except OSError as error:
             self.reporter.failed(error)
             return False
         self.reporter.succeeded()
-        if self.dropped:
+        if missing := self._dropped - self._reported:
             self.log.warning(
-                f"{self.dropped:,} entries are missing in the trace at this point: there was no memory left for them"
+                f"{missing:,} entries are missing in the trace at this point: there was no memory left for them"
             )
-            self.dropped = 0
+            self._reported += missing
         return True
 
     def sync(self) -> None:
-        """Make flushed lines survive a power cut. Raises ``OSError``. Other threads may add and flush meanwhile."""
+        """Make flushed lines survive a power cut. Raises ``OSError``."""
         if self._file is not None and not self.closed:
             os.fsync(self._file.fileno())
 
@@ -97,20 +100,18 @@ class Journal:
             self._file.close()
         return flushed
 
+    def _write_lines(self) -> None:
+        file = self._file = self._file or self._open()
+        while self._lines:
+            written = file.write(self._lines)
+            del self._lines[:written]
+            self.size += written
+
     def _open(self) -> BinaryIO:
         file = open(self.path, "r+b" if self.path.exists() else "wb", buffering=0)  # noqa: SIM115
         file.seek(self.size)
         file.truncate()
         return file
-
-    def _drop(self) -> None:
-        """Count an entry for which there is no memory left."""
-        if not self.dropped:
-            self.log.warning(
-                f"the part of the trace that is kept in memory has reached its limit of {MAX_PENDING:,} bytes: new "
-                "entries are dropped until it can be written"
-            )
-        self.dropped += 1
 
 
 def intact_length(path: Path, size: int) -> int:
