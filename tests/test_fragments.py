@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise, product
+from random import Random
 from typing import ClassVar
 
 import pytest
@@ -269,6 +270,25 @@ def test_late_moves_give_the_same_model_as_if_the_server_had_waited_for_them(mer
             assert set(hasty.visit(worker, (move, *counts))) == {worker}
             patient.visit(worker, (move, *counts))
         assert torch.equal(hasty.x(), patient.x())
+
+
+@pytest.mark.parametrize(("quorum", "fragments"), [(2, 2), (2, 3)])
+def test_some_learner_can_always_continue(quorum: int, fragments: int) -> None:
+    """A late move does not wait, so a slow learner can pass one that waits, and then wait at another fragment."""
+    method = DecoupledDiLoCo(SGD, period=fragments, fragments=fragments, quorum=quorum, grace=0.0)
+    zero = torch.zeros((), dtype=torch.float64)
+    for rng in map(Random, range(20)):
+        server = ParameterServer.start(method, zero.repeat(fragments))
+        turns = {worker: server.join(worker)[2] for worker in range(quorum + 1)}  # of the learners that do not wait
+        for step in range(1, 16):
+            worker = rng.choices(list(turns), [8**worker for worker in turns])[0]
+            turn = turns.pop(worker)
+            if step == 9:
+                replies = server.leave(worker)
+            else:
+                replies = server.visit(worker, (zero.repeat(1), zero + step, turn, zero))
+            turns |= {worker: reply[2] for worker, reply in replies.items()}
+            assert turns, f"all learners wait after message {step}"
 
 
 def test_a_learner_that_leaves_is_no_longer_counted_among_those_that_wait() -> None:

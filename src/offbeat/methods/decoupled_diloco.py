@@ -76,6 +76,7 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     fragment. Learners count their own steps and drift apart, so many moves arrive after their merge. The paper drops
     such a move. Here the server repeats its last outer step with it, for which it keeps the state before that step.
     If a reply is overdue, its learner trains on and postpones its next exchange, so a slow link lengthens the period.
+    If all learners wait, at different fragments, those with the most moves are merged without their quorum.
     Embeddings are merged like all other tensors. A tensor that spans two fragments or servers is merged as two.
     Weight decay is part of the inner rule. Evaluation uses the server's point. A newcomer gets the whole model from the
     server. When a learner leaves, its steps since its last exchanges are lost.

@@ -253,7 +253,10 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
 
     def elapse(self, s: Synchronizer, seconds: float) -> Synchronizer:
         s = s._replace(now=s.now.clamp(min=seconds))
-        complete = (s.offers > 0) & (s.offers >= s.workers)
+        # If all learners wait and no merge is scheduled, no further move can arrive. They may wait at different
+        # fragments, because a late move does not wait. Then those with the most moves are merged.
+        needed = s.workers if self.due(s) < math.inf or s.offers.sum() < s.workers else s.offers.max()
+        complete = (s.offers > 0) & (s.offers >= needed)
         for k in (complete | (s.merge_times <= s.now)).nonzero().flatten().tolist():
             s = s._replace(
                 parts=(*s.parts[:k], self.merged(s.parts[k]), *s.parts[k + 1 :]),
