@@ -237,12 +237,12 @@ def test_each_worker_keeps_its_own_buffers(serve: Serve) -> None:
 # minibatches for a user's loop
 
 SCRIPT = """
-import sys, time
+import glob, sys, time
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, TensorDataset
 import offbeat as ob
 
-kind, passes, ahead, pause = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4])
+kind, (passes, ahead, workers), pause = sys.argv[1], map(int, sys.argv[2:5]), float(sys.argv[5])
 model = torch.nn.Linear(1, 1)
 replica = ob.Replica(model)
 numbers = TensorDataset(torch.arange(62.0)[:, None])
@@ -254,6 +254,8 @@ loader = {
     "batch sampler": lambda: DataLoader(numbers, batch_sampler=BatchSampler(sampler, 4, False), num_workers=ahead),
 }[kind]()
 with open(f"seen-{replica.id}", "a") as file:
+    while len(glob.glob("seen-*")) < workers:  # the first loop of a late worker would get a minibatch of a later pass
+        time.sleep(0.005)
     for number in range(passes):
         for (x,) in replica.shard(loader):
             time.sleep(pause * (1 + replica.id))
@@ -285,7 +287,7 @@ def test_each_minibatch_of_a_pass_is_used_once(processes: Processes, serve: Serv
     script = processes.folder / "script.py"
     script.write_text(SCRIPT)
     environment = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": TOKEN}
-    argv = [str(script), kind, "2", str(ahead), "0.002"]
+    argv = [str(script), kind, "2", str(ahead), "3", "0.002"]
     crew = [processes.start(*argv, OFFBEAT_WORKER=str(i), **environment) for i in range(3)]
     for process in crew:
         assert processes.wait(process) == 0, processes.output(process)
@@ -304,7 +306,7 @@ def test_minibatches_loaded_by_an_earlier_incarnation_are_not_used(processes: Pr
     script = processes.folder / "script.py"
     script.write_text(SCRIPT)
     environment = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": TOKEN, "OFFBEAT_WORKER": "0"}
-    process = processes.start(str(script), "shuffle", "1", "2", "0.01", **environment)
+    process = processes.start(str(script), "shuffle", "1", "2", "1", "0.01", **environment)
     wait_until(lambda: run.machine.steps.get(0, 0) >= 4, "the first steps")
     run.cut(0)
     assert processes.wait(process) == 0, processes.output(process)
