@@ -2,9 +2,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 # Files run in the order that tests/conftest.py gives them. xdist would put those with few tests last, the slow ones.
-BY_FILE := --dist loadfile --no-loadscope-reorder
-# One process more than cores, because many tests wait for other processes.
-PARALLEL = $(BY_FILE) --numprocesses $(shell $(BIN)/python -c "from offbeat.cpus import cpus; print(cpus() + 1)")
+PARALLEL := --numprocesses auto --dist loadfile --no-loadscope-reorder
 
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
@@ -33,7 +31,7 @@ test-all: install
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.
 test-engines: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[engines]'
-	$(BIN)/python -m pytest $(BY_FILE) --numprocesses auto tests/engines
+	$(BIN)/python -m pytest $(PARALLEL) tests/engines
 
 # On a machine with a GPU: see docs/gpus.md.
 test-gpu: install
