@@ -54,6 +54,13 @@ def wait_until(condition: Callable[[], Any], awaited: str, seconds: float = 120.
     return value
 
 
+def gradient_counts(trace: Path) -> Counter[int]:
+    """The number of gradients of each worker in a trace that may not exist yet, or whose last line is being written."""
+    lines = trace.read_text().splitlines(keepends=True)[1:] if trace.exists() else []
+    entries = [json.loads(line) for line in lines if line.endswith("\n")]
+    return Counter(entry["worker"] for entry in entries if "step" in entry)
+
+
 class LineCollector(logging.Handler):
     """Appends the text of each log record to ``lines``."""
 
@@ -155,8 +162,9 @@ class ServerThread:
         self.join()
 
     def trace(self) -> ob.Trace:
-        self.server.flush()
-        return ob.Trace.read(self.folder / "trace.jsonl")
+        with self.server.archive.writing:
+            self.server.flush()
+            return ob.Trace.read(self.folder / "trace.jsonl")
 
     def x(self) -> Tensor:
         x: Tensor = self.server.x()
@@ -345,15 +353,9 @@ class Run:
         """Start the same command again with ``--resume``."""
         self.process = self.processes.offbeat(*self.argv, "--resume")
 
-    def trace_lines(self) -> list[dict[str, object]]:
-        """The complete lines of the trace so far, without its header."""
-        path = self.folder / "trace.jsonl"
-        lines = path.read_text().splitlines(keepends=True)[1:] if path.exists() else []
-        return [json.loads(line) for line in lines if line.endswith("\n")]
-
     def gradient_counts(self) -> Counter[int]:
         """The number of gradients of each worker so far."""
-        return Counter(line["worker"] for line in self.trace_lines() if "step" in line)  # type: ignore[misc]
+        return gradient_counts(self.folder / "trace.jsonl")
 
     def wait_for_gradients(self, gradients: int) -> None:
         """Wait until the trace has so many ``gradients``, with at least one of each worker."""

@@ -30,7 +30,7 @@ from offbeat.cli import COMMANDS
 from offbeat.cli.flags import parse
 from offbeat.core.protocol import Request
 from offbeat.log import LAUNCH, SERVER, TREE, WORKER
-from offbeat.runtime import driver, io, joining, protocol, rendezvous
+from offbeat.runtime import driver, io, joining, protocol, rendezvous, shutdown
 from offbeat.runtime.protocol.frames import KINDS
 from offbeat.runtime.protocol.peer import PeerState
 from offbeat.runtime.protocol.sessions import DUE, State
@@ -274,7 +274,7 @@ def test_the_protocol_page_has_every_state() -> None:
 
 
 def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
-    modules = {"driver": driver, "joining": joining, "rendezvous": rendezvous}
+    modules = {"driver": driver, "joining": joining, "rendezvous": rendezvous, "shutdown": shutdown}
     for package in (protocol, io):
         for module in pkgutil.iter_modules(package.__path__):
             modules[module.name] = import_module(f"{package.__name__}.{module.name}")

@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
 from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
+from offbeat.replica.model_sync import ModelSync
 from offbeat.runtime.protocol.config import RunConfig
 
 Serve = Callable[..., ServerThread]
@@ -98,9 +99,10 @@ def dropped():
 
 def thread():
     network = ProcessNetwork("token", 30.0)
-    network.call_later(0.0, partial(id, Driver()))
+    called = threading.Event()
+    network.call_later(0.0, partial(lambda driver: called.set(), Driver()))
     network.background()
-    time.sleep(0.05)
+    called.wait()
     network.close()
 
 def failed():
@@ -236,6 +238,47 @@ def test_whether_a_worker_is_done_at_the_end_of_a_with_statement(
         if error is not None:
             raise error
     assert done_after_leaving(run) == done
+
+
+def test_a_worker_leaves_if_its_replica_cannot_be_made(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its heartbeats would otherwise keep it in the run."""
+
+    def fail(*args: Any) -> NoReturn:
+        raise MemoryError
+
+    run = start_server(serve)
+    monkeypatch.setattr(ModelSync, "load", fail)
+    with pytest.raises(MemoryError):
+        worker(run)
+    assert done_after_leaving(run) == 0
+
+
+def test_a_stopped_server_waits_for_workers_whose_signal_comes_later(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A scheduler signals one machine after another. A worker with short steps takes many of them meanwhile."""
+    monkeypatch.setattr("offbeat.runtime.host.SIGNAL_SKEW", 10_000.0)
+    run = start_server(serve)
+    model, replica = worker(run)
+    run.server.stop(grace=10_000.0)
+    for _ in range(5):
+        step(model, replica)
+        assert not run.server.must_end
+    replica.leave(done=False)
+    run.join()
+    assert done_after_leaving(run) == 0
+
+
+def test_a_stopped_server_does_not_wait_for_workers_that_go_on(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("offbeat.runtime.host.SIGNAL_SKEW", 0.0)
+    run = start_server(serve)
+    model, replica = worker(run)
+    run.server.stop(grace=10_000.0)
+    step(model, replica)  # a signalled worker takes this step too
+    assert not run.server.must_end
+    step(model, replica)
+    run.join()
+    replica.leave(done=False)
 
 
 def test_an_unreferenced_replica_leaves_its_run(serve: Serve) -> None:
@@ -395,6 +438,37 @@ def test_a_worker_that_takes_no_steps_leaves_after_sigterm(processes: Processes,
     assert processes.wait(process) == -signal.SIGTERM
     assert done_after_leaving(run) == 0
     assert "it has taken no step within 0.5 s" in processes.output(process)
+
+
+SLOW_START = """
+import time, torch
+import offbeat as ob
+
+def slow(*args):
+    print("begins", flush=True)
+    time.sleep(10_000)
+
+torch.optim.Optimizer.__init__ = slow
+ob.Replica(torch.nn.Linear(2, 1).double(), ob.methods.ASGD(lr=0.01))
+"""
+
+
+def test_a_worker_leaves_after_sigterm_while_its_replica_is_made(processes: Processes, serve: Serve) -> None:
+    """The worker has joined by then, and a busy machine can take seconds for the rest."""
+    run = start_server(serve)
+    (processes.folder / "script.py").write_text(SLOW_START)
+    address = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": run.rendezvous().token}
+    process = processes.start("script.py", **address, OFFBEAT_GRACE="4")
+    wait_until(lambda: "begins" in processes.output(process) or process.poll() is not None, "the start")
+    os.kill(processes.running("script")[0], signal.SIGTERM)
+    assert done_after_leaving(run) == 0
+
+
+def test_a_replica_does_not_import_the_compiler() -> None:
+    """``torch._dynamo`` takes as long to import as torch, and other workers would wait for this one meanwhile."""
+    script = SCRIPT + 'print("torch._dynamo" in sys.modules)'
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=TEST_TIMEOUT)
+    assert done.stdout.split() == ["False"], done
 
 
 def test_a_second_sigterm_ends_the_process_at_once(processes: Processes, serve: Serve) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from conftest import matrix_except, same
-from crew import TOKEN, Processes, Run, descendants, is_alive, load_model, make_logger, wait_until
+from crew import TOKEN, Processes, Run, descendants, gradient_counts, is_alive, load_model, make_logger, wait_until
 
 import offbeat as ob
 from offbeat.experiment import rerun
@@ -173,7 +173,7 @@ def test_a_script_leaves_after_sigterm(processes: Processes, method: str) -> Non
     process = processes.offbeat(*argv)
     workers = [wait_until(lambda i=i: processes.running("endless", i), f"worker {i}")[0] for i in ("0", "1")]
     log = processes.folder / "run/logs/server-0.log"
-    trace = processes.folder / "run/trace.jsonl"  # a worker that has joined may still import what its first step needs
+    trace = processes.folder / "run/trace.jsonl"
     wait_until(
         lambda: trace.exists() and all(f'"worker": {i}, "step": 1,' in trace.read_text() for i in (0, 1)), "their steps"
     )
@@ -192,7 +192,7 @@ def test_a_script_leaves_after_sigterm(processes: Processes, method: str) -> Non
 
 
 EPOCHS = """
-import sys, time
+import os, sys, time
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 import offbeat as ob
@@ -202,7 +202,10 @@ replica = ob.Replica(model, ob.methods.DanaZero(lr=1e-6))
 loader = DataLoader(TensorDataset(torch.arange(80.0)[:, None]), 2, shuffle=True, num_workers=int(sys.argv[1]))
 for epoch in range(3):
     for (x,) in replica.shard(loader):
-        time.sleep(0.03)
+        while os.path.getsize("steps") >= os.path.getsize("allowed"):  # each has a byte for a step
+            time.sleep(0.005)
+        with open("steps", "a") as steps:
+            steps.write(".")
         model(x).square().mean().backward()
         replica.step()
 """
@@ -215,11 +218,15 @@ def test_each_minibatch_is_delivered_once_although_scripts_and_server_are_killed
     """They are killed in the middle of passes over the data."""
     (processes.folder / "epochs.py").write_text(EPOCHS)
     argv = ["launch", "--workers", "3", "--every", "0.3", "--out", "run", "epochs.py", str(ahead)]
+    steps, allowed, trace = (processes.folder / name for name in ("steps", "allowed", "run/trace.jsonl"))
+    steps.touch()
+    allowed.touch()
     process = processes.offbeat(*argv)
-    trace = processes.folder / "run/trace.jsonl"
     for count, program, worker in ((10, "epochs", "0"), (25, "epochs", "2"), (45, "server", None), (70, "epochs", "1")):
-        wait_until(lambda n=count: trace.exists() and trace.read_text().count('"step"') >= n, f"{count} gradients")
+        os.truncate(allowed, count + 10)  # steps go on during the kill, but the run cannot end before it
+        wait_until(lambda n=count: steps.stat().st_size >= n, f"{count} steps")
         os.kill(wait_until(lambda w=(program, worker): processes.running(*w), "the victim")[0], signal.SIGKILL)
+    os.truncate(allowed, 10_000)
     assert processes.wait(process) == 0, processes.output(process)
     assert len(ob.Trace.read(trace)) == 3 * 40
     assert processes.output(process).count("was killed by SIGKILL") == 4
@@ -293,23 +300,26 @@ def test_no_process_outlives_a_killed_launcher(processes: Processes) -> None:
 def test_a_run_continues_after_sigterm_to_its_server(processes: Processes) -> None:
     """The server leaves a snapshot, the model and a trace that replays. Workers reconnect when it is started again."""
     token = {"OFFBEAT_TOKEN": TOKEN}
-    argv = ["server", "--method", "dana-zero(lr=0.02)", "--gradients", "150", "--status", "--out", "run"]
+    argv = ["server", "--method", "dana-zero(lr=0.02)", "--status", "--out", "run"]
     server = processes.offbeat(*argv, **token)
     address = json.loads(wait_until(lambda: processes.output(server).partition("\n")[0], "its address"))["address"]
     speed = ["--problem", "Quadratic()", "--speed", "Fixed(0.02)"]
     worker = processes.offbeat("worker", "--server", address, *speed, **token)
     path = processes.folder / "run/trace.jsonl"
-    wait_until(lambda: path.exists() and path.read_text().count('"step"') > 20, "some gradients")
+    wait_until(lambda: gradient_counts(path).total() > 20, "some gradients")
     server.send_signal(signal.SIGTERM)
     assert processes.wait(server) == 0, processes.output(server)
     trace = ob.Trace.read(path)
     assert same(rerun(trace).x, load_model(processes.folder / "run"))
     assert [i.what for i in trace.incidents] == ["joined", "crashed"]
     second_server = processes.offbeat(*argv, "--resume", "--port", address.rpartition(":")[2], **token)
-    assert processes.wait(worker) == 0, processes.output(worker)
-    assert processes.wait(second_server) == 0, processes.output(second_server)
+    wait_until(lambda: gradient_counts(path).total() > len(trace) + 20, "more gradients")
+    for process in (worker, second_server):
+        process.send_signal(signal.SIGTERM)
+        assert processes.wait(process) == 0, processes.output(process)
     trace = ob.Trace.read(path)
-    assert len(trace) == 150
+    assert [i.what for i in trace.incidents] == ["joined", "crashed", "joined", "left"]
+    assert [event.step for event in trace] == list(range(len(trace)))
     assert same(rerun(trace).x, load_model(processes.folder / "run"))
 
 

@@ -239,9 +239,9 @@ class Trace(Sequence[Event]):
                     nul, unfinished = b"\0" in line, not line.endswith(b"\n")
                     if number > 1 and isinstance(error, json.JSONDecodeError) and (nul or unfinished):
                         trace.cut = (
-                            f"{path}: line {number} {'has NUL bytes' if nul else 'is cut'}, as after a power cut or on "
-                            f"a full disk; the {len(trace)} gradients before it are read, this line and "
-                            f"{sum(1 for _ in file)} more are left out"
+                            f"{path}: line {number} {'has NUL bytes' if nul else 'is cut'}, as after a power cut, on a "
+                            f"full disk, or while a run writes it; the {len(trace)} gradients before it are read, this "
+                            f"line and {sum(1 for _ in file)} more are left out"
                         )
                         warnings.warn(trace.cut, stacklevel=2)
                         return trace

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 import torch
+from crew import gradient_counts
 
 import offbeat as ob
 from offbeat.runtime.rendezvous import Rendezvous
@@ -201,7 +202,7 @@ def test_ray_train_restarts_only_the_worker_that_has_failed(cluster: Any, tmp_pa
         (tmp_path / message.replace(" ", "-")).touch()
 
     def kill() -> None:
-        while not (tmp_path / "run/trace.jsonl").exists() or len(ob.Trace.read(tmp_path / "run/trace.jsonl")) < 60:
+        while gradient_counts(tmp_path / "run/trace.jsonl").total() < 60:
             time.sleep(0.1)
         kill_worker(tmp_path, 0)
 

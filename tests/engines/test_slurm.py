@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from crew import gradient_counts
 from namespaces import missing
 from slurm import PROGRAMS, Slurm
 
@@ -126,9 +127,7 @@ def test_python_without_srun_is_refused(slurm: Slurm) -> None:
 def test_a_requeued_job_resumes_its_run(slurm: Slurm) -> None:
     job = slurm.submit(write_job(f"srun {python(write_script())} 20 0.05"), "-N2", "--ntasks=3", "--requeue")
     folder = Path(f"runs/slurm-{job}.0")
-    slurm.wait_until(
-        lambda: (folder / "trace.jsonl").exists() and len(ob.Trace.read(folder / "trace.jsonl")) > 60, "steps", job=job
-    )
+    slurm.wait_until(lambda: gradient_counts(folder / "trace.jsonl").total() > 60, "steps", job=job)
     slurm.run("scontrol", "requeue", job)
     slurm.wait_until(lambda: slurm.state(job) == "PENDING", "the requeue", job=job)
     slurm.run("scontrol", "update", f"jobid={job}", RESTART)
@@ -142,14 +141,13 @@ def test_workers_deliver_their_steps_after_sigterm(slurm: Slurm) -> None:
     """SLURM sends SIGTERM to the server at the same time, but the server must wait for steps that take a second."""
     job = slurm.submit(write_job(f"srun {python(write_script())} 20 1"), "-N2", "--ntasks=3")
     folder = Path(f"runs/slurm-{job}.0")
-    slurm.wait_until(
-        lambda: (folder / "trace.jsonl").exists() and len(ob.Trace.read(folder / "trace.jsonl")) > 3, "steps", job=job
-    )
+    trace = folder / "trace.jsonl"
+    slurm.wait_until(lambda: len(gradient_counts(trace)) == 3, "steps of all", job=job)
     slurm.run("scancel", "--signal=TERM", job)
-    output = slurm.wait(job)
+    output = slurm.wait(job) + (folder / "server.log").read_text()
     assert "LinkLost" not in output
-    incidents = Counter(incident.what for incident in ob.Trace.read(folder / "trace.jsonl").incidents)
-    assert incidents == {"joined": 3, "left": 3}
+    incidents = Counter(incident.what for incident in ob.Trace.read(trace).incidents)
+    assert incidents == {"joined": 3, "left": 3}, output
     assert (folder / "model.pt").exists()
 
 
@@ -205,7 +203,7 @@ def test_tasks_of_a_job_array_find_a_server_that_has_moved(slurm: Slurm) -> None
     finally:
         del os.environ["OFFBEAT_SERVER"]
     trace = Path("run/trace.jsonl")
-    slurm.wait_until(lambda: trace.exists() and len(ob.Trace.read(trace)) > 60, "steps", job=server)
+    slurm.wait_until(lambda: gradient_counts(trace).total() > 60, "steps", job=server)
     slurm.run("scontrol", "requeue", server)
     slurm.wait_until(lambda: slurm.state(server) == "PENDING", "the requeue", job=server)
     slurm.run("scontrol", "update", f"jobid={server}", RESTART, "ReqNodeList=n3")

@@ -32,9 +32,6 @@ from .flags import ModuleNames, load
 if TYPE_CHECKING:
     from ..runtime.host import Host
 
-LEAVING = 20.0
-"""Seconds that workers have to finish a step and leave when the server is stopped."""
-
 
 @dataclass(frozen=True)
 class Serve(Command):
@@ -101,6 +98,7 @@ class Serve(Command):
         from ..runtime.host import Host
         from ..runtime.protocol.config import RunConfig
         from ..runtime.rendezvous import FILE, AddressFile, own_address
+        from ..runtime.shutdown import LEAVING
 
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(1)

@@ -156,6 +156,7 @@ class Replica(Optimizer):
                 self.ranks,
                 shared,
             )
+            self._guard.joined(self.worker, self, membership(rendezvous))
             if shared is not None:
                 shared.joined(self.ranks)
                 terms = self.worker.terms
@@ -164,13 +165,12 @@ class Replica(Optimizer):
                 self.flat, self.worker, self._guard, self._binding, self._buffers, self.ranks, copy_early
             )
         except BaseException:
-            self._guard.forget()
+            self._guard.leave(done=False)
             raise
         super().__init__(self.flat.tensors, {"lr": self._binding.lr})
         self._share_groups()
         self.passes = Passes(self.worker, self.ranks, self._guard, self._sync)
         self.worker.max_nonfinite = MAX_NONFINITE
-        self._guard.joined(self.worker, self, membership(rendezvous))
         self._alone = not rendezvous.servers
         self._warned_of_tokens = False
         register(self, rendezvous)
@@ -182,7 +182,7 @@ class Replica(Optimizer):
                 "a replica has the parameters that its model had when it was made: give Replica optimizer=... for "
                 "groups"
             )
-        super().add_param_group(param_group)
+        self.param_groups.append(self.defaults | param_group)  # torch's own method imports its compiler, for seconds
 
     def state_dict(self) -> dict[str, Any]:
         """The state of the script's own optimizer; without one, the learning rate only. The run saves all else."""

@@ -43,7 +43,7 @@ from .protocol.coordinator import CoordinatorMachine
 from .protocol.events import Event, Record, Save
 from .protocol.host import HostMachine
 from .protocol.server import ServerMachine
-from .shutdown import SAME_SIGNAL
+from .shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from .trace_writer import WriteReporter
 
 Parse = Callable[[str], Any]
@@ -98,7 +98,7 @@ class Host(Actor):
 
     def _create_machine(self, config: RunConfig, resumed: bool = False) -> None:
         """Create the `HostMachine` for ``config.method``: that of a server if the first worker is to name the
-        method. ``resumed`` is passed on to it."""
+        method. ``resumed``: see `HostMachine`."""
         self.config = config
         epoch = time.time_ns() // 1_000_000
         self.machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch, resumed)
@@ -250,16 +250,16 @@ class Host(Actor):
         """Whether this process must end although the run is not over.
 
         After `stop`, the host waits up to `grace` seconds for its workers to leave. It ends earlier if each remaining
-        worker has delivered gradients twice since: such a worker was not asked to stop.
+        worker has delivered gradients twice, later than `SIGNAL_SKEW` after that: such a worker was not asked to stop.
         """
         if self.failure or self.stop_repeated:
             return True
         with self.lock:
             if not self.stop_requested:
                 return self.launcher_died and self.machine.idle() >= self.config.linger
-            sessions, stopped = self.machine.sessions.values(), self.stop_requested_at - self.machine.began
             late = time.monotonic() - self.stop_requested_at >= self.grace
-            return late or all(sum(t > stopped for t, _ in s.moments) > 1 for s in sessions)
+            signalled = self.stop_requested_at + SIGNAL_SKEW - self.machine.began  # in seconds of the run
+            return late or all(sum(t > signalled for t, _ in s.moments) > 1 for s in self.machine.sessions.values())
 
     def stop(self, grace: float = 0.0) -> None:
         """End the run as soon as possible, with a snapshot.
@@ -374,7 +374,7 @@ class Host(Actor):
         """
         found = self.archive.newest()
         if found is None:
-            self._create_machine(self.config, (self.folder / "trace.jsonl").exists())  # then all its gradients are lost
+            self.machine.resumed = (self.folder / "trace.jsonl").exists()  # then all its gradients are lost
             return False
         path, content = found
         if self.config.method is None:  # the first worker had named it; it determines the kind of machine

@@ -10,6 +10,10 @@ GRACE = 10.0
 SAME_SIGNAL = 1.0
 """Seconds within which several signals count as one. A process may get a signal twice: from the scheduler, which
 signals all processes of a job, and from its launcher."""
+SIGNAL_SKEW = 2.0
+"""Seconds by which a scheduler's signal may reach a worker later than its host."""
+LEAVING = 20.0
+"""Seconds that workers have to finish a step and leave when their host is stopped."""
 
 
 def grace() -> float:
