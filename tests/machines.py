@@ -298,9 +298,12 @@ class World:
 
         Each peer that computes adds the event ``act(peer)``.
         """
+        return self.network_events() + [partial(act, peer) for peer in self.peers.values() if peer.computes]
+
+    def network_events(self) -> list[Action]:
+        """The frames that can arrive now, and the connections that can open."""
         events: list[Action] = [end.arrive for end in self.connection_ends if end.incoming and not end.delayed]
-        events += [partial(self.dial, entry) for entry in self.pending_dials]
-        return events + [partial(act, peer) for peer in self.peers.values() if peer.computes]
+        return events + [partial(self.dial, entry) for entry in self.pending_dials]
 
     def step(self, rng: Random, act: Callable[[Peer], object] = Peer.step) -> None:
         """Let a random event happen. If there is none, or a deadline is due, move the clock to the deadline."""

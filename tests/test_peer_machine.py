@@ -43,6 +43,12 @@ def finish(world: World, steps: int) -> None:
     world.run_until(lambda: not world.peers and world.coordinator.over, act)
 
 
+def deliver_all(world: World) -> None:
+    """Let all frames arrive, and all that they cause. No peer completes a gradient."""
+    while events := world.network_events():
+        events[0]()
+
+
 def check_replay(world: World) -> None:
     """Check that a replay takes the recorded gradients again and ends with the same model."""
     again = ob.rerun(world.trace)
@@ -278,9 +284,46 @@ def test_a_real_run_records_the_same_bytes_as_a_simulated_one(
 def test_the_answers_to_visits_count_as_sent() -> None:
     world = founded(ob.methods.ADPSGD(), 2)
     finish(world, 20)
-    visits = sum(op[0] == "met" for e in world.trace.entries() if isinstance(e, Operations) for op in e.operations)
-    size = PROBLEM.x0().nbytes
-    assert 2 * size * (visits - 2) <= float(world.trace.column("sent").sum()) <= 2 * size * visits
+    reported = 0  # visits and answers; those after a peer's last gradient are in no report
+    for worker in range(2):
+        names = [
+            op[0]
+            for e in world.trace.entries()
+            if isinstance(e, Operations) and e.worker == worker
+            for op in e.operations
+        ]
+        last = max(k for k, name in enumerate(names) if name == "step")
+        assert "met" in names[:last]
+        reported += sum(name in ("asked", "met") for name in names[:last])
+    assert float(world.trace.column("sent").sum()) == reported * PROBLEM.x0().nbytes
+
+
+def test_a_peer_visits_another_while_it_computes() -> None:
+    """Its next step then waits for no other peer."""
+    world = founded(ob.methods.ADPSGD(), 2)
+    peer = world.peers[0]
+    for _ in range(3):
+        deliver_all(world)
+        answers = world.sent[f.Answer]
+        peer.step()
+        assert peer.computes
+        deliver_all(world)
+        assert peer.computes
+        assert world.sent[f.Answer] == answers + 1
+
+
+def test_a_peer_that_leaves_during_its_visit_completes_it() -> None:
+    """The visited peer has moved by then, so the sum of both models would change otherwise."""
+    world = founded(ob.methods.ADPSGD(), 2)
+    deliver_all(world)
+    world.peers[0].step()
+    machines = [peer.machine for peer in world.peers.values()]
+    before = [machine.node.state.x for machine in machines]
+    assert not torch.equal(*before)
+    world.peers[0].leave(True)
+    deliver_all(world)
+    for machine in machines:
+        torch.testing.assert_close(machine.node.state.x, sum(before) / 2)
 
 
 @pytest.mark.parametrize(

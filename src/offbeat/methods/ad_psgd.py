@@ -24,9 +24,8 @@ class ADPSGD(PairGossipMethod, name="ad-psgd"):
     Differences from the paper: a visit moves both models by the same difference d, so the mean is conserved even if
     one of them has moved before the answer arrives. The graph need not be bipartite, because a peer answers visits at
     any time. As in the paper, visits move a model while its gradient is computed, and the gradient is then applied to
-    the moved model. In the simulator a visit takes place during the computation of the gradient, and costs time only if
-    it takes longer. In a real run the visit follows the computation: the arithmetic is the same, but the two times add
-    up.
+    the moved model. A peer's own visit takes place during that computation too, and costs time only if it takes longer.
+    In a real run the first visit of a peer follows its first gradient, because the script may load weights before.
     Weight decay is part of the rule. It acts at the point to which the gradient is applied; with a user's own
     optimizer, at the point where the gradient was taken. Evaluation uses the mean of all models. A peer that crashes
     takes its own progress with it, but leaves no visit half done. A peer that leaves in good order visits one more peer

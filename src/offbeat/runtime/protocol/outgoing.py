@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from ...core.method import Message, Method
-from ...core.protocol import Ask, Inbox, Recv, Reduce, Request, Send
+from ...core.protocol import Ask, Begin, Gradient, Inbox, Loop, Recv, Reduce, Request, Send
 from ...core.tree import finite
 from . import frames as f
 from .incoming import IncomingMessages
@@ -29,10 +29,16 @@ class OutgoingMessages(IncomingMessages):
     ) -> None:
         super().__init__(welcome, method, x0)
         self.cut = cut
+        self.loop: Loop
         self.members: tuple[int, ...] = ()  # the workers that take part in the current block
         self.average_part: Message | None = None  # this rank's part of an average, until the whole is known
         self._joined_average: Any = None  # the whole average, once the driver has joined the parts of all ranks
-        self._visit_number = 0  # the frame number of the last visit
+
+    def _run_to_gradient(self, request: Request) -> Steps:
+        """Answer ``request`` and the following ones. Returns the first that is a `Gradient` or a `Begin`."""
+        while not isinstance(request, Gradient | Begin):
+            request = self.loop.send((yield from self._answer_request(request)))
+        return request
 
     def _answer_request(self, request: Request) -> Steps:
         """Carry out a request of the method's loop. Returns the answer."""
@@ -40,7 +46,10 @@ class OutgoingMessages(IncomingMessages):
             case Send(to, msg, round):
                 return self._send(to, msg, round)
             case Ask(to, msg):
-                return (yield from self._visit(to, msg))
+                number = self._next_number()
+                answer = yield from self._visit(to, msg, number)
+                self._log_operation("asked", number, answer is not None)  # after the visits that came before the answer
+                return answer
             case Recv(sources, round):
                 return (yield from self._receive(sources, round))
             case Inbox():
@@ -75,10 +84,9 @@ class OutgoingMessages(IncomingMessages):
             self._deliver(to, f.PeerMessage(number, round), self.forms.message, msg)
         return sends
 
-    def _visit(self, to: int, msg: Message) -> Steps:
+    def _visit(self, to: int, msg: Message, number: int) -> Steps:
         """Send a message and wait for the answer. Returns None if the receiver declines or has left."""
         self._check_finite(msg, f"its message to worker {to}")
-        number = self._visit_number = self._next_number()
         remote = self.delivery.alive.get(to)
         if remote is None:
             return None

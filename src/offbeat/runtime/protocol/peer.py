@@ -7,7 +7,7 @@ States:
 
     ENTERING    waits for the coordinator's answer to `Enter`: the first round in which it takes part
     STARTING    waits for its first state
-    COMPUTING   waits for the gradient at `request.x`
+    COMPUTING   waits for the gradient at `request.x`; after a `Begin` it visits another peer meanwhile
     EXCHANGING  waits for the coordinator or other peers
     LEAVING     waits for answers to its frames; then hands over its state, or waits until all loops have ended
     GONE        has left in good order, or has ended for the reason in `end_reason`
@@ -24,7 +24,7 @@ from torch import Tensor
 
 from ...core.gossip import GossipMethod
 from ...core.method import Message, Method
-from ...core.protocol import Ask, Begin, Gradient, Loop, Node, Request, loop, take_back
+from ...core.protocol import Begin, Gradient, Node, loop, take_back
 from . import frames as f
 from .events import Close, Closed, Effect, Event, GroupSummed, Link, Log, Opened, PartReceived, Received, Transmit
 from .leases import Grant, Lease, LeaseRequest
@@ -72,7 +72,6 @@ class PeerMachine(OutgoingMessages):
         self.end_reason, self.diverged = "", ""  # why it has ended early; which of its values are not finite
         self.failure: BaseException | None = None  # raised by the method
         self.reducer = Reducer(self.delivery, self.device, self._send_report)
-        self.loop: Loop
         self.request: Gradient | Begin
         self.lease_request = LeaseRequest()  # for the next `BeginRound`
         self.new_leases: list[Lease] = []  # minibatches that have arrived and that the driver has not taken yet
@@ -253,34 +252,33 @@ class PeerMachine(OutgoingMessages):
         request = next(self.loop)
         self._retry_early()
         while True:
-            while not isinstance(request, Gradient | Begin):
-                answer = yield from self._answer_request(request)
-                request = self._resume_loop(request, answer)
-            self.request = request
-            if request.free and self.node.step >= self.next_begin:
+            self.request = yield from self._run_to_gradient(request)
+            if self.request.free and self.node.step >= self.next_begin:
                 self._begin_due, self.begin_round_count = True, self.begin_round_count + 1
-            if self._gradient is None:
-                self.state = PeerState.COMPUTING
-                while self._gradient is None and self._leaving is None:
-                    yield
+            self.state = PeerState.COMPUTING
+            if isinstance(self.request, Begin):
+                yield from self._overlap()
+            yield from self._await_driver()
             if self._leaving is not None:
                 yield from self._leave(self._leaving)
                 return
             yield from self._begin_block()
-            request = self.request  # `replace_request` may have replaced it
-            if isinstance(request, Begin):
-                self._log_operation("went")
-                request = self.loop.send(None)
-            else:
-                self._log_operation("step", self.node.step)
-                g, self._gradient = self._gradient, None
-                request = self.loop.send(g)
-                del g
+            self._log_operation("step", self.node.step)
+            request, self._gradient = self.loop.send(self._gradient), None
 
-    def _resume_loop(self, request: Request, answer: Any) -> Request:
-        if isinstance(request, Ask):  # logged only now, after the visits by other peers that preceded the answer
-            self._log_operation("asked", self._visit_number, answer is not None)
-        return self.loop.send(answer)
+    def _await_driver(self) -> Steps:
+        """Wait for `step` or `leave`."""
+        while self._gradient is None and self._leaving is None:
+            yield
+
+    def _overlap(self) -> Steps:
+        """Answer the requests between a `Begin` and its `Gradient`, while the driver computes that gradient."""
+        if self.node.step == self.node.first_round:  # the script may still load its initial weights
+            yield from self._await_driver()
+        yield from self._begin_block()
+        if self._leaving is None:
+            self._log_operation("went")
+            yield from self._run_to_gradient(self.loop.send(None))
 
     def _begin_block(self) -> Steps:
         """Wait for a `Proceed` that is due, and send newcomers their first state."""
