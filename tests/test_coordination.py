@@ -330,7 +330,7 @@ class AnyOrder(RuleBasedStateMachine):
                 round, others = peer.average.turn[0], set(peer.average.members) - peer.average.asked
                 participants = run.membership.participants
                 assert any(
-                    m in participants and participants[m].first_round < round and run.sessions[m].end <= round
+                    m in participants and participants[m].first_round < round and run.sessions[m].last_begin[1] < round
                     for m in others
                 )
 
