@@ -85,7 +85,13 @@ class Run:
 
     @property
     def trace(self) -> ob.Trace:
-        return ob.Trace.read(self.folder / "trace.jsonl")
+        with self.host.archive.writing:
+            return ob.Trace.read(self.folder / "trace.jsonl")
+
+    def wait_for_log(self, line: str, count: int = 1) -> None:
+        """Wait until ``line`` is in the log ``count`` times. Fails if a thread has failed."""
+        wait_until(lambda: self.errors or self.log_lines.count(line) >= count, line)
+        assert not self.errors, self.errors
 
 
 @pytest.fixture
@@ -134,7 +140,6 @@ def take_gradients(count: int, done: bool = False) -> Callable[[Driver], None]:
         while (taken < count or not driver.free) and (lease := driver.draw()) is not None:
             driver.use(lease)
             g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.step)
-            time.sleep(0 if done else 0.005)
             driver.step(g, float(loss))
             taken += 1
         driver.leave(done)
@@ -149,7 +154,6 @@ def crash_after(count: int) -> Callable[[Driver], None]:
         for _ in range(count):
             driver.use(driver.draw())
             g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.step)
-            time.sleep(0.005)
             driver.step(g, float(loss))
         driver._disconnect()
 
@@ -162,7 +166,13 @@ def cut_connection(driver: Any) -> None:
         driver.machine.link.abort()
 
 
-def start_later(act: Callable[[Driver], None], gradients: int, run: Run, worker: int) -> None:
-    """Start ``worker`` once the run has used so many ``gradients``, or has failed."""
-    wait_until(lambda: run.errors or run.host.machine.leases.used >= gradients, f"{gradients} gradients")
-    run.start_worker(worker, act)
+def train_after(ready: Callable[[], bool]) -> Callable[[Driver], None]:
+    """A function for `Run.start_worker`: take gradients without minibatches until ``ready()``, so that the run cannot
+    end before. Then train until no minibatch is left."""
+
+    def act(driver: Driver) -> None:
+        while not ready():
+            take_steps(driver, 1)
+        train(driver, PROBLEM)
+
+    return act

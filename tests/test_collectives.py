@@ -24,9 +24,9 @@ from peers import (
     PROBLEM,
     Run,
     cut_connection,
-    start_later,
     start_run,
     take_gradients,
+    train_after,
     train_all,
 )
 from test_devices import DEVICE, DEVICE_NAME, SERVER, data, net, vector
@@ -79,11 +79,13 @@ def test_groups_are_formed_again_when_members_leave_and_join(
 ) -> None:
     """The first member, which has the store, is the one that leaves."""
     run = start_run(method, 3, 200, timeout=60.0)
-    for worker, act in enumerate((take_gradients(8), take_gradients(200, True), take_gradients(200, True))):
+    stay = train_after(lambda: 2 in sums and 3 in sums[sums.index(2) :])
+    for worker, act in enumerate((take_gradients(8), stay, stay)):
         run.start_worker(worker, act)
-    start_later(lambda driver: train(driver, PROBLEM), 60, run, 0)
+    wait_until(lambda: run.errors or sums.count(2) >= 2, "an average without the first member")
+    run.start_worker(0, stay)
     x, trace = run.wait()
-    assert (len(trace), set(sums), warnings(run)) == (200, {2, 3}, [])
+    assert (run.host.machine.leases.used, set(sums), warnings(run)) == (200, {2, 3}, [])
     assert same(x, ob.rerun(trace).x)
 
 

@@ -12,7 +12,6 @@ tests/test_devices.py`` runs them on a GPU, which rounds in other ways, so that 
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import fields, replace
@@ -64,12 +63,11 @@ def same(a: Tensor, b: Tensor) -> bool:
     return torch.allclose(a.cpu(), b.cpu(), rtol=1e-4, atol=1e-6) if DEVICE_NAME else torch.equal(a, b)
 
 
-def take_steps(driver: Driver, count: int, device: torch.device = DEVICE, pause: float = 0.0) -> None:
+def take_steps(driver: Driver, count: int, device: torch.device = DEVICE) -> None:
     """Take ``count`` gradients, and check that all tensors of the driver are on ``device``."""
     for _ in range(count):
         assert {t.device for t in leaves((driver.x, driver.node.state))} == {device}
         g, loss = PROBLEM.grad(driver.x.cpu(), driver.terms.worker, driver.node.step)
-        time.sleep(pause)
         driver.step(g.to(device), float(loss))
     assert driver.master().device == device
 
@@ -210,7 +208,7 @@ def start_on_device(tmp_path: Path) -> Any:
 
 
 def train_to_the_end(driver: Driver) -> None:
-    take_steps(driver, 24, pause=0.003)
+    take_steps(driver, 24)
     driver.leave(True)
 
 
@@ -233,20 +231,26 @@ def test_peers_on_the_device_may_join_leave_and_reconnect(
     case a peer sends its state to another one."""
     run = start_on_device(short(cls), 3, None, transport="tcp")
 
-    def lose_connection(driver: Any) -> None:
-        take_steps(driver, 8, pause=0.003)
-        cut_connection(driver)
+    def stay(driver: Driver) -> None:
+        machine = run.host.machine
+        while not (run.errors or (machine.steps.get(3) and machine.joins.get(1) == 2)):
+            take_steps(driver, 1)
         train_to_the_end(driver)
 
+    def lose_connection(driver: Any) -> None:
+        take_steps(driver, 8)
+        cut_connection(driver)
+        stay(driver)
+
     def leave_early(driver: Driver) -> None:
-        take_steps(driver, 8, pause=0.003)
+        take_steps(driver, 8)
         while not driver.free:
             take_steps(driver, 1)
         driver.leave(False)
 
-    for worker, act in enumerate((train_to_the_end, lose_connection, leave_early)):
+    for worker, act in enumerate((stay, lose_connection, leave_early)):
         run.start_worker(worker, act)
-    wait_until(lambda: run.errors or sum(run.host.machine.steps.values()) >= 20, "20 gradients")
+    run.wait_for_log("worker 2 has left")
     run.start_worker(3, train_to_the_end)
     x, trace = run.wait()
     incidents = [(i.worker, i.what) for i in trace.incidents]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import importlib.util
+import io
 import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -248,23 +249,21 @@ def test_a_module_that_keeps_workers_in_lockstep_is_refused() -> None:
         dist.destroy_process_group()
 
 
-HOST = """
-import json, pathlib, sys, time
-for k in range(600):
-    print(json.dumps({"workers": [1] if k < 25 else []}), flush=True)
-    if k == 25:
-        pathlib.Path(sys.argv[1]).touch()
-    time.sleep(0.1)
-"""
+def test_the_process_that_hosts_a_job_stays_while_others_train(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also after its own loop has ended. If no worker joins again, it ends the run. `cat` stands in for the server."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
 
+    def pass_a_second(_: float) -> None:
+        clock.now += 1.0
+        if clock.now <= 25.0:
+            print('{"workers": [1]}', file=status, flush=True)
+            wait_until(lambda: server.last_seen == clock.now, "the status")
 
-def test_the_process_that_hosts_a_job_stays_while_others_train(tmp_path: Path) -> None:
-    """Also after its own loop has ended. If no worker joins again, it ends the run."""
-    no_workers = tmp_path / "alone"
-    process = subprocess.Popen([sys.executable, "-c", HOST, str(no_workers)], stdout=subprocess.PIPE)
-    server = JobServer(process, patience=2.0, failed=lambda: False)
-    began = server.last_seen
-    wait_until(lambda: server.last_seen > began, "its first line")
-    server.wait()
-    assert no_workers.exists()
-    assert process.wait(120) == -signal.SIGTERM
+    clock.sleep = pass_a_second
+    monkeypatch.setattr("offbeat.launcher.hosting.time", clock)
+    process = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    assert process.stdin is not None
+    with io.TextIOWrapper(process.stdin) as status:
+        server = JobServer(process, patience=10.0, failed=lambda: False)
+        server.wait()
+        assert (clock.now, process.wait(120)) == (35.0, -signal.SIGTERM)

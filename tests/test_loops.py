@@ -237,7 +237,7 @@ def test_each_worker_keeps_its_own_buffers(serve: Serve) -> None:
 # minibatches for a user's loop
 
 SCRIPT = """
-import glob, sys, time
+import glob, os, sys, time
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, TensorDataset
 import offbeat as ob
@@ -259,6 +259,8 @@ with open(f"seen-{replica.id}", "a") as file:
     for number in range(passes):
         for (x,) in replica.shard(loader):
             time.sleep(pause * (1 + replica.id))
+            while os.path.exists(f"hold-at-step-{replica.worker.node.step}"):
+                time.sleep(0.005)
             (1e-3 * model(x)).square().mean().backward()
             replica.step()
             print(number, *x[:, 0].int().tolist(), file=file, flush=True)
@@ -306,9 +308,12 @@ def test_minibatches_loaded_by_an_earlier_incarnation_are_not_used(processes: Pr
     script = processes.folder / "script.py"
     script.write_text(SCRIPT)
     environment = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": TOKEN, "OFFBEAT_WORKER": "0"}
-    process = processes.start(str(script), "shuffle", "1", "2", "1", "0.01", **environment)
+    hold = processes.folder / "hold-at-step-4"
+    hold.touch()
+    process = processes.start(str(script), "shuffle", "1", "2", "1", "0", **environment)
     wait_until(lambda: run.machine.steps.get(0, 0) >= 4, "the first steps")
     run.cut(0)
+    hold.unlink()
     assert processes.wait(process) == 0, processes.output(process)
     wait_for_end(run)
     assert len(run.trace()) == 16

@@ -19,10 +19,10 @@ from peers import (
     Run,
     crash_after,
     cut_connection,
-    start_later,
     start_run,
     take_gradients,
     take_steps,
+    train_after,
     train_all,
     with_short_blocks,
 )
@@ -86,13 +86,17 @@ def test_a_replay_ends_with_the_same_model(cls: type[ob.Method], start_run: Call
 def test_peers_join_leave_and_crash(cls: type[ob.Method], start_run: Callable[..., Run]) -> None:
     """Two peers stay, one leaves and returns, one crashes, and one joins late. Each minibatch is used once."""
     run = start_run(with_short_blocks(cls), 4, 300)
-    stay = lambda driver: train(driver, PROBLEM, ob.Fixed(0.005))  # noqa: E731
-    run.start_worker(0, stay)
-    run.start_worker(1, stay)
-    run.start_worker(2, take_gradients(10))
-    run.start_worker(3, crash_after(14))
-    start_later(stay, 80, run, 4)
-    start_later(stay, 140, run, 2)
+    all_have_joined = threading.Event()
+    stay = train_after(all_have_joined.is_set)
+    for worker, act in enumerate((stay, stay, take_gradients(10), crash_after(14))):
+        run.start_worker(worker, act)
+    run.wait_for_log("worker 3 is lost")
+    run.start_worker(4, stay)
+    run.wait_for_log("worker 2 has left")
+    run.start_worker(2, stay)
+    run.wait_for_log("worker 4 has joined")
+    run.wait_for_log("worker 2 has joined", 2)
+    all_have_joined.set()
     x, trace = run.wait()
     what = [(i.worker, i.what) for i in trace.incidents]
     assert (2, "left") in what
