@@ -38,8 +38,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: item.path.name not in SLOW_FILES)
 
 
-def pytest_collection_finish() -> None:
-    """Exempt all present objects from garbage collection: each full collection would spend half a second on them."""
+@pytest.fixture(autouse=True, scope="module")
+def _frozen_heap() -> None:
+    """Exempt all that earlier files have imported from garbage collection: each full one would spend 0.5 s on it."""
     gc.collect()
     gc.freeze()
 

@@ -219,7 +219,7 @@ def test_a_gradient_is_a_pure_function(small_data, task):
 @allow_unofficial_data
 @pytest.mark.parametrize(
     "task",
-    matrix_except([*SMALL_TASKS, Digits(), Quadratic(), TimeOnly()], *SMALL_TASKS[3:], Quadratic(), TimeOnly()),
+    matrix_except([*SMALL_TASKS, Digits(), Quadratic(), TimeOnly()], *SMALL_TASKS[3::2], TimeOnly()),
     ids=lambda t: type(t).__name__,
 )
 def test_every_task_can_be_compared_on_eight_workers(small_data, task, tmp_path):

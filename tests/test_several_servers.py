@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 import torch
+from conftest import matrix_except
 from torch import nn
 
 import offbeat as ob
@@ -83,7 +84,7 @@ class RandomRun:
         return True
 
 
-@pytest.mark.parametrize("method", DELAYING, ids=repr)
+@pytest.mark.parametrize("method", matrix_except(DELAYING, *DELAYING[:3]), ids=repr)
 def test_workers_never_block_with_a_method_that_allows_several_servers(method: ServerMethod) -> None:
     """With the other methods, some order of events blocks all workers."""
     assert all(RandomRun(method, seed).never_blocks() for seed in range(4)) == method.shared
