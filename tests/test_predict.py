@@ -289,6 +289,16 @@ def test_traces_with_too_little_data_are_refused() -> None:
         fit(old)
 
 
+@pytest.mark.parametrize(
+    ("method", "hides"),
+    [("ASGD()", False), ("SGP()", False), ("Own()", False), ("ADPSGD()", True), ("OSGP()", True), ("Overlap()", True)],
+)
+def test_a_note_tells_that_a_record_hides_the_time_of_exchanges(method: str, hides: bool) -> None:
+    trace = as_real(simulate_trace(ob.methods.ASGD(0.01), ob.Cluster(2, ob.Fixed(0.01))))
+    trace.header["method"] = method
+    assert any("the network seems faster" in note for note in fit(trace).notes) == hides
+
+
 def test_notes_tell_what_makes_a_fit_uncertain() -> None:
     one = fit(as_real(simulate_trace(ob.methods.ASGD(0.01), replace(CLUSTER, workers=1), 300)))
     assert any("one worker was recorded" in note for note in one.notes)

@@ -21,8 +21,7 @@ class PullGossip(PairGossipMethod):
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
     Differences from the paper: its text was not available. The equations follow two public programs, which fetch the
-    other model while the gradient is computed, and take the step afterwards. In a real run the model is fetched when
-    the gradient is ready. Momentum stays at the peer.
+    other model while the gradient is computed, and take the step afterwards. Momentum stays at the peer.
     Weight decay is part of the rule. Evaluation uses the mean of all models, which is conserved in expectation only. A
     peer that leaves or crashes takes its own progress with it. A newcomer copies the model of a living peer.
     """

@@ -18,6 +18,8 @@ from statistics import fmean, median
 
 import torch
 
+from ..core.gossip import GossipMethod, RoundGossipMethod
+from ..core.method import ServerMethod
 from ..names import read
 from ..simulator.cluster import Cluster
 from ..simulator.network import Network
@@ -149,6 +151,11 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
         )
     if real and math.isnan(loads.queued):
         notes.append("this system does not report how long threads wait for a core: that part is a guess")
+    if real and _hides_exchanges(trace):
+        notes.append(
+            "the recorded method exchanges messages while it computes, so the network seems faster than it is: to "
+            "predict other methods, record one that waits, such as dana-zero or all-reduce"
+        )
     network = (
         _fit_network(trace, waited[waited > 0], machines, message * servers, servers)
         if real
@@ -176,6 +183,17 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
         known=known,
         notes=tuple(notes),
     )
+
+
+def _hides_exchanges(trace: Trace) -> bool:
+    """Whether the workers of the recorded method compute while their messages travel."""
+    try:
+        method = read(trace.header.get("method", ""))
+    except ValueError:  # the user's own method may be unknown here
+        return False
+    if isinstance(method, RoundGossipMethod):
+        return method.overlaps
+    return method.late > 0 if isinstance(method, ServerMethod) else isinstance(method, GossipMethod)
 
 
 def _shuffled(seconds: list[float], worker: int) -> tuple[float, ...]:
