@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 import torch
-from crew import gradient_counts
 
 import offbeat as ob
 from offbeat.runtime.rendezvous import Rendezvous
@@ -202,6 +201,8 @@ def test_ray_train_restarts_only_the_worker_that_has_failed(cluster: Any, tmp_pa
         (tmp_path / message.replace(" ", "-")).touch()
 
     def kill() -> None:
+        from crew import gradient_counts  # Ray's processes import this file, and cannot find that module
+
         while gradient_counts(tmp_path / "run/trace.jsonl").total() < 60:
             time.sleep(0.1)
         kill_worker(tmp_path, 0)
