@@ -328,7 +328,7 @@ class Run:
         process.sleep(self.evaluation)
         done = not stopped()
         driver.leave(done)
-        if done and not self.host.machine.over:
+        if done and not stopped() and not self.host.machine.over:  # once asked to stop, it does not dial again
             self.done.add(worker)
 
     def _minibatches(self, driver: Driver, process: Process) -> Iterator[Lease]:
