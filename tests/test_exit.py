@@ -240,6 +240,21 @@ def test_whether_a_worker_is_done_at_the_end_of_a_with_statement(
     assert done_after_leaving(run) == done
 
 
+def test_a_worker_that_joins_after_the_last_epoch_is_done(serve: Serve) -> None:
+    """It takes no step. The run ends with it, and does not wait for it to come again."""
+    run = serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, linger=10_000.0))
+    for number, expected in enumerate((6, 0)):
+        model, steps = nn.Linear(2, 1).double(), 0
+        with ob.Replica(model, rendezvous=run.rendezvous(number)) as replica:
+            for _ in replica.epochs(2):
+                for _ in replica.shard(DataLoader(TensorDataset(torch.ones(6, 1)), 2)):
+                    step(model, replica)
+                    steps += 1
+        assert steps == expected
+    assert run.machine.finished == {0, 1}
+    run.join()
+
+
 def test_a_worker_leaves_if_its_replica_cannot_be_made(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its heartbeats would otherwise keep it in the run."""
 

@@ -137,6 +137,14 @@ class HostActor:
         if self.host.over():
             self.thread.join()
 
+    def end_if_trained(self) -> None:
+        """End the run if it only waits for workers that have nothing left to do. Wait until its files are written."""
+        with self.host.lock:
+            ends = self.host.machine.trained or self.host.machine.over
+        if ends:
+            self.host.stop(LINGER)
+            self.thread.join()
+
     def result(self) -> tuple[bytes, dict[str, torch.Tensor]]:
         """End the run if it is not over. Returns the content of the trace's file, and the model."""
         self.host.stop()
@@ -219,13 +227,14 @@ def create_host(
     resume: bool = False,
     imports: Sequence[str] = (),
     patience: float = 120.0,
+    linger: float = LINGER,
 ) -> Any:
     """Create the actor that hosts a run. If it dies, Ray restarts it wherever there is room. ``options`` are Ray's.
 
     This waits for the actor, because workers could take its room. Raises ``RuntimeError`` if it does not start.
     """
     folder = str(out) if "://" in str(out) else str(Path(out).absolute())
-    config = RunConfig(method, gradients, workers, every=every, linger=LINGER)
+    config = RunConfig(method, gradients, workers, every=every, linger=linger)
     defaults = {"num_cpus": 1, "max_restarts": -1, "max_task_retries": -1, "max_concurrency": workers + 8}
     host = ray.remote(HostActor).options(**{**defaults, **options}).remote(config, token, folder, resume, imports)
     try:

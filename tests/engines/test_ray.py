@@ -223,6 +223,24 @@ def test_ray_train_restarts_only_the_worker_that_has_failed(cluster: Any, tmp_pa
     assert (tmp_path / "run/model.pt").exists()
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_ray_train_writes_the_model_although_a_worker_is_not_done(cluster: Any, tmp_path: Path) -> None:
+    """The run would wait for that worker, and Ray ends its host with the trainer."""
+    from ray.train import RunConfig, ScalingConfig, get_context
+    from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
+
+    from offbeat.integrations.ray_train import OffbeatConfig
+
+    DataParallelTrainer(
+        lambda: get_context().get_world_rank() or train(tmp_path, pause=0.0),
+        backend_config=OffbeatConfig(workers=2, out=tmp_path / "run"),
+        scaling_config=ScalingConfig(num_workers=2),
+        run_config=RunConfig(storage_path=str(tmp_path / "ray")),
+    ).fit()
+    assert len(ob.Trace.read(tmp_path / "run/trace.jsonl")) == PASSES * PASS
+    assert (tmp_path / "run/model.pt").exists()
+
+
 def python(cluster: Any, folder: Path, *arguments: str) -> str:
     """The output of Python with these arguments, on a node of the cluster. It must succeed."""
     variables = {**os.environ, "RAY_ADDRESS": cluster.address}

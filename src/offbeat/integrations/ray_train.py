@@ -13,6 +13,7 @@ The training loop creates an `offbeat.Replica`, as a script does.
 from __future__ import annotations
 
 import contextlib
+import math
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -67,14 +68,18 @@ class OffbeatBackend(Backend):
     def on_start(self, worker_group: Any, backend_config: OffbeatConfig) -> None:
         config = backend_config
         options = {"name": config.name, "namespace": "offbeat", "get_if_exists": True, **config.server}
+        # The host waits for a worker that Ray restarts after the others have ended: without it, that worker would fail.
         self.host = create_host(
-            config.workers, config.method, None, config.every, config.token, config.out, options, config.resume
-        )
+            config.workers, config.method, None, config.every, config.token, config.out, options, config.resume,
+            linger=math.inf,
+        )  # fmt: skip
         worker_group.execute(_set_run, self.host, config.token, "" if config.method is None else repr(config.method))
 
     def on_shutdown(self, worker_group: Any, backend_config: OffbeatConfig) -> None:
+        """Ray calls this for a single worker that it replaces, and for all workers at the end."""
+        wait = self.host.end_if_trained if len(worker_group) > 1 else self.host.wait_if_over
         with contextlib.suppress(RayError):  # the actor is being restarted: the run goes on
-            ray.get(self.host.wait_if_over.remote())
+            ray.get(wait.remote())
 
 
 _run: tuple[Any, str, str] | None = None

@@ -52,6 +52,8 @@ class Passes:
         first = max(self.run_epoch(len(epochs)), epochs.start)
         if first > epochs.start:
             self.warn_once("epoch", f"the run is at epoch {first}, and this worker begins there")
+            if first >= epochs.stop:  # its work is done without a step, and the run need not wait for it
+                self.guard.unfinished = False
         try:
             for self._current in range(first, epochs.stop):
                 if scheduler is not None:

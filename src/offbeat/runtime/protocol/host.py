@@ -145,17 +145,19 @@ class HostMachine(Recording, ABC):
     def over(self) -> bool:
         """Whether the run is over: no worker is joined, and all minibatches are done or all training loops have ended.
 
-        If some loops have ended and no minibatch is left, the run is over after `RunConfig.linger` seconds without a
-        worker: the other workers may have crashed.
+        A `trained` run is over after `RunConfig.linger` seconds without a worker: the others may have crashed.
         """
         if self.sessions or not self.running:
             return False
         if self.config.gradients is not None and self.leases.used >= self.config.gradients:
             return True
-        if len(self.finished) >= self.config.workers:
-            return True
-        trained = bool(self.finished and self.gradients)  # else the run may have begun anew after a crash of its host
-        return trained and self.leases.settled and self.idle() >= self.config.linger
+        return len(self.finished) >= self.config.workers or (self.trained and self.idle() >= self.config.linger)
+
+    @property
+    def trained(self) -> bool:
+        """Whether some training loops have ended, and no minibatch is left."""
+        # without gradients, the run may have begun anew after a crash of its host
+        return bool(self.finished and self.gradients) and self.leases.settled
 
     def idle(self) -> float:
         """Seconds since the last worker left; 0 while a worker is joined."""
