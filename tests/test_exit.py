@@ -430,8 +430,10 @@ for _ in range(3):
 EVALUATES = 'print("evaluates", flush=True)\nwhile True: time.sleep(0.01)\n'
 
 
-def start(processes: Processes, text: str, run: ServerThread | None = None, **environment: str) -> Any:
-    (processes.folder / "script.py").write_text(SCRIPT + text)
+def start(
+    processes: Processes, text: str, run: ServerThread | None = None, before: str = "", **environment: str
+) -> Any:
+    (processes.folder / "script.py").write_text(before + SCRIPT + text)
     address = {} if run is None else {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": run.rendezvous().token}
     process = processes.start("script.py", **address, **environment)
     wait_until(lambda: "evaluates" in processes.output(process) or process.poll() is not None, "an evaluation")
@@ -457,24 +459,19 @@ def test_a_worker_that_takes_no_steps_leaves_after_sigterm(processes: Processes,
 
 SLOW_START = """
 import time, torch
-import offbeat as ob
 
 def slow(*args):
-    print("begins", flush=True)
+    print("evaluates", flush=True)
     time.sleep(10_000)
 
 torch.optim.Optimizer.__init__ = slow
-ob.Replica(torch.nn.Linear(2, 1).double(), ob.methods.ASGD(lr=0.01))
 """
 
 
 def test_a_worker_leaves_after_sigterm_while_its_replica_is_made(processes: Processes, serve: Serve) -> None:
     """The worker has joined by then, and a busy machine can take seconds for the rest."""
     run = start_server(serve)
-    (processes.folder / "script.py").write_text(SLOW_START)
-    address = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": run.rendezvous().token}
-    process = processes.start("script.py", **address, OFFBEAT_GRACE="4")
-    wait_until(lambda: "begins" in processes.output(process) or process.poll() is not None, "the start")
+    start(processes, "", run, before=SLOW_START, OFFBEAT_GRACE="4")
     os.kill(processes.running("script")[0], signal.SIGTERM)
     assert done_after_leaving(run) == 0
 

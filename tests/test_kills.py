@@ -55,7 +55,7 @@ def test_a_launcher_without_the_fork_server_restarts_a_killed_worker(processes: 
     argv = ["launch", "--task", "quadratic", "--gradients", "150", "--workers", "2", "--speed", "Fixed(0.03)"]
     process = processes.start("-m", "offbeat", *argv, "--out", "run", forked=False, OMP_NUM_THREADS="1")
     trace = processes.folder / "run/trace.jsonl"
-    wait_until(lambda: trace.exists() and trace.read_text().count('"step"') > 20, "some gradients")
+    wait_until(lambda: gradient_counts(trace).total() > 20, "some gradients")
     family = descendants(process.pid)
     victim = next(
         pid for pid in family if b"OFFBEAT_WORKER=1" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
@@ -174,9 +174,7 @@ def test_a_script_leaves_after_sigterm(processes: Processes, method: str) -> Non
     workers = [wait_until(lambda i=i: processes.running("endless", i), f"worker {i}")[0] for i in ("0", "1")]
     log = processes.folder / "run/logs/server-0.log"
     trace = processes.folder / "run/trace.jsonl"
-    wait_until(
-        lambda: trace.exists() and all(f'"worker": {i}, "step": 1,' in trace.read_text() for i in (0, 1)), "their steps"
-    )
+    wait_until(lambda: all(gradient_counts(trace)[i] >= 2 for i in (0, 1)), "their steps")
     for worker in workers:
         os.kill(worker, signal.SIGTERM)
         wait_until(lambda: not is_alive(worker), "its end")  # noqa: B023
