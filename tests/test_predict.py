@@ -291,7 +291,8 @@ def test_traces_with_too_little_data_are_refused() -> None:
 
 @pytest.mark.parametrize(
     ("method", "hides"),
-    [("ASGD()", False), ("SGP()", False), ("Own()", False), ("ADPSGD()", True), ("OSGP()", True), ("Overlap()", True)],
+    [(method, False) for method in ("ASGD()", "SGP()", "SlowMo(SGP())", "Own()")]
+    + [(method, True) for method in ("ADPSGD()", "OSGP()", "SlowMo(OSGP())", "Overlap()")],
 )
 def test_a_note_tells_that_a_record_hides_the_time_of_exchanges(method: str, hides: bool) -> None:
     trace = as_real(simulate_trace(ob.methods.ASGD(0.01), ob.Cluster(2, ob.Fixed(0.01))))

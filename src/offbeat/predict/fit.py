@@ -20,6 +20,7 @@ import torch
 
 from ..core.gossip import GossipMethod, RoundGossipMethod
 from ..core.method import ServerMethod
+from ..core.periodic import OuterMethod
 from ..names import read
 from ..simulator.cluster import Cluster
 from ..simulator.network import Network
@@ -191,6 +192,8 @@ def _hides_exchanges(trace: Trace) -> bool:
         method = read(trace.header.get("method", ""))
     except ValueError:  # the user's own method may be unknown here
         return False
+    while isinstance(method, OuterMethod):
+        method = method.inner
     if isinstance(method, RoundGossipMethod):
         return method.overlaps
     return method.late > 0 if isinstance(method, ServerMethod) else isinstance(method, GossipMethod)
