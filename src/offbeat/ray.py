@@ -37,6 +37,7 @@ from .runtime.errors import LinkLost
 from .runtime.host import Host
 from .runtime.protocol.config import RunConfig
 from .runtime.rendezvous import Rendezvous
+from .runtime.shutdown import LEAVING
 from .trace import Trace
 
 TRAIN = Callable[[], Any]
@@ -142,7 +143,7 @@ class HostActor:
         with self.host.lock:
             ends = self.host.machine.trained or self.host.machine.over
         if ends:
-            self.host.stop(LINGER)
+            self.host.stop(LEAVING)
             self.thread.join()
 
     def result(self) -> tuple[bytes, dict[str, torch.Tensor]]:
