@@ -7,6 +7,7 @@ import faulthandler
 import json
 import logging
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from types import FrameType
 from typing import Any
 
 import torch
+from gate import Gate
 from torch import Tensor
 
 import offbeat as ob
@@ -37,6 +39,8 @@ from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker import Worker
 
 TOKEN = "only these know it"
+ENDLESS = 10**8
+"""A number of gradients that no run of a test reaches."""
 TEST_TIMEOUT = 400.0
 """Seconds after which a hanging test is stopped. No test takes nearly as long, even on a busy machine."""
 
@@ -341,35 +345,74 @@ def load_model(folder: Path) -> Tensor:
 
 
 class Run:
-    """`offbeat launch` with a small problem. Tests can follow its trace while it runs."""
+    """`offbeat launch` with a small problem. Its workers take the steps that the test allows, and the rest in `wait`."""
 
-    def __init__(self, processes: Processes, *words: str, gradients: int, workers: int, seconds: float) -> None:
+    def __init__(self, processes: Processes, *words: str, gradients: int, workers: int) -> None:
         self.processes, self.folder, self.workers = processes, processes.folder / "run", workers
+        self.gate = Gate(str(processes.folder))
         argv = ["--task", "quadratic", "--gradients", str(gradients), "--workers", str(workers), "--out", "run"]
-        self.argv = ["launch", *argv, "--speed", f"Fixed({seconds})", "--evaluations", "1", *words]
+        self.argv = ["launch", *argv, "--speed", repr(self.gate), "--evaluations", "1", *words]
         self.process = processes.offbeat(*self.argv)
 
-    def resume(self) -> None:
-        """Start the same command again with ``--resume``."""
-        self.process = self.processes.offbeat(*self.argv, "--resume")
+    def resume(self, *words: str) -> None:
+        """Start the same command again with ``--resume`` and ``words``."""
+        self.process = self.processes.offbeat(*self.argv, "--resume", *words)
 
     def gradient_counts(self) -> Counter[int]:
         """The number of gradients of each worker so far."""
         return gradient_counts(self.folder / "trace.jsonl")
 
+    def wait_for(self, text: str, times: int = 1) -> None:
+        """Wait until the output of the run has the ``text`` so many ``times``."""
+
+        def found() -> bool:
+            ended, output = self.process.poll() is not None, self.output()
+            assert output.count(text) >= times or not ended, output
+            return output.count(text) >= times
+
+        wait_until(found, f"{times} times {text!r}")
+
+    def advance(self, steps: int, *workers: int, until: int | None = None) -> None:
+        """Let each of the ``workers`` (default: all) take so many ``steps``, once all have joined the run.
+
+        Returns when they have begun ``until`` steps together. The default is ``steps``, which one can take alone.
+        """
+        for worker in range(self.workers):
+            self.wait_for(f"worker {worker} has joined")
+        goal = self.gate.passed() + (steps if until is None else until)
+        self.gate.allow(steps, workers or range(self.workers))
+        wait_until(lambda: self.gate.passed() >= goal, f"{goal} steps")
+
     def wait_for_gradients(self, gradients: int) -> None:
-        """Wait until the trace has so many ``gradients``, with at least one of each worker."""
+        """Wait until the trace has so many ``gradients``."""
+        wait_until(lambda: self.gradient_counts().total() >= gradients, f"{gradients} gradients")
 
-        def reached() -> bool:
-            assert self.process.poll() is None, self.output()
-            counts = self.gradient_counts()
-            return len(counts) == self.workers and counts.total() >= gradients
+    def kill_workers(self, kills: int) -> None:
+        """Kill random workers while the run goes on. It takes at most 50 steps of each worker for each kill."""
+        rng = random.Random(3)
+        for kill in range(kills):
+            self.advance(50, until=rng.randrange(10, 50))
+            victim = rng.choice(wait_until(lambda: self.processes.running("worker"), "a worker that is alive"))
+            os.kill(victim, signal.SIGKILL)
+            self.wait_for("was killed by SIGKILL", kill + 1)
 
-        wait_until(reached, f"{gradients} gradients")
+    def wait_for_snapshot(self) -> None:
+        """Wait for a snapshot that is begun from now on."""
 
-    def snapshot_count(self) -> int:
-        """The number of snapshots that were written so far, including deleted ones."""
-        return max((int(path.stem) for path in snapshot.list_snapshots(self.folder / "snapshots")), default=0)
+        def newest() -> int:
+            return max((int(path.stem) for path in snapshot.list_snapshots(self.folder / "snapshots")), default=0)
+
+        first = newest()
+        wait_until(lambda: newest() >= first + 2, "two more snapshots")
+
+    @contextlib.contextmanager
+    def suspended(self, program: str, worker: str | None = None) -> Iterator[None]:
+        """Stop a process of the run by SIGSTOP, and let it continue after the block."""
+        os.kill(pid := self.pid(program, worker), signal.SIGSTOP)
+        threads = list(Path(f"/proc/{pid}/task").iterdir())
+        wait_until(lambda: all(state_of(int(thread.name)) in "TZX" for thread in threads), f"the stop of {program}")
+        yield
+        os.kill(pid, signal.SIGCONT)
 
     def pid(self, program: str, worker: str | None = None) -> int:
         """Wait until the run has a process of this ``program``, and return its ID."""
@@ -386,11 +429,12 @@ class Run:
         return (self.folder / "logs" / f"{name}.log").read_text()
 
     def wait(self, status: int = 0, replays: bool = True) -> ob.Trace:
-        """Wait for the end of the run, and return its trace.
+        """Open the gate, wait for the end of the run, and return its trace.
 
         Checks that the exit status is ``status``, that no process is left, and, if ``replays``, that a replay of the
         trace gives the final model.
         """
+        self.gate.open()
         assert self.processes.wait(self.process) == status, self.output()
         assert not self.processes.running("server")
         assert not self.processes.running("worker")
@@ -401,12 +445,17 @@ class Run:
         return trace
 
 
+def state_of(pid: int) -> str:
+    """The kernel's letter for the state of a process or thread: T if it is stopped, Z a zombie, X if it is gone."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except (FileNotFoundError, ProcessLookupError):
+        return "X"
+
+
 def is_alive(pid: int) -> bool:
     """Whether the process exists and is not a zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
-        return False
+    return state_of(pid) not in "ZX"
 
 
 def descendants(pid: int) -> list[int]:

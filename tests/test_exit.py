@@ -552,14 +552,14 @@ def test_forked_workers_leave_when_their_process_ends(processes: Processes, serv
 
 
 LOADS = """
+import itertools
 from torch.utils.data import DataLoader, TensorDataset
 
 if __name__ == "__main__":
     loader = DataLoader(TensorDataset(torch.ones(10_000, 3, 2, dtype=torch.float64)), 1, num_workers=2)
-    for n, (x,) in enumerate(replica.shard(loader)):
+    for n, (x,) in enumerate(batch for _ in itertools.count() for batch in replica.shard(loader)):
         model(x).sum().backward()
         replica.step()
-        time.sleep(0.01)
         if n == 10:
             print("evaluates", flush=True)
 """

@@ -433,7 +433,12 @@ def test_an_evaluation_delays_neither_snapshots_nor_the_end(serve: Serve) -> Non
 def test_the_model_is_evaluated_during_the_run_and_at_its_end(serve: Serve) -> None:
     """During the run an evaluation is skipped if the one before still runs."""
     run = serve(config(40), evaluations=4)
-    train(connect_worker(run.rendezvous(0), PROBLEM), PROBLEM, ob.Fixed(0.01))
+    worker = connect_worker(run.rendezvous(0), PROBLEM)
+    for _ in range(20):
+        worker.use(worker.draw())
+        step(worker, 1)
+    wait_until(lambda: run.trace().evaluations, "an evaluation")
+    train(worker, PROBLEM)
     run.join()
     found = run.trace().evaluations
     assert found[-1].figures == pytest.approx(PROBLEM.evaluate(run.x()))

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import subprocess
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from collections.abc import Iterator
 import pytest
 from conftest import matrix_except
 from crew import TOKEN, Processes, Run, make_logger, wait_until
+from gate import Gate
 
 import offbeat as ob
 from offbeat.runtime import snapshot
@@ -89,6 +91,7 @@ class DistributedRun(Run):
     ) -> None:
         self.processes, self.hosts, self.method, self.workers = processes, hosts, METHODS[kind], 3
         self.folder, self.gradients = processes.folder / kind, gradients
+        self.gate = Gate(tempfile.mkdtemp(dir=processes.folder))
         words = ("--workers", "3", "--transport", transport, "--status", "--out", kind, *words)
         words = ("--method", repr(self.method), "--gradients", str(gradients), "--evaluations", "1", *words)
         self.process = processes.offbeat(
@@ -96,12 +99,12 @@ class DistributedRun(Run):
         )
         self.started: list[subprocess.Popen[str]] = []  # workers
 
-    def start_workers(self, seconds: float) -> None:
+    def start_workers(self) -> None:
         """Start the workers once the host has printed its address."""
         first_line = wait_until(lambda: self.processes.output(self.process).partition("\n")[0], "the server's address")
         words = ("worker", "--server", json.loads(first_line)["address"], "--problem", repr(PROBLEM))
         for number, host in enumerate((self.hosts.near, self.hosts.far, self.hosts.far)):
-            options = ("--speed", f"Fixed({seconds})", "--number", str(number))
+            options = ("--speed", repr(self.gate), "--number", str(number))
             self.started.append(self.processes.offbeat(*words, *options, OFFBEAT_NETNS=host, OFFBEAT_TOKEN=TOKEN))
 
     def output(self) -> str:
@@ -115,6 +118,7 @@ class DistributedRun(Run):
 
     def wait(self, status: int = 0, replays: bool = False) -> ob.Trace:
         """All processes end well, and each minibatch was used once. The loss is like that of simulated runs."""
+        self.gate.open()
         codes = [self.processes.wait(process) for process in self.all_processes]
         assert codes == [status] * len(codes), self.output()
         assert "Traceback" not in self.output(), self.output()
@@ -136,13 +140,11 @@ class DistributedRun(Run):
         return trace
 
 
-def start_runs(
-    processes: Processes, hosts: Hosts, transport: str, seconds: float, *words: str, gradients: int
-) -> list[DistributedRun]:
+def start_runs(processes: Processes, hosts: Hosts, transport: str, *words: str, gradients: int) -> list[DistributedRun]:
     """Start a run of each kind, all at the same time."""
     runs = [DistributedRun(processes, hosts, kind, transport, *words, gradients=gradients) for kind in METHODS]
     for run in runs:
-        run.start_workers(seconds)
+        run.start_workers()
     return runs
 
 
@@ -151,10 +153,11 @@ def test_all_kinds_of_methods_run_across_two_hosts(transport: str, processes: Pr
     """With `auto`, processes of one namespace connect locally. The two namespaces use the wire, although they are on
     one machine.
     """
-    for run in start_runs(processes, hosts, transport, 0.02, gradients=120):
+    for run in start_runs(processes, hosts, transport, gradients=120):
+        run.advance(30)
+        wait_until(lambda run=run: len(run.gradient_counts()) == 3, "gradients of all workers")
         trace = run.wait()
         assert [i.what for i in trace.incidents] == ["joined"] * 3 + ["left"] * 3, run.output()
-        assert len(run.gradient_counts()) == 3
     # the bytes of all messages of the four kinds without averages, if each crosses the wire once
     message_bytes = 120 * 4 * 8 * PROBLEM.d
     assert hosts.wire_bytes > message_bytes
@@ -172,10 +175,13 @@ def test_runs_survive_a_broken_network(time_out: float, processes: Processes, ho
     up, the near one continues alone, and the far ones join again as new incarnations.
     """
     short = time_out < 300
-    runs = start_runs(processes, hosts, "tcp", 0.1, "--timeout", str(time_out), gradients=240)
+    runs = start_runs(processes, hosts, "tcp", "--timeout", str(time_out), gradients=240)
     for run in runs:
-        run.wait_for_gradients(30)
+        run.advance(16)
+        wait_until(lambda run=run: len(run.gradient_counts()) == 3, "gradients of all workers")
     hosts.set_wire("down")
+    for run in runs:
+        run.gate.allow(4, range(3))
     if short:
         for run in runs:
             wait_until(
@@ -184,6 +190,7 @@ def test_runs_survive_a_broken_network(time_out: float, processes: Processes, ho
             )
         before = [run.gradient_counts() for run in runs]
         for run, count in zip(runs, before, strict=True):
+            run.gate.allow(12, [0])
             wait_until(
                 lambda run=run, count=count: run.gradient_counts()[0] >= count[0] + 5, "steps of the near worker"
             )
@@ -201,9 +208,14 @@ def test_runs_survive_a_broken_network(time_out: float, processes: Processes, ho
         before = wait_until(settled_counts, "the end of messages from the far workers")
     hosts.set_wire("up")
     for run, count in zip(runs, before, strict=True):
+        run.wait_for("has joined", 5 if short else 3)
+        run.advance(24)
+        wait_until(
+            lambda run=run, count=count: all(run.gradient_counts()[worker] > count[worker] for worker in range(3)),
+            "more gradients of all workers",
+        )
         trace = run.wait()
         incidents = {worker: [i.what for i in trace.incidents if i.worker == worker] for worker in range(3)}
         assert incidents[0] == ["joined", "left"], run.output()
         expected = ["joined", "crashed", "joined", "left"] if short else ["joined", "left"]
         assert incidents[1] == incidents[2] == expected, run.output()
-        assert all(run.gradient_counts()[worker] > count[worker] for worker in range(3))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import random
+import shutil
 import signal
 from collections import Counter
 from collections.abc import Iterator
@@ -12,7 +12,19 @@ from pathlib import Path
 
 import pytest
 from conftest import matrix_except, same
-from crew import TOKEN, Processes, Run, descendants, gradient_counts, is_alive, load_model, make_logger, wait_until
+from crew import (
+    ENDLESS,
+    TOKEN,
+    Processes,
+    Run,
+    descendants,
+    gradient_counts,
+    is_alive,
+    load_model,
+    make_logger,
+    wait_until,
+)
+from gate import Gate
 
 import offbeat as ob
 from offbeat.experiment import rerun
@@ -21,15 +33,10 @@ from offbeat.runtime import snapshot
 
 def test_a_run_survives_workers_killed_at_random_moments(processes: Processes) -> None:
     """No worker waits for a killed one, each minibatch is used once, and the loss is like that of undisturbed runs."""
-    gradients, workers, kills = 180, 3, 3
+    gradients, workers, kills = 600, 3, 3
     words = ["--timeout", "1000", "--lr", "0.02"]  # a worker that waited for a killed one would not end
-    run = Run(processes, *words, gradients=gradients, workers=workers, seconds=0.02)
-    rng = random.Random(3)
-    for kill in range(kills):
-        run.wait_for_gradients(40 * kill + rng.randrange(40))
-        victim = rng.choice(wait_until(lambda: processes.running("worker"), "a worker that is alive"))
-        os.kill(victim, signal.SIGKILL)
-        wait_until(lambda pid=victim: not is_alive(pid), "its end")  # otherwise it might be chosen again
+    run = Run(processes, *words, gradients=gradients, workers=workers)
+    run.kill_workers(kills)
     trace = run.wait()
     assert len(trace) == gradients
     steps = {w: [event.step for event in trace if event.worker == w] for w in range(workers)}
@@ -52,18 +59,20 @@ def test_a_run_survives_workers_killed_at_random_moments(processes: Processes) -
 @pytest.mark.matrix(shown="test_kills.py::test_a_run_survives_workers_killed_at_random_moments")
 def test_a_launcher_without_the_fork_server_restarts_a_killed_worker(processes: Processes) -> None:
     """Other tests fork processes that have imported everything. Here `python -m offbeat` starts from nothing."""
-    argv = ["launch", "--task", "quadratic", "--gradients", "150", "--workers", "2", "--speed", "Fixed(0.03)"]
+    argv = ["launch", "--task", "quadratic", "--gradients", str(ENDLESS), "--workers", "2", "--speed", "Fixed(0.03)"]
     process = processes.start("-m", "offbeat", *argv, "--out", "run", forked=False, OMP_NUM_THREADS="1")
     trace = processes.folder / "run/trace.jsonl"
-    wait_until(lambda: gradient_counts(trace).total() > 20, "some gradients")
+    wait_until(lambda: len(gradient_counts(trace)) == 2, "gradients of both workers")
     family = descendants(process.pid)
     victim = next(
         pid for pid in family if b"OFFBEAT_WORKER=1" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     )
     os.kill(victim, signal.SIGKILL)
-    assert processes.wait(process) == 0, processes.output(process)
+    log = processes.folder / "run/logs/server-0.log"
+    wait_until(lambda: log.read_text().count("worker 1 has joined") == 2, "its restart")
+    process.send_signal(signal.SIGTERM)
+    assert processes.wait(process) == 130, processes.output(process)
     assert "worker 1 was killed by SIGKILL: starting it again" in processes.output(process)
-    assert len(ob.Trace.read(trace)) == 150
     assert same(rerun(ob.Trace.read(trace)).x, load_model(processes.folder / "run"))
     assert not any(map(is_alive, family))
 
@@ -71,26 +80,26 @@ def test_a_launcher_without_the_fork_server_restarts_a_killed_worker(processes: 
 @pytest.mark.parametrize("transport", matrix_except(["shared", "tcp"], "shared"))
 def test_a_killed_server_resumes_from_its_snapshot(processes: Processes, transport: str) -> None:
     """It restarts at the same address, and workers reconnect. Its log has the number of lost gradients: those after the
-    last snapshot, at most what one interval adds. The trace still replays.
+    snapshot. The trace still replays.
     """
-    every = 0.5
-    run = Run(processes, "--every", str(every), "--transport", transport, gradients=900, workers=3, seconds=0.01)
-    run.wait_for_gradients(3)
-    first = run.snapshot_count()
-    wait_until(lambda: run.snapshot_count() >= first + 2, "snapshots")
-    run.wait_for_gradients(run.gradient_counts().total() + 30)
-    os.kill(run.pid("launch"), signal.SIGSTOP)  # so that the server is not restarted before the gradients are counted
-    os.kill(run.pid("server"), signal.SIGKILL)
-    wait_until(lambda: not processes.running("server"), "its end")
-    done = run.gradient_counts().total()
-    os.kill(run.pid("launch"), signal.SIGCONT)
+    run = Run(processes, "--every", "0.2", "--transport", transport, gradients=200, workers=3)
+    run.advance(10)
+    run.wait_for_gradients(30)
+    run.wait_for_snapshot()
+    with run.suspended("server"):
+        shutil.copytree(run.folder / "snapshots", processes.folder / "earlier")
+    run.advance(15)
+    run.wait_for_gradients(75)
+    with run.suspended("launch"):  # the server restarts as if it had been killed before its next snapshot
+        os.kill(run.pid("server"), signal.SIGKILL)
+        wait_until(lambda: not processes.running("server"), "its end")
+        shutil.rmtree(run.folder / "snapshots")
+        (processes.folder / "earlier").rename(run.folder / "snapshots")
+    run.gate.allow(2, range(3))  # a worker joins again when it delivers its gradient
+    run.wait_for("has joined", 6)
     trace = run.wait()
-    assert len(trace) == 900
-    (line,) = (line for line in run.read_log("server-0").splitlines() if "resumed from" in line)
-    kept, lost = (int(part.split()[0].replace(",", "")) for part in (line.split(" at ")[1], line.split("then: ")[1]))
-    assert kept + lost == done
-    assert lost > 0
-    assert float(line.split()[-2]) < every + 2  # two seconds to write a snapshot on a busy machine
+    assert len(trace) == 200
+    assert "at 30 gradients; lost since then: 45 gradients" in run.read_log("server-0")
     assert all("reconnecting" in run.read_log(f"worker-{i}") for i in range(3))
     assert "server 0 was killed by SIGKILL: starting it again" in run.output()
     assert [i.what for i in trace.incidents].count("crashed") == 3
@@ -98,46 +107,39 @@ def test_a_killed_server_resumes_from_its_snapshot(processes: Processes, transpo
 
 def test_a_stopped_worker_delays_no_other(processes: Processes) -> None:
     """The others take as many gradients as without it. When it continues, it is still the same incarnation."""
-    run = Run(processes, "--timeout", "600", gradients=300, workers=3, seconds=0.02)
-    run.wait_for_gradients(40)
-    worker = run.pid("worker", "0")
-    os.kill(worker, signal.SIGSTOP)
-    stopped = run.gradient_counts()
-
-    def others(gradients: int) -> bool:
-        return all(run.gradient_counts()[w] >= stopped[w] + gradients for w in (1, 2))
-
-    wait_until(lambda: others(5), "steps of the others")  # by then the server has handled what worker 0 had sent
-    counts = run.gradient_counts()
-    wait_until(lambda: others(20), "steps of the others")
-    assert run.gradient_counts()[0] == counts[0] <= stopped[0] + 1
-    os.kill(worker, signal.SIGCONT)
+    run = Run(processes, "--timeout", "600", gradients=300, workers=3)
+    run.advance(10)
+    run.wait_for_gradients(30)
+    with run.suspended("worker", "0"):
+        run.advance(25)
+        run.wait_for_gradients(80)
+        assert run.gradient_counts() == {0: 10, 1: 35, 2: 35}
+    run.wait_for_gradients(105)
+    assert run.gradient_counts()[0] == 35
     trace = run.wait()
     assert len(trace) == 300
-    assert run.gradient_counts()[0] > counts[0] + 1
     assert [i.what for i in trace.incidents if i.worker == 0] == ["joined", "left"]
 
 
 @pytest.mark.matrix(shown="test_disaster.py::test_every_promise_is_kept")
 def test_a_worker_stopped_for_longer_than_the_time_out_joins_again(processes: Processes) -> None:
     """Its minibatch goes to another worker. The gradient that it sends when it continues is not accepted."""
-    run = Run(processes, "--timeout", "1", gradients=240, workers=3, seconds=0.05)
-    run.wait_for_gradients(20)
-    worker = run.pid("worker", "0")
-    os.kill(worker, signal.SIGSTOP)
-    wait_until(lambda: "worker 0 is lost" in run.read_log("server-0"), "its time-out")
-    assert "worker 0 was silent for 1 s; state: computes" in run.read_log("server-0")
-    counts = run.gradient_counts()
-    run.wait_for_gradients(counts.total() + 10)
-    assert run.gradient_counts()[0] == counts[0]
-    os.kill(worker, signal.SIGCONT)
+    run = Run(processes, "--timeout", "1", gradients=240, workers=3)
+    run.advance(10)
+    run.wait_for_gradients(30)
+    with run.suspended("worker", "0"):
+        run.wait_for("worker 0 was silent for 1 s; state: computes")
+        run.advance(5)
+        run.wait_for_gradients(40)
+        assert run.gradient_counts() == {0: 10, 1: 15, 2: 15}
+    run.wait_for_gradients(44)
+    assert run.gradient_counts()[0] == 14  # the first of its five steps is lost
     trace = run.wait()
     assert len(trace) == 240
     assert [i.what for i in trace.incidents if i.worker == 0] == ["joined", "crashed", "joined", "left"]
     (crash,) = (i for i in trace.incidents if i.what == "crashed")
     assert crash.lost == 1
     assert "reconnecting (1 gradients of this worker are lost)" in run.read_log("worker-0")
-    assert Counter(trace.column("worker").tolist())[0] > counts[0]
     assert "starting it again" not in run.output()
 
 
@@ -154,9 +156,11 @@ while True:
 @pytest.mark.matrix(shown="test_kills.py::test_a_script_leaves_after_sigterm")
 def test_a_worker_leaves_after_sigterm(processes: Processes) -> None:
     """It delivers its gradient, exits with status 0 and is not restarted. The others complete the run."""
-    run = Run(processes, gradients=200, workers=3, seconds=0.02)
-    run.wait_for_gradients(20)
+    run = Run(processes, gradients=200, workers=3)
+    run.advance(10)
     os.kill(run.pid("worker", "1"), signal.SIGTERM)
+    run.gate.allow(10, [1])
+    run.wait_for("worker 1 has left")
     trace = run.wait()
     assert len(trace) == 200
     (left,) = (i for i in trace.incidents if i.worker == 1 and i.what != "joined")
@@ -190,8 +194,9 @@ def test_a_script_leaves_after_sigterm(processes: Processes, method: str) -> Non
 
 
 EPOCHS = """
-import os, sys, time
+import sys
 import torch
+from gate import Gate
 from torch.utils.data import DataLoader, TensorDataset
 import offbeat as ob
 
@@ -200,10 +205,7 @@ replica = ob.Replica(model, ob.methods.DanaZero(lr=1e-6))
 loader = DataLoader(TensorDataset(torch.arange(80.0)[:, None]), 2, shuffle=True, num_workers=int(sys.argv[1]))
 for epoch in range(3):
     for (x,) in replica.shard(loader):
-        while os.path.getsize("steps") >= os.path.getsize("allowed"):  # each has a byte for a step
-            time.sleep(0.005)
-        with open("steps", "a") as steps:
-            steps.write(".")
+        Gate().wait(replica.id)
         model(x).square().mean().backward()
         replica.step()
 """
@@ -216,17 +218,16 @@ def test_each_minibatch_is_delivered_once_although_scripts_and_server_are_killed
     """They are killed in the middle of passes over the data."""
     (processes.folder / "epochs.py").write_text(EPOCHS)
     argv = ["launch", "--workers", "3", "--every", "0.3", "--out", "run", "epochs.py", str(ahead)]
-    steps, allowed, trace = (processes.folder / name for name in ("steps", "allowed", "run/trace.jsonl"))
-    steps.touch()
-    allowed.touch()
-    process = processes.offbeat(*argv)
-    for count, program, worker in ((10, "epochs", "0"), (25, "epochs", "2"), (45, "server", None), (70, "epochs", "1")):
-        os.truncate(allowed, count + 10)  # steps go on during the kill, but the run cannot end before it
-        wait_until(lambda n=count: steps.stat().st_size >= n, f"{count} steps")
-        os.kill(wait_until(lambda w=(program, worker): processes.running(*w), "the victim")[0], signal.SIGKILL)
-    os.truncate(allowed, 10_000)
+    gate, process = Gate(str(processes.folder)), processes.offbeat(*argv)
+    for kills, victim in enumerate((("epochs", "0"), ("epochs", "2"), ("server", None), ("epochs", "1")), 1):
+        goal = gate.passed() + 6
+        gate.allow(9, range(3))  # steps go on during the kill, but the run cannot end before it
+        wait_until(lambda goal=goal: gate.passed() >= goal, f"{goal} steps")
+        os.kill(wait_until(lambda victim=victim: processes.running(*victim), "the victim")[0], signal.SIGKILL)
+        wait_until(lambda n=kills: processes.output(process).count("was killed") == n, "the launcher's message")
+    gate.open()
     assert processes.wait(process) == 0, processes.output(process)
-    assert len(ob.Trace.read(trace)) == 3 * 40
+    assert len(ob.Trace.read(processes.folder / "run/trace.jsonl")) == 3 * 40
     assert processes.output(process).count("was killed by SIGKILL") == 4
     assert not processes.running("epochs")
 
@@ -234,46 +235,42 @@ def test_each_minibatch_is_delivered_once_although_scripts_and_server_are_killed
 @pytest.mark.parametrize("number", matrix_except([signal.SIGTERM, signal.SIGINT], signal.SIGINT))
 def test_a_run_ends_in_good_order_after_a_signal_to_its_launcher(processes: Processes, number: signal.Signals) -> None:
     """All workers leave, a snapshot is written, and no process remains. `--resume` completes the run."""
-    run = Run(processes, gradients=240, workers=3, seconds=0.02)
-    run.wait_for_gradients(20)
+    run = Run(processes, gradients=ENDLESS, workers=3)
+    run.advance(20)
     run.process.send_signal(number)
     trace = run.wait(status=130)
     done = len(trace)
-    assert 20 <= done < 240
+    assert done >= 20
     assert [i.what for i in trace.incidents] == ["joined"] * 3 + ["left"] * 3
     found = snapshot.newest(run.folder / "snapshots", make_logger())
     assert found
     assert sum(found[1]["steps"].values()) == done
     assert found[1]["members"] == []
-    run.resume()
-    assert len(run.wait()) == 240
-    assert f"at {done} gradients; lost since then: 0 gradients" in run.read_log("server-0")
+    run.resume("--gradients", str(done + 100))
+    assert len(run.wait()) == done + 100
+    assert f"at {done:,} gradients; lost since then: 0 gradients" in run.read_log("server-0")
 
 
 @pytest.mark.matrix(shown="test_supervisor.py::test_nothing_is_started_after_a_signal")
 def test_a_worker_that_waits_for_its_restart_is_not_started_after_a_signal(processes: Processes) -> None:
     """The launcher gets the signal during the pause before the restart."""
-    run = Run(processes, gradients=2000, workers=2, seconds=0.02)
+    run = Run(processes, gradients=ENDLESS, workers=2)
     for restart in range(3):  # the pause before the third restart is a second
-        run.wait_for_gradients(10 * (restart + 1))
+        run.advance(10)
         os.kill(run.pid("worker", "1"), signal.SIGKILL)
-        wait_until(
-            lambda n=restart + 1: run.processes.output(run.process).count("starting it again") == n,
-            "the launcher's message",
-        )
+        run.wait_for("starting it again", restart + 1)
     run.process.send_signal(signal.SIGTERM)
     run.wait(status=130)
     assert run.read_log("server-0").count("worker 1 has joined") <= 3
 
 
 def test_a_second_signal_kills_the_workers(processes: Processes) -> None:
-    """After the first signal the launcher waits for the current steps, which last a minute here."""
-    run = Run(processes, gradients=2000, workers=2, seconds=60.0)
-    wait_until(
-        lambda: (run.folder / "logs/server-0.log").exists() and run.read_log("server-0").count("joined") == 2, "both"
-    )
+    """After the first signal the launcher waits for the current steps, which never end here."""
+    run = Run(processes, gradients=ENDLESS, workers=2)
+    run.advance(1)
+    run.wait_for_gradients(2)
     run.process.send_signal(signal.SIGTERM)
-    wait_until(lambda: "finish their steps" in run.processes.output(run.process), "the launcher's message")
+    run.wait_for("finish their steps")
     assert run.process.poll() is None
     assert len(processes.running("worker")) == 2
     run.process.send_signal(signal.SIGTERM)
@@ -284,9 +281,10 @@ def test_a_second_signal_kills_the_workers(processes: Processes) -> None:
 
 def test_no_process_outlives_a_killed_launcher(processes: Processes) -> None:
     """The kernel signals the server, which writes a snapshot, and the workers, which leave."""
-    run = Run(processes, gradients=100_000, workers=2, seconds=0.02)
-    run.wait_for_gradients(10)
+    run = Run(processes, gradients=ENDLESS, workers=2)
+    run.advance(10)
     os.kill(run.pid("launch"), signal.SIGKILL)
+    run.gate.open()
     wait_until(lambda: not processes.running("server") and not processes.running("worker"), "the end of all")
     trace = ob.Trace.read(run.folder / "trace.jsonl")
     found = snapshot.newest(run.folder / "snapshots", make_logger())

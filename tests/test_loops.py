@@ -11,6 +11,7 @@ import pytest
 import torch
 from conftest import same
 from crew import TOKEN, Processes, wait_until
+from gate import Gate
 from small import LR, SGD, Serve, config, each_method, net, random_inputs, vector, wait_for_end
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
@@ -237,8 +238,9 @@ def test_each_worker_keeps_its_own_buffers(serve: Serve) -> None:
 # minibatches for a user's loop
 
 SCRIPT = """
-import glob, os, sys, time
+import glob, sys, time
 import torch
+from gate import Gate
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, TensorDataset
 import offbeat as ob
 
@@ -259,8 +261,7 @@ with open(f"seen-{replica.id}", "a") as file:
     for number in range(passes):
         for (x,) in replica.shard(loader):
             time.sleep(pause * (1 + replica.id))
-            while os.path.exists(f"hold-at-step-{replica.worker.node.step}"):
-                time.sleep(0.005)
+            Gate().wait(replica.id)
             (1e-3 * model(x)).square().mean().backward()
             replica.step()
             print(number, *x[:, 0].int().tolist(), file=file, flush=True)
@@ -290,6 +291,7 @@ def test_each_minibatch_of_a_pass_is_used_once(processes: Processes, serve: Serv
     script.write_text(SCRIPT)
     environment = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": TOKEN}
     argv = [str(script), kind, "2", str(ahead), "3", "0.002"]
+    Gate(str(processes.folder)).open()
     crew = [processes.start(*argv, OFFBEAT_WORKER=str(i), **environment) for i in range(3)]
     for process in crew:
         assert processes.wait(process) == 0, processes.output(process)
@@ -308,12 +310,12 @@ def test_minibatches_loaded_by_an_earlier_incarnation_are_not_used(processes: Pr
     script = processes.folder / "script.py"
     script.write_text(SCRIPT)
     environment = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": TOKEN, "OFFBEAT_WORKER": "0"}
-    hold = processes.folder / "hold-at-step-4"
-    hold.touch()
+    gate = Gate(str(processes.folder))
+    gate.allow(4, [0])
     process = processes.start(str(script), "shuffle", "1", "2", "1", "0", **environment)
     wait_until(lambda: run.machine.steps.get(0, 0) >= 4, "the first steps")
     run.cut(0)
-    hold.unlink()
+    gate.open()
     assert processes.wait(process) == 0, processes.output(process)
     wait_for_end(run)
     assert len(run.trace()) == 16

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import random
 import signal
 from collections import Counter
 
 import pytest
 from conftest import matrix_except
-from crew import Processes, Run, is_alive, make_logger, wait_until
+from crew import ENDLESS, Processes, Run, make_logger, wait_until
 
 import offbeat as ob
 from offbeat.runtime import snapshot
@@ -32,15 +31,10 @@ KINDS = {
 def test_a_run_completes_although_peers_are_killed_at_random_moments(kind: str, processes: Processes) -> None:
     """Each is started again and gets a state from another peer. The run uses each minibatch once, never waits for a
     killed peer, and ends with the loss of an undisturbed run."""
-    method, gradients, workers, kills = KINDS[kind], 240, 3, 3
+    method, gradients, workers, kills = KINDS[kind], 600, 3, 3
     words = ["--timeout", "1000", "--method", repr(method)]  # a peer that waits for a killed one would hang the test
-    run = Run(processes, *words, gradients=gradients, workers=workers, seconds=0.02)
-    rng = random.Random(3)
-    for kill in range(kills):
-        run.wait_for_gradients(40 * kill + rng.randrange(40))
-        victim = rng.choice(wait_until(lambda: processes.running("worker"), "a worker that is alive"))
-        os.kill(victim, signal.SIGKILL)
-        wait_until(lambda pid=victim: not is_alive(pid), "its end")  # else it might be killed again
+    run = Run(processes, *words, gradients=gradients, workers=workers)
+    run.kill_workers(kills)
     trace = finish(run, gradients)
     assert run.output().count("was killed by SIGKILL") == kills
     count = Counter(incident.what for incident in trace.incidents)
@@ -78,12 +72,14 @@ FEW = ["gossip in rounds", "pushes", "pairs", "gossip and averages"]
 @pytest.mark.parametrize("kind", FEW)
 def test_a_killed_coordinator_resumes_from_its_snapshot(kind: str, processes: Processes) -> None:
     """It has the same address. The peers join again, and the run uses all of its minibatches."""
-    run = launch(processes, kind, "--every", "0.5", gradients=400, seconds=0.02)
-    run.wait_for_gradients(3)
-    first = run.snapshot_count()
-    wait_until(lambda: run.snapshot_count() >= first + 2, "snapshots")
-    run.wait_for_gradients(run.gradient_counts().total() + 20)
+    run = launch(processes, kind, "--every", "0.2", gradients=400)
+    run.advance(20)
+    run.wait_for_snapshot()
+    run.advance(50, until=20)
     os.kill(run.pid("server"), signal.SIGKILL)
+    run.wait_for("resumed from")
+    run.gate.allow(20, range(3))  # a peer joins again between two steps
+    run.wait_for("has joined", 6)
     trace = finish(run, 400)
     assert run.read_log("server-0").count("resumed from") == 1
     assert all("reconnecting as a new incarnation" in run.read_log(f"worker-{i}") for i in range(3))
@@ -96,19 +92,21 @@ def test_a_killed_coordinator_resumes_from_its_snapshot(kind: str, processes: Pr
 @pytest.mark.parametrize("kind", FEW)
 def test_a_peer_that_is_suspended_beyond_the_time_out_joins_again(kind: str, processes: Processes) -> None:
     """Meanwhile the others continue without it, at the latest after the time-out."""
-    run = launch(processes, kind, "--timeout", "1.5", gradients=400, seconds=0.03)
-    run.wait_for_gradients(20)
-    os.kill(worker := run.pid("worker", "0"), signal.SIGSTOP)
-    wait_until(lambda: "worker 0 is lost" in run.read_log("server-0"), "the loss of worker 0")
-    assert "worker 0 was silent for 2 s; state: step" in run.read_log("server-0")
-    before = run.gradient_counts()
-    run.wait_for_gradients(before.total() + 30)
-    assert run.gradient_counts()[0] == before[0]
-    os.kill(worker, signal.SIGCONT)
+    run = launch(processes, kind, "--timeout", "1.5", gradients=400)
+    run.advance(20)
+    with run.suspended("worker", "0"):
+        run.wait_for("worker 0 was silent for 2 s; state: step")
+        before = run.gradient_counts()
+        run.advance(30)
+        run.wait_for_gradients(before.total() + 20)
+        assert run.gradient_counts()[0] == before[0]
+    run.gate.allow(30, [0])
+    run.wait_for("worker 0 has joined", 2)
+    run.advance(30)
+    wait_until(lambda: run.gradient_counts()[0] > before[0], "a gradient of worker 0")
     trace = finish(run, 400)
     assert [i.what for i in trace.incidents if i.worker == 0] == ["joined", "crashed", "joined", "left"]
     assert "reconnecting as a new incarnation" in run.read_log("worker-0")
-    assert run.gradient_counts()[0] > before[0]
     assert "starting it again" not in run.output()
     check_loss(trace, kind)
 
@@ -117,9 +115,11 @@ def test_a_peer_that_is_suspended_beyond_the_time_out_joins_again(kind: str, pro
 @pytest.mark.parametrize("kind", FEW)
 def test_a_peer_leaves_in_good_order_after_sigterm(kind: str, processes: Processes) -> None:
     """It delivers its messages, ends with status 0 and is not started again. The others finish the run."""
-    run = launch(processes, kind, gradients=300, seconds=0.02)
-    run.wait_for_gradients(20)
+    run = launch(processes, kind, gradients=300)
+    run.advance(20)
     os.kill(run.pid("worker", "1"), signal.SIGTERM)
+    run.gate.allow(40, range(3))
+    run.wait_for("worker 1 has left")
     trace = finish(run, 300)
     (left,) = (i for i in trace.incidents if i.worker == 1 and i.what != "joined")
     assert (left.what, left.lost) == ("left", 0)
@@ -131,23 +131,23 @@ def test_a_peer_leaves_in_good_order_after_sigterm(kind: str, processes: Process
 @pytest.mark.parametrize("kind", matrix_except(FEW, "pushes"))
 def test_all_peers_leave_in_good_order_after_sigterm_at_the_launcher(kind: str, processes: Processes) -> None:
     """A snapshot is written, and no process remains. ``--resume`` finishes the run."""
-    run = launch(processes, kind, gradients=200, seconds=0.02)
-    run.wait_for_gradients(40)
+    run = launch(processes, kind, gradients=ENDLESS)
+    run.advance(40)
     run.process.send_signal(signal.SIGTERM)
-    trace = finish(run, 200, status=130)
+    trace = finish(run, ENDLESS, status=130)
     done = len(trace)
-    assert 40 <= done < 200
+    assert done >= 40
     assert [i.what for i in trace.incidents] == ["joined"] * 3 + ["left"] * 3
-    run.resume()
-    trace = finish(run, 200)
-    assert f"at {done} gradients; lost since then: 0 gradients" in run.read_log("server-0")
+    run.resume("--gradients", str(done + 160))
+    trace = finish(run, done + 160)
+    assert f"at {done:,} gradients; lost since then: 0 gradients" in run.read_log("server-0")
     check_loss(trace, kind)
 
 
-def launch(processes: Processes, kind: str, *words: str, gradients: int, seconds: float) -> Run:
+def launch(processes: Processes, kind: str, *words: str, gradients: int) -> Run:
     """Launch a run of three peers."""
     words = ("--method", repr(KINDS[kind]), *words)
-    return Run(processes, *words, gradients=gradients, workers=3, seconds=seconds)
+    return Run(processes, *words, gradients=gradients, workers=3)
 
 
 def check_loss(trace: ob.Trace, kind: str) -> None:

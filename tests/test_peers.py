@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from conftest import matrix_except, matrix_pairs
 from crew import make_logger, wait_until
+from gate import Gate
 from peers import (
     GOSSIP,
     PEERS,
@@ -175,11 +177,13 @@ def test_a_peer_with_progress_survives_any_number_of_broken_connections(
     run.wait()
 
 
-def test_a_coordinator_starts_again_from_its_snapshot(start_run: Callable[..., Run]) -> None:
+def test_a_coordinator_starts_again_from_its_snapshot(start_run: Callable[..., Run], tmp_path: Path) -> None:
     """The peers connect again and continue from the last mean that was saved."""
     run = start_run(ob.methods.LocalSGD(period=2), 2, 400, every=0.2)
+    gate = Gate(str(tmp_path))
+    gate.allow(50, range(2))
     for i in range(2):
-        run.start_worker(i, lambda driver: train(driver, PROBLEM, ob.Fixed(0.004)))
+        run.start_worker(i, lambda driver: train(driver, PROBLEM, gate))
     wait_until(
         lambda: snapshot.list_snapshots(run.folder / "snapshots") and run.host.machine.leases.used > 20,
         "a snapshot in the middle of the run",
@@ -188,10 +192,11 @@ def test_a_coordinator_starts_again_from_its_snapshot(start_run: Callable[..., R
     run.threads[0].join(60)
     again = Host(run.host.config, TOKEN, run.folder, read, make_logger(run.log_lines), port=run.host.port)
     assert again.resume()
-    assert again.machine.leases.used > 0
+    assert 0 < again.machine.leases.used <= 100
     run.host = again
     run.threads[0] = threading.Thread(target=again.run, daemon=True)
     run.threads[0].start()
+    gate.open()
     x, _ = run.wait()
     assert again.machine.leases.used == 400
     assert PROBLEM.evaluate(x)["loss"] < PROBLEM.evaluate(PROBLEM.x0())["loss"]

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 from conftest import matrix_except
-from crew import Processes, make_logger, wait_until
+from crew import Processes, gradient_counts, make_logger, wait_until
+from gate import Gate
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
@@ -18,7 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import offbeat as ob
 
 SCRIPT = """
-import os, sys, time
+import sys
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
@@ -26,9 +27,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 import offbeat as ob
+from gate import Gate
 from test_teams import data, net
 
-wrapper, method, optimizer, pause, passes = sys.argv[1:]
+wrapper, method, optimizer, passes = sys.argv[1:]
 torch.set_num_threads(1)
 dist.init_process_group("gloo")
 model = net()
@@ -40,7 +42,8 @@ own_optimizer = torch.optim.AdamW(model.parameters(), lr=0.01) if optimizer == "
 replica = ob.Replica(model, eval(method, {"ob": ob}), optimizer=own_optimizer, group=dist.group.WORLD)
 for _ in range(int(passes)):
     for x, y in replica.shard(DataLoader(data(), batch_size=8)):
-        time.sleep(float(pause))
+        if replica.ranks.rank == 0:
+            Gate().wait(replica.id)
         (model(x) - y).square().mean().backward()
         replica.step()
 parameters = [p.full_tensor() if wrapper == "FSDP2" else p for p in model.parameters()]
@@ -66,13 +69,18 @@ def start(
     method: str,
     *options: str,
     optimizer: str = "none",
-    pause: float = 0,
+    held: bool = False,
     passes: int = 2,
     backend: str = "",
 ) -> subprocess.Popen[str]:
-    """Launch the script with workers of two ranks. ``options`` are those of `offbeat launch`."""
+    """Launch the script with workers of two ranks. ``options`` are those of `offbeat launch`.
+
+    If the workers are ``held``, they take only the steps that the `Gate` of the test's folder allows.
+    """
+    if not held:
+        Gate(str(processes.folder)).open()
     (processes.folder / "teams.py").write_text(SCRIPT)
-    script = ("teams.py", wrapper, method, optimizer, str(pause), str(passes))
+    script = ("teams.py", wrapper, method, optimizer, str(passes))
     paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]
     environment = {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OFFBEAT_BACKEND": backend}
     return processes.offbeat("launch", *options, "--ranks", "2", "--out", "run", *script, **environment)
@@ -136,19 +144,17 @@ def test_a_worker_restarts_as_a_whole_if_one_of_its_ranks_is_killed(
 ) -> None:
     """The other worker continues, and both ranks of each worker end with the same model."""
     process = start(
-        processes, wrapper, method, "--workers", "2", "--timeout", "6", pause=0.03, passes=8, backend=backend
+        processes, wrapper, method, "--workers", "2", "--timeout", "6", held=True, passes=8, backend=backend
     )
-    trace = tmp_path / "run/shard-0/trace.jsonl"
-
-    def both_have_trained() -> bool:
-        """Whether both workers have delivered gradients. One may join seconds after the other."""
-        text = trace.read_text() if trace.exists() else ""
-        return all(text.count(f'"worker": {worker}') > 2 for worker in range(2))
-
-    wait_until(both_have_trained, "gradients of both workers")
+    trace, gate = tmp_path / "run/shard-0/trace.jsonl", Gate(str(tmp_path))
+    wait_until(lambda: logs(tmp_path).count("has joined") >= 4, "both workers, at the hosts of both ranks")
+    gate.allow(24, range(2))
+    wait_until(lambda: len(gradient_counts(trace)) == 2, "gradients of both workers")
     ranks = processes.running("teams", rank="1")
     assert len(ranks) == 2
     os.kill(ranks[0], signal.SIGKILL)
+    wait_until(lambda: "starting it again" in processes.output(process), "the launcher's message")
+    gate.open()
     output = output_of(processes, process)
     assert output.count("starting it again") == 1, output + logs(tmp_path)
     assert len(ob.Trace.read(trace)) == 8 * 12

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 import torch
 import yaml
-from crew import time_limit, wait_until
+from crew import gradient_counts, time_limit, wait_until
+from gate import Gate
 from namespaces import Machines, missing
 
 import offbeat as ob
@@ -25,7 +26,8 @@ ENTRYPOINT = json.loads(re.findall("^ENTRYPOINT (.*)", (ROOT / "Dockerfile").rea
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 needs_machines = pytest.mark.skipif(bool(missing("tini")), reason=missing("tini") or "nothing is missing")
 TRAIN = """
-import time, torch
+import torch
+from gate import Gate
 import offbeat as ob
 torch.set_num_threads(1)
 torch.manual_seed(0)
@@ -35,7 +37,7 @@ replica = ob.Replica(model, ob.methods.DanaZero(0.01))
 for _ in replica.epochs(3):
     for x in replica.shard(data):
         (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
-        time.sleep(0.05)
+        Gate().wait(replica.id, stopped=replica._guard.terminating)
         replica.step()
 """
 
@@ -96,6 +98,8 @@ def test_the_pods_form_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     Path("train.py").write_text(TRAIN)
+    (gate := Gate()).install()
+    gate.allow(30, range(5))
     jobs, run = read_manifests(), tmp_path / "run"
     server, variables = pod_command(jobs["StatefulSet/offbeat-server"], 0, run)
     worker = jobs["Job/offbeat-worker"]
@@ -109,11 +113,12 @@ def test_the_pods_form_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         machines.start("offbeat-server", *server, **variables)
         *workers, removed = map(start_worker, range(worker["spec"]["completions"]))
         trace = run / "trace.jsonl"
-        wait_until(lambda: trace.exists() and trace.read_text().count('"worker": 3') > 20, "20 steps of worker 3")
+        wait_until(lambda: gradient_counts(trace)[3] >= 20, "20 steps of worker 3")
         delete_pod(removed)
         machines.crash("offbeat-server")
         machines.boot("offbeat-server")
         workers.append(start_worker(4))
+        gate.open()
         for _ in ("during the run", "after it"):
             restarted = machines.start("offbeat-server", *server, **variables)
             with time_limit():
@@ -133,6 +138,8 @@ def test_the_nodes_of_the_train_job_form_one_run(tmp_path: Path, monkeypatch: py
     """They take their averages in a process group, across their networks."""
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(TRAIN.replace("DanaZero(0.01)", "LocalSGD(ob.Local(ob.SGD(0.05)), period=4)"))
+    (gate := Gate()).install()
+    gate.open()
     trainer = read_manifests("trainjob")["TrainJob/offbeat"]["spec"]["trainer"]
     machines = Machines(tmp_path, *(f"node-{k}" for k in range(trainer["numNodes"])))
     variables = {

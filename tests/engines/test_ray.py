@@ -16,6 +16,8 @@ from typing import Any
 
 import pytest
 import torch
+from crew import wait_until
+from gate import Gate
 
 import offbeat as ob
 from offbeat.runtime.rendezvous import Rendezvous
@@ -26,7 +28,7 @@ if importlib.util.find_spec("ray") is None:
 import ray
 from ray.cluster_utils import Cluster
 
-HERE = str(Path(__file__).parent)
+PYTHONPATH = os.pathsep.join(map(str, Path(__file__).parents[:2]))
 PASSES, PASS = 40, 30
 SCRIPT = """
 import sys, torch
@@ -59,14 +61,22 @@ def cluster() -> Iterator[Any]:
     nodes = Cluster(initialize_head=True, head_node_args={"num_cpus": 0})
     for _ in range(2):
         nodes.add_node(num_cpus=4)
-    ray.init(address=nodes.address, runtime_env={"env_vars": {"PYTHONPATH": HERE, "OMP_NUM_THREADS": "1"}})
+    ray.init(address=nodes.address, runtime_env={"env_vars": {"PYTHONPATH": PYTHONPATH, "OMP_NUM_THREADS": "1"}})
     yield nodes
     ray.shutdown()
     nodes.shutdown()
 
 
-def train(folder: Path, pause: float = 0.02) -> str:
-    """A worker's training function. It writes its process ID to a file in ``folder``."""
+@pytest.fixture
+def gate(tmp_path: Path) -> Gate:
+    """The gate of `train`, which allows each of three workers 100 steps."""
+    gate = Gate(str(tmp_path))
+    gate.allow(100, range(3))
+    return gate
+
+
+def train(folder: Path, gate: Gate | None = None) -> str:
+    """A worker's training function. It writes its process ID to a file in ``folder``, and waits at the ``gate``."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     x = torch.randn(600, 10)
@@ -77,17 +87,16 @@ def train(folder: Path, pause: float = 0.02) -> str:
     for _ in replica.epochs(PASSES):
         for a, b in replica.shard(torch.utils.data.DataLoader(data, batch_size=20)):
             torch.nn.functional.mse_loss(model(a), b).backward()
-            time.sleep(pause)
+            if gate:
+                gate.wait(replica.id)
             replica.step()
     return f"worker {replica.id} has seen the end"
 
 
 def kill_worker(folder: Path, number: int) -> None:
     """Kill a process of `train`. The host lists a worker before it has written its process ID."""
-    path, end = folder / f"process-{number}", time.monotonic() + 120
-    while not (path.exists() and path.read_text()) and time.monotonic() < end:
-        time.sleep(0.05)
-    os.kill(int(path.read_text()), signal.SIGKILL)
+    path = folder / f"process-{number}"
+    os.kill(int(wait_until(lambda: path.exists() and path.read_text(), f"the ID of worker {number}")), signal.SIGKILL)
 
 
 def wait_for_status(run: Any, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
@@ -110,26 +119,30 @@ def check_result(result: Any, workers: int) -> None:
     assert float((result.model["weight"] - 1).abs().max()) < 0.5
 
 
-def test_a_run_survives_its_workers_and_its_host(cluster: Any, tmp_path: Path) -> None:
-    run = ob.ray.start(partial(train, tmp_path), 3, out=tmp_path / "run", every=0.5)
+def test_a_run_survives_its_workers_and_its_host(cluster: Any, tmp_path: Path, gate: Gate) -> None:
+    run = ob.ray.start(partial(train, tmp_path, gate), 3, out=tmp_path / "run", every=0.5)
     wait_for_status(run, lambda status: len(status["workers"]) == 3 and status["gradients"] > 50)
     kill_worker(tmp_path, 1)
     wait_for_status(run, lambda status: status["joins"].get(1) == 2)
     before = run.status()["gradients"]
     os.kill(run.status()["process"], signal.SIGKILL)
+    gate.allow(200, range(3))
     wait_for_status(run, lambda status: len(status["workers"]) == 3 and status["gradients"] > before)
+    gate.open()
     check_result(run.wait(), 3)
 
 
-def test_a_run_survives_the_loss_of_the_hosts_node(cluster: Any, tmp_path: Path) -> None:
+def test_a_run_survives_the_loss_of_the_hosts_node(cluster: Any, tmp_path: Path, gate: Gate) -> None:
     """The host moves to another node, and the workers connect to it again."""
     extra = cluster.add_node(num_cpus=2, resources={"host": 1})
     store = f"file://{tmp_path}/store"  # the host's local folder is lost with its node
-    run = ob.ray.start(partial(train, tmp_path), 3, out=store, every=0.5, server={"resources": {"host": 0.5}})
+    run = ob.ray.start(partial(train, tmp_path, gate), 3, out=store, every=0.5, server={"resources": {"host": 0.5}})
     wait_for_status(run, lambda status: len(status["workers"]) == 3 and status["gradients"] > 50)
     cluster.remove_node(extra, allow_graceful=False)
     cluster.add_node(num_cpus=2, resources={"host": 1})
-    wait_for_status(run, lambda status: len(status["workers"]) == 3 and status["gradients"] > 200)
+    gate.allow(200, range(3))
+    wait_for_status(run, lambda status: len(status["workers"]) == 3 and status["gradients"] > 400)
+    gate.open()
     check_result(run.wait(), 3)
 
 
@@ -137,29 +150,30 @@ def test_a_run_continues_after_ray_has_given_up_a_worker(cluster: Any, tmp_path:
     def train_or_fail() -> str:
         if Rendezvous.read().worker == 1:
             raise ValueError("this script is wrong")
-        return train(tmp_path, pause=0.0)
+        return train(tmp_path)
 
     result = ob.ray.launch(train_or_fail, 2, out=tmp_path / "run")
     assert len(result.trace) == PASSES * PASS
     assert result.failed == {1: "ValueError: this script is wrong"}
 
 
-def test_a_run_begins_with_the_least_number_of_workers_and_grows(cluster: Any, tmp_path: Path) -> None:
+def test_a_run_begins_with_the_least_number_of_workers_and_grows(cluster: Any, tmp_path: Path, gate: Gate) -> None:
     options = {"out": tmp_path / "run", "worker": {"resources": {"seat": 1}}}
     nodes = [cluster.add_node(num_cpus=2, resources={"seat": 1})]
-    run = ob.ray.start(partial(train, tmp_path, 0.04), (2, 3), **options)
+    run = ob.ray.start(partial(train, tmp_path, gate), (2, 3), **options)
     wait_for_status(run, lambda status: status["placed"] == 1)
     assert not list(tmp_path.glob("process-*"))
     for count in (2, 3):
         nodes.append(cluster.add_node(num_cpus=2, resources={"seat": 1}))
         wait_for_status(run, lambda status, count=count: len(status["joins"]) == count)
+    gate.open()
     check_result(run.wait(), 3)
     for node in nodes:
         cluster.remove_node(node)
 
 
 def test_a_folder_with_a_run_is_refused_unless_it_is_resumed(cluster: Any, tmp_path: Path) -> None:
-    launch = partial(ob.ray.launch, partial(train, tmp_path, 0.0), 1, ob.SGP(ob.SGD(0.02)), out=tmp_path / "run")
+    launch = partial(ob.ray.launch, partial(train, tmp_path), 1, ob.SGP(ob.SGD(0.02)), out=tmp_path / "run")
     first = launch(gradients=PASS).trace
     with pytest.raises(RuntimeError, match="holds a run: continue it with resume=True"):
         launch()
@@ -189,7 +203,7 @@ def test_a_comparison_on_a_cluster_equals_a_local_one(cluster: Any) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Ray itself causes them
-def test_ray_train_restarts_only_the_worker_that_has_failed(cluster: Any, tmp_path: Path) -> None:
+def test_ray_train_restarts_only_the_worker_that_has_failed(cluster: Any, tmp_path: Path, gate: Gate) -> None:
     """The others continue, because each worker is a replica group of its own."""
     from ray.train import FailureConfig, RunConfig, ScalingConfig
     from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
@@ -197,15 +211,15 @@ def test_ray_train_restarts_only_the_worker_that_has_failed(cluster: Any, tmp_pa
     from offbeat.integrations.ray_train import OffbeatConfig
 
     def loop() -> None:
-        message = train(tmp_path)
+        message = train(tmp_path, gate)
         (tmp_path / message.replace(" ", "-")).touch()
 
     def kill() -> None:
-        from crew import gradient_counts  # Ray's processes import this file, and cannot find that module
-
-        while gradient_counts(tmp_path / "run/trace.jsonl").total() < 60:
-            time.sleep(0.1)
-        kill_worker(tmp_path, 0)
+        try:
+            wait_until(lambda: gate.passed() >= 300, "steps of all workers")
+            kill_worker(tmp_path, 0)
+        finally:
+            gate.open()
 
     killer = threading.Thread(target=kill, daemon=True)
     killer.start()
@@ -232,7 +246,7 @@ def test_ray_train_writes_the_model_although_a_worker_is_not_done(cluster: Any, 
     from offbeat.integrations.ray_train import OffbeatConfig
 
     DataParallelTrainer(
-        lambda: get_context().get_world_rank() or train(tmp_path, pause=0.0),
+        lambda: get_context().get_world_rank() or train(tmp_path),
         backend_config=OffbeatConfig(workers=2, out=tmp_path / "run"),
         scaling_config=ScalingConfig(num_workers=2),
         run_config=RunConfig(storage_path=str(tmp_path / "ray")),

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 from crew import gradient_counts
+from gate import Gate
 from namespaces import missing
 from slurm import PROGRAMS, Slurm
 
@@ -24,6 +25,7 @@ pytestmark = pytest.mark.skipif(bool(missing(*PROGRAMS)), reason=missing(*PROGRA
 TOKEN = "a secret of the whole cluster's user"
 TRAIN = """
 import os, sys, time, torch
+from gate import Gate
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 import offbeat as ob
@@ -38,7 +40,7 @@ for epoch in replica.epochs(int(sys.argv[1])):
     for a, b in replica.shard(DataLoader(data, batch_size=20)):
         loss = nn.functional.mse_loss(model(a), b)
         loss.backward()
-        time.sleep(float(sys.argv[2]))
+        DELAY
         replica.step(loss)
 print(f"worker {replica.id} has seen the end", flush=True)
 """
@@ -65,9 +67,16 @@ RESTART = "StartTime=now+2"
 """Starts a requeued job again. In the second in which SLURM has ended it, its nodes would refuse the new start."""
 
 
-def write_script(method: str = "ob.methods.DanaZero(0.01)", name: str = "train.py") -> str:
-    Path(name).write_text(TRAIN.replace("METHOD", method))
-    return name
+GATE = Gate()
+HELD = "Gate().wait(replica.id, stopped=replica._guard.terminating)"
+"""Holds a worker until `GATE` allows its step, or until SLURM sends SIGTERM."""
+
+
+def write_script(method: str = "ob.methods.DanaZero(0.01)", delay: str = "pass") -> str:
+    """Write the training script, whose argument is its number of passes. It runs ``delay`` in each step."""
+    GATE.install()
+    Path("train.py").write_text(TRAIN.replace("METHOD", method).replace("DELAY", delay))
+    return "train.py"
 
 
 def write_job(*lines: str) -> Path:
@@ -93,7 +102,7 @@ def python(*arguments: str) -> str:
 
 @pytest.mark.parametrize("method", ["ob.methods.DanaZero(0.01)", "ob.methods.SGP(ob.SGD(0.02))"])
 def test_tasks_on_several_nodes_form_one_run(slurm: Slurm, method: str) -> None:
-    output = slurm.run("srun", "-N3", "--ntasks=4", sys.executable, write_script(method), "4", "0.01")
+    output = slurm.run("srun", "-N3", "--ntasks=4", sys.executable, write_script(method), "4")
     assert output.count("has seen the end") == 4
     assert len(set(re.findall(r"on (n\d)", output))) == 3
     (folder,) = Path("runs").iterdir()
@@ -103,33 +112,38 @@ def test_tasks_on_several_nodes_form_one_run(slurm: Slurm, method: str) -> None:
 
 def test_simultaneous_steps_of_a_job_are_separate_runs(slurm: Slurm) -> None:
     """One of them does not use the first node of the job."""
-    name = write_script()
+    name = write_script(delay="Gate().wait(10 * int(os.environ['SLURM_STEP_ID']) + replica.id)")
+    GATE.allow(10, (0, 1, 10, 11))
     job = slurm.submit(
         write_job(
-            f"srun --overlap -w n2,n3 -N2 --ntasks=2 {python(name)} 4 0.02 &",
-            f"srun --overlap -w n1,n2 -N2 --ntasks=2 {python(name)} 4 0.02 &",
+            f"srun --overlap -w n2,n3 -N2 --ntasks=2 {python(name)} 4 &",
+            f"srun --overlap -w n1,n2 -N2 --ntasks=2 {python(name)} 4 &",
             "wait",
         ),
         "-N3",
         "--ntasks=6",
     )
+    slurm.wait_until(lambda: GATE.passed() == 40, "steps of all", job=job)
+    GATE.open()
     assert slurm.wait(job).count("has seen the end") == 4
     for step in range(2):
         assert {event.worker for event in check_run(f"runs/slurm-{job}.{step}", 4)} == {0, 1}
 
 
 def test_python_without_srun_is_refused(slurm: Slurm) -> None:
-    job = slurm.submit(write_job(f"{python(write_script())} 2 0"), "-N2", "--ntasks=2")
+    job = slurm.submit(write_job(f"{python(write_script())} 2"), "-N2", "--ntasks=2")
     assert "write srun before python" in slurm.wait(job)
     assert not Path("runs").exists()
 
 
 def test_a_requeued_job_resumes_its_run(slurm: Slurm) -> None:
-    job = slurm.submit(write_job(f"srun {python(write_script())} 20 0.05"), "-N2", "--ntasks=3", "--requeue")
+    job = slurm.submit(write_job(f"srun {python(write_script(delay=HELD))} 20"), "-N2", "--ntasks=3", "--requeue")
+    GATE.allow(30, range(3))
     folder = Path(f"runs/slurm-{job}.0")
     slurm.wait_until(lambda: gradient_counts(folder / "trace.jsonl").total() > 60, "steps", job=job)
     slurm.run("scontrol", "requeue", job)
     slurm.wait_until(lambda: slurm.state(job) == "PENDING", "the requeue", job=job)
+    GATE.open()
     slurm.run("scontrol", "update", f"jobid={job}", RESTART)
     slurm.wait(job)
     assert slurm.output(job).count("has seen the end") == 3
@@ -139,7 +153,7 @@ def test_a_requeued_job_resumes_its_run(slurm: Slurm) -> None:
 
 def test_workers_deliver_their_steps_after_sigterm(slurm: Slurm) -> None:
     """SLURM sends SIGTERM to the server at the same time, but the server must wait for steps that take a second."""
-    job = slurm.submit(write_job(f"srun {python(write_script())} 20 1"), "-N2", "--ntasks=3")
+    job = slurm.submit(write_job(f"srun {python(write_script(delay='time.sleep(1)'))} 1000"), "-N2", "--ntasks=3")
     folder = Path(f"runs/slurm-{job}.0")
     trace = folder / "trace.jsonl"
     slurm.wait_until(lambda: len(gradient_counts(trace)) == 3, "steps of all", job=job)
@@ -153,7 +167,7 @@ def test_workers_deliver_their_steps_after_sigterm(slurm: Slurm) -> None:
 
 def submit_example(slurm: Slurm, arguments: str, *options: str) -> str:
     """Submit the batch script of the examples, with three tasks."""
-    with Path(name := write_script()).open("a") as file:
+    with Path(name := write_script(delay=HELD)).open("a") as file:
         file.write("torch.save(model.state_dict(), 'final.pt')\n")
     script = Path(__file__).parents[2] / "examples/slurm/tasks.sh"
     return slurm.submit(script, "--ntasks=3", *options, arguments=[sys.executable, name, *arguments.split()])
@@ -161,12 +175,14 @@ def submit_example(slurm: Slurm, arguments: str, *options: str) -> str:
 
 def test_a_run_can_exceed_the_time_limit_of_its_job(slurm: Slurm) -> None:
     """SLURM sends SIGTERM some time before the limit. The workers leave, and the batch script requeues the job."""
-    job = submit_example(slurm, "30 0.2", "-N2", "--time=2")
+    job = submit_example(slurm, "30", "-N2", "--time=2")
+    GATE.allow(30, range(3))
     folder, starts = Path(f"runs/slurm-{job}.0"), 1
     while not Path("final.pt").exists():
         slurm.wait_until(lambda: Path("final.pt").exists() or slurm.state(job) == "PENDING", "the time limit", 180, job)
         if not Path("final.pt").exists():
             starts += 1
+            GATE.open()
             slurm.run("scontrol", "update", f"jobid={job}", RESTART)
             slurm.wait_until(lambda: slurm.state(job) != "PENDING", "the next start", job=job)
     slurm.wait(job)
@@ -178,11 +194,13 @@ def test_a_run_can_exceed_the_time_limit_of_its_job(slurm: Slurm) -> None:
 @pytest.mark.parametrize("victim", [1, 0])
 def test_a_run_continues_after_a_task_was_killed(slurm: Slurm, victim: int) -> None:
     """SLURM does not restart tasks. The server survives the end of task 0, which has started it."""
-    job = slurm.submit(write_job(f"srun {python(write_script())} 10 0.05"), "-N3", "--ntasks=3")
+    job = slurm.submit(write_job(f"srun {python(write_script(delay=HELD))} 10"), "-N3", "--ntasks=3")
+    GATE.allow(30, range(3))
     slurm.wait_until(lambda: slurm.output(job).count("is process") == 3, "three workers", job=job)
     match = re.search(rf"worker {victim} is process (\d+) on (n\d)", slurm.output(job))
     assert match is not None
     slurm.machines.run(match[2], "kill", f"-{signal.SIGKILL.value}", match[1])
+    GATE.open()
     assert slurm.wait(job).count("has seen the end") == 2
     check_run(f"runs/slurm-{job}.0", 10)
 
@@ -196,16 +214,18 @@ def test_tasks_of_a_job_array_find_a_server_that_has_moved(slurm: Slurm) -> None
         ),
         "--requeue",
     )
-    name = write_script()
+    name = write_script(delay=HELD)
+    GATE.allow(30, range(3))
     os.environ["OFFBEAT_SERVER"] = f"file:{os.getcwd()}/where"
     try:
-        workers = slurm.submit(write_job(f"exec {python(name)} 20 0.05"), "--array=0-2")
+        workers = slurm.submit(write_job(f"exec {python(name)} 20"), "--array=0-2")
     finally:
         del os.environ["OFFBEAT_SERVER"]
     trace = Path("run/trace.jsonl")
     slurm.wait_until(lambda: gradient_counts(trace).total() > 60, "steps", job=server)
     slurm.run("scontrol", "requeue", server)
     slurm.wait_until(lambda: slurm.state(server) == "PENDING", "the requeue", job=server)
+    GATE.open()
     slurm.run("scontrol", "update", f"jobid={server}", RESTART, "ReqNodeList=n3")
     slurm.wait(server)
     assert workers

@@ -11,12 +11,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from crew import wait_until
+from crew import gradient_counts, wait_until
+from gate import Gate
 
 import offbeat as ob
 
 TRAIN = """
-import os, time, torch
+import os, torch
+from gate import Gate
 import offbeat as ob
 torch.set_num_threads(1)
 torch.manual_seed(0)
@@ -27,11 +29,12 @@ print(f"worker {replica.id} is process {os.getpid()}", flush=True)
 for _ in replica.epochs(6):
     for x in replica.shard(data):
         (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
-        time.sleep(0.02)
+        Gate().wait(replica.id, stopped=replica._guard.terminating)
         replica.step()
 print(f"worker {replica.id} has seen the end", flush=True)
 """
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
+GATE = Gate()
 Start = Callable[..., "subprocess.Popen[str]"]
 
 
@@ -41,6 +44,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     Path("train.py").write_text(TRAIN)
+    GATE.install()
     running: list[subprocess.Popen[str]] = []
 
     def start(name: str, *command: str) -> subprocess.Popen[str]:
@@ -57,9 +61,14 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
 
 
 def wait_for_steps(folder: str, count: int) -> None:
-    """Wait until the trace of a run has more than ``count`` steps."""
-    trace = Path(folder) / "trace.jsonl"
-    wait_until(lambda: trace.exists() and trace.read_text().count("\n") > count, f"{count} steps")
+    """Let each of up to three workers take ``count`` steps, and wait until the trace of the run has that many."""
+    GATE.allow(count, range(3))
+    wait_until(lambda: gradient_counts(Path(folder) / "trace.jsonl").total() >= count, f"{count} steps")
+
+
+def wait_for_starts(name: str, count: int) -> None:
+    """Wait until ``count`` workers have reported their process IDs in the file ``name``."""
+    wait_until(lambda: Path(name).read_text().count("is process") >= count, f"{count} workers of {name}")
 
 
 def kill(name: str, worker: str = r"\d") -> None:
@@ -84,6 +93,8 @@ def test_a_run_survives_workers_and_agents_if_each_worker_has_an_agent(start: St
     kill("agent-0")
     os.killpg(agents[2].pid, signal.SIGKILL)
     kill("agent-2")
+    wait_for_starts("agent-0", 2)
+    GATE.open()
     assert [agent.wait(180) for agent in agents[:2]] == [0, 0], Path("agent-0").read_text()
     assert server.wait(60) == 0
     assert len(ob.Trace.read("run/trace.jsonl")) == 600
@@ -95,7 +106,10 @@ def test_a_run_resumes_after_its_only_agent_has_restarted_all_workers(start: Sta
     agent = start("agent", *TORCHRUN, "--standalone", "--nproc-per-node", "3", "--max-restarts", "5", "train.py")
     (folder,) = wait_until(lambda: list(Path().glob("runs/torchrun-*")), "the run's folder")
     wait_for_steps(str(folder), 50)
+    wait_for_starts("agent", 3)
     kill("agent", "1")
+    wait_for_starts("agent", 6)
+    GATE.open()
     assert agent.wait(180) == 0, Path("agent").read_text()
     assert len(ob.Trace.read(folder / "trace.jsonl")) == 600
     assert Path("agent").read_text().count("is process") == 6
@@ -107,6 +121,7 @@ def test_offbeat_worker_restarts_a_killed_script(start: Start) -> None:
     worker = start("worker", *offbeat, "worker", "--server", "file:where", "--restarts", "3", "train.py")
     wait_for_steps("run", 50)
     kill("worker")
+    GATE.open()
     assert (worker.wait(180), server.wait(60)) == (0, 0), Path("worker").read_text()
     assert "the worker was killed by SIGKILL: it is started again in" in Path("worker").read_text()
     assert len(ob.Trace.read("run/trace.jsonl")) == 600
