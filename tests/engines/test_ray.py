@@ -28,7 +28,8 @@ if importlib.util.find_spec("ray") is None:
 import ray
 from ray.cluster_utils import Cluster
 
-PYTHONPATH = os.pathsep.join(map(str, Path(__file__).parents[:2]))
+HERE = Path(__file__).parent
+PYTHONPATH = f"{HERE}{os.pathsep}{HERE.parent}"
 PASSES, PASS = 40, 30
 SCRIPT = """
 import sys, torch

@@ -165,18 +165,19 @@ def test_workers_deliver_their_steps_after_sigterm(slurm: Slurm) -> None:
     assert (folder / "model.pt").exists()
 
 
-def submit_example(slurm: Slurm, arguments: str, *options: str) -> str:
-    """Submit the batch script of the examples, with three tasks."""
+def submit_example(slurm: Slurm, passes: int, *options: str) -> str:
+    """Submit the batch script of the examples, with three tasks. `GATE` allows each of them 30 steps."""
+    GATE.allow(30, range(3))
     with Path(name := write_script(delay=HELD)).open("a") as file:
         file.write("torch.save(model.state_dict(), 'final.pt')\n")
     script = Path(__file__).parents[2] / "examples/slurm/tasks.sh"
-    return slurm.submit(script, "--ntasks=3", *options, arguments=[sys.executable, name, *arguments.split()])
+    return slurm.submit(script, "--ntasks=3", *options, arguments=[sys.executable, name, str(passes)])
 
 
 def test_a_run_can_exceed_the_time_limit_of_its_job(slurm: Slurm) -> None:
     """SLURM sends SIGTERM some time before the limit. The workers leave, and the batch script requeues the job."""
-    job = submit_example(slurm, "30", "-N2", "--time=2")
-    GATE.allow(30, range(3))
+    job = submit_example(slurm, 30, "-N2", "--time=2")
+    slurm.wait_until(lambda: slurm.state(job) != "PENDING", "the first start", job=job)
     folder, starts = Path(f"runs/slurm-{job}.0"), 1
     while not Path("final.pt").exists():
         slurm.wait_until(lambda: Path("final.pt").exists() or slurm.state(job) == "PENDING", "the time limit", 180, job)
@@ -253,9 +254,10 @@ def test_a_comparison_in_a_job_array_equals_a_local_one(slurm: Slurm) -> None:
 
 def test_a_run_continues_after_a_node_has_crashed(slurm: Slurm) -> None:
     """This is the last test, because the node stays down."""
-    job = submit_example(slurm, "20 0.05", "-N3")
+    job = submit_example(slurm, 20, "-N3")
     slurm.wait_until(lambda: slurm.output(job).count("is process") == 3, "three workers", job=job)
     slurm.machines.crash("n3")
+    GATE.open()
     assert slurm.wait(job, 170).count("has seen the end") == 2
     trace = check_run(f"runs/slurm-{job}.0", 20)
     assert [incident.worker for incident in trace.incidents if incident.what == "crashed"] == [2]
