@@ -310,6 +310,8 @@ def test_a_run_continues_after_sigterm_to_its_server(processes: Processes) -> No
     assert [i.what for i in trace.incidents] == ["joined", "crashed"]
     second_server = processes.offbeat(*argv, "--resume", "--port", address.rpartition(":")[2], **token)
     wait_until(lambda: gradient_counts(path).total() > len(trace) + 20, "more gradients")
+    first_line = json.loads(processes.output(second_server).partition("\n")[0])
+    assert (first_line["address"], first_line["joins"]) == (address, {"0": 1})  # a launcher counts joins from there
     for process in (worker, second_server):
         process.send_signal(signal.SIGTERM)
         assert processes.wait(process) == 0, processes.output(process)

@@ -93,6 +93,20 @@ def test_a_killed_worker_is_restarted_and_the_server_ends_after_all_workers() ->
     assert all(line in log for line in log_lines)
 
 
+def test_workers_that_are_too_late_for_a_resumed_run_are_terminated() -> None:
+    """They have joined only before the snapshot. They would dial a server that has ended, and fail the launch."""
+    server = (
+        "import json, time\n"
+        "status = {'joins': {0: 1, 1: 1}, 'steps': {}, 'finished': [], 'ending': '', 'workers': []}\n"
+        "for more in ({'address': '127.0.0.1:7'}, {}):\n"
+        "    print(json.dumps(status | more | {'made': time.monotonic()}), flush=True)\n"
+    )
+    python = [sys.executable, "-S", "-c"]
+    worker = [*python, "import time; time.sleep(60); raise SystemExit(3)"]
+    result = LocalRun(Path("run"), [*python, server], worker, workers=2, log=make_logger()).run()
+    assert (result.ending, result.failed) == (Ending.OVER, [])
+
+
 def test_the_output_of_a_killed_script_is_in_its_log() -> None:
     launch("print('line')\nos.kill(os.getpid(), signal.SIGKILL)", restarts=0)
     assert "line" in Path("run/logs/worker-0.log").read_text()

@@ -147,7 +147,8 @@ class Serve(Command):
             watcher(folder) as forward_log,
         ):
             if self.status:
-                print(dumps({"address": address, "over": server.over()}), flush=True)
+                # with the counts of a resumed run, so that a launcher can tell which workers join from now on
+                _print_status(server.status() | {"address": address, "over": server.over()})
             else:
                 err.print(
                     "offbeat: workers may join with OFFBEAT_SERVER="

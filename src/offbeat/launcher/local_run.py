@@ -107,7 +107,7 @@ class LocalRun:
                 yield Exited(name, code, without_report(process.tail()))
 
     def _read(self, name: str, lines: Iterable[bytes]) -> Iterator[Event]:
-        """Handle the output of a server (its address and then its status, as JSON) or of a worker (text)."""
+        """Handle the output of a server (its status as JSON, at first with its address) or of a worker (text)."""
         for text in lines:
             if name not in self._servers:
                 with contextlib.suppress(OSError):  # the terminal is closed
@@ -119,14 +119,14 @@ class LocalRun:
                 continue
             if not isinstance(content, dict):
                 continue
-            if "address" in content:
-                self._addresses[name] = content["address"]
-                yield Listening(name, bool(content.get("over")))
-            elif name == self._servers[0]:
+            if "made" in content and name == self._servers[0]:  # first: workers start when the server listens
                 joins, steps = ({int(i): n for i, n in content[part].items()} for part in ("joins", "steps"))
                 yield ServerStatus(content["made"], joins, steps, frozenset(content["finished"]), content["ending"])
                 with contextlib.suppress(OSError):  # the terminal is closed
                     self.on_status(content | {"workers": [numbers(worker) for worker in content["workers"]]})
+            if "address" in content:
+                self._addresses[name] = content["address"]
+                yield Listening(name, bool(content.get("over")))
 
     def _carry_out(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
