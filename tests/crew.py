@@ -372,15 +372,15 @@ class Run:
 
         wait_until(found, f"{times} times {text!r}")
 
-    def advance(self, steps: int, *workers: int, until: int | None = None) -> None:
-        """Let each of the ``workers`` (default: all) take so many ``steps``, once all have joined the run.
+    def advance(self, steps: int, until: int | None = None) -> None:
+        """Let each worker take so many ``steps``, once all have joined the run.
 
         Returns when they have begun ``until`` steps together. The default is ``steps``, which one can take alone.
         """
         for worker in range(self.workers):
             self.wait_for(f"worker {worker} has joined")
         goal = self.gate.passed() + (steps if until is None else until)
-        self.gate.allow(steps, workers or range(self.workers))
+        self.gate.allow(steps, range(self.workers))
         wait_until(lambda: self.gate.passed() >= goal, f"{goal} steps")
 
     def wait_for_gradients(self, gradients: int) -> None:
