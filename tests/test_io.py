@@ -13,6 +13,7 @@ import threading
 from array import array
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,7 +21,7 @@ import torch
 from crew import wait_until
 from ends import PAYLOAD_BYTES, TOKEN, Endpoint, connected_pair, each_transport, linux_only, open_files, serve_until
 
-from offbeat.runtime.io import connection
+from offbeat.runtime.io import connection, reactor
 from offbeat.runtime.io.memory import SEALS, Memory, receive_buffer
 from offbeat.runtime.io.network import MAX_STRANGERS
 from offbeat.runtime.protocol import frames as f
@@ -362,6 +363,35 @@ def test_frames_are_handled_in_the_background(urgent: bool, make_endpoint: Calla
         b.network.wait(lambda: True)
         wait_until(lambda k=k: len(a.frames) > k, "a frame")
         assert a.network.wait(lambda: True)
+
+
+@pytest.mark.parametrize(
+    ("checks", "limit", "expected"),
+    [(0, 8, 0), (1, 8, 1), (3, 8, 3), (100, 8, 8), (1, 0, 0)],
+    ids=["never", "once", "three times", "until a deadline", "after a deadline"],
+)
+def test_the_background_thread_defers_to_a_thread_that_keeps_checking_for_events(
+    checks: int, limit: int, expected: int, make_endpoint: Callable[..., Endpoint], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The clock is simulated, in units of the grace. The script waits once per unit, and checks in its first waits."""
+    network, clock = make_endpoint().network, [0.0]
+
+    def script() -> None:
+        answers = iter([False, True] if clock[0] < checks else [True])  # a wait that is over at once checks nothing
+        network.wait(lambda: next(answers), spin=True)
+
+    def sleep(seconds: float) -> None:
+        clock[0] += seconds
+        script()
+
+    monkeypatch.setattr(reactor, "GRACE", 1.0)
+    monkeypatch.setattr(
+        reactor, "time", SimpleNamespace(monotonic=lambda: clock[0], perf_counter=lambda: clock[0], sleep=sleep)
+    )
+    script()
+    network._defer(limit)
+    monkeypatch.undo()
+    assert clock == [expected]
 
 
 def test_wait_does_not_sleep_if_the_background_thread_handles_the_awaited_frame(

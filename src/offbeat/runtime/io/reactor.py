@@ -28,6 +28,9 @@ SPIN = 3e-4
 """Seconds of busy-waiting before a thread blocks. For imminent answers this is faster than being woken."""
 BACKGROUND_INTERVAL = 0.02
 """Seconds between two checks for events by the background thread, if the reactor is not `urgent`."""
+GRACE = 2e-3
+"""Seconds after a waiting thread's check for events during which the background thread leaves new ones to that thread.
+After a short gradient it checks again, and two threads that compete for the interpreter's lock would take longer."""
 
 
 class Owner(Protocol):
@@ -45,7 +48,7 @@ class Owner(Protocol):
 
 
 class Reactor:
-    """The loop of a process. With ``urgent``, the background thread handles frames as soon as they arrive, because
+    """The loop of a process. With ``urgent``, the background thread handles frames within `GRACE` seconds, because
     other processes wait for answers. Otherwise it looks for frames every `BACKGROUND_INTERVAL` seconds."""
 
     def __init__(self, urgent: bool = False) -> None:
@@ -61,6 +64,7 @@ class Reactor:
         self._timers: list[tuple[float, int, list[Callable[[], None]]]] = []
         self._serial = count()
         self._waiting = 0  # threads in `wait`, which run the loop
+        self._last_check = -math.inf  # when a thread in `wait` last checked for events
         self._thread: threading.Thread | None = None
         self._locked = _Locked(self)
         self._idle = _Idle(self.selector)
@@ -101,6 +105,7 @@ class Reactor:
                 if spin and hasattr(os, "sched_yield"):
                     os.sched_yield()
                 ready = self._select(seconds)
+                self._last_check = time.monotonic()
         finally:
             with self.lock:
                 self._flush()
@@ -213,8 +218,10 @@ class Reactor:
         try:
             while not self.closed:
                 with self.lock:
-                    due = self._next_deadline() - time.monotonic()
-                self._idle.wait(max(0.0, min(due, 1.0 if self.urgent or self._waiting else BACKGROUND_INTERVAL)))
+                    interval = 1.0 if self.urgent or self._waiting else BACKGROUND_INTERVAL
+                    until = min(self._next_deadline(), time.monotonic() + interval)
+                self._idle.wait(max(0.0, until - time.monotonic()))
+                self._defer(until)
                 if not self._waiting and not self.closed:
                     self.poll(0.0)
                     if self._waiting > 0:  # a thread waits now, and may not have seen these events
@@ -222,6 +229,14 @@ class Reactor:
         except BaseException as error:
             self.fail(error)
             self._wake_pipe.wake()
+
+    def _defer(self, until: float) -> None:
+        """Sleep while another thread keeps checking for events, at most until the time ``until``.
+
+        The limit lets timers run: a thread whose answers arrive while it busy-waits does not run them.
+        """
+        while (seconds := min(self._last_check + GRACE, until) - time.monotonic()) > 0:
+            time.sleep(seconds)
 
 
 class _Locked:
