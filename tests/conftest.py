@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import gzip
 import signal
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -30,6 +30,16 @@ COLLECTED: pytest.StashKey[list[pytest.Item]] = pytest.StashKey()
 
 SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "test_disaster.py"}
 """Files that run first, so that no pytest process is still busy with one of them when all others have finished."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Collect the tests without garbage collection, which would take a third of that time and free next to nothing."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

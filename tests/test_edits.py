@@ -288,7 +288,7 @@ def test_the_weights_that_the_script_of_a_late_peer_loads_are_not_used(
     start_run: Callable[..., Run], caplog: pytest.LogCaptureFixture
 ) -> None:
     """They may be those of an old checkpoint, from which a restarted script resumes."""
-    run = start_run(ob.methods.LocalSGD(ob.Local(ob.SGD(0.1)), period=1), 2, None)
+    run = start_run(ob.methods.LocalSGD(ob.Local(ob.SGD(0.1)), period=1), 1, None)  # does not wait for the second
     models = [net(), net()]
     first = ob.Replica(models[0], run.method, rendezvous=replace(run.rendezvous, worker=0))
     fill(models[0], 7.0)

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -100,17 +99,16 @@ def kill_worker(folder: Path, number: int) -> None:
     os.kill(int(wait_until(lambda: path.exists() and path.read_text(), f"the ID of worker {number}")), signal.SIGKILL)
 
 
-def wait_for_status(run: Any, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+def wait_for_status(run: Any, condition: Callable[[dict[str, Any]], bool]) -> None:
     """Poll the run's status until the condition holds for it."""
-    end = time.monotonic() + 120
-    while time.monotonic() < end:
+
+    def is_met() -> bool:
         try:
-            if condition(status := run.status()):
-                return dict(status)
+            return condition(run.status())
         except ray.exceptions.RayError:  # Ray is restarting the host's actor
-            pass
-        time.sleep(0.1)
-    raise TimeoutError(f"the run has not reached the awaited status within 120 s: {run.status()}")
+            return False
+
+    wait_until(is_met, "the awaited status of the run")
 
 
 def check_result(result: Any, workers: int) -> None:
