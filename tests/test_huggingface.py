@@ -15,6 +15,7 @@ from torch.utils.data import IterableDataset
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.passes import Pass
 
 transformers = pytest.importorskip("transformers")
 from offbeat.integrations.huggingface import distribute  # noqa: E402
@@ -186,6 +187,26 @@ def test_early_stopping_ends_the_run(serve: Serve, tmp_path: Path) -> None:
     assert late.state.global_step == 0
     run.join()
     assert ours.state.best_model_checkpoint is not None
+
+
+def test_a_returned_minibatch_does_not_advance_the_trainer_beyond_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first minibatch comes last in its epoch, as that of a crashed worker may. No later one is skipped for it."""
+    draw, drawn = Pass.draw, list[int]()
+
+    def draw_the_first_last(pass_: Pass, worker: int, count: int, reserved: int) -> Iterator[int]:
+        if not drawn:
+            pass_.next, pass_.retries = 1, [0]
+        for index in draw(pass_, worker, count, reserved):
+            drawn.append(index)
+            yield index
+
+    monkeypatch.setattr(Pass, "draw", draw_the_first_last)
+    ours = distribute(trainer(tmp_path), ob.methods.LocalSGD(period=1))
+    ours.train()
+    assert drawn == [*range(1, 13), 0, *range(13)]
+    assert ours.replica.passes.minibatches == ours.state.global_step == 26
 
 
 def test_a_trainer_resumes_from_its_checkpoint(tmp_path: Path) -> None:

@@ -285,13 +285,13 @@ class _RunFlow(DefaultFlowCallback):
     def _advance(self, step: int, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         """Set the trainer's ``global_step`` to the run's ``step``, and decide for all steps in between."""
         trainer, counted = self.trainer, state.global_step
-        step = max(step, counted)
+        step = max(step, self.last_step)  # less than `counted` after a minibatch that another worker has returned
         # both are shifted, so that mean losses and speeds count only the steps of this worker
         trainer._globalstep_last_logged += step - counted
         trainer._initial_global_step += step - counted
         for state.global_step in range(self.last_step + 1, step + 1):
             control = super().on_step_end(args, state, control, **kwargs)
-        self.last_step = step
+        state.global_step = self.last_step = step
         if (length := trainer._loader.length) is not None:
             state.epoch = step / length
         return control
