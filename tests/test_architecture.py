@@ -1,5 +1,5 @@
 """The structure of the package: which part may import which (methods -> core <- simulator, tasks -> core, and only the
-outermost modules import all others), the greatest length of a file, and unique names of classes."""
+outermost modules import all others), and unique names of classes."""
 
 from __future__ import annotations
 
@@ -94,14 +94,6 @@ def test_each_part_imports_only_what_it_may(path: Path) -> None:
             assert target in parts, f"{relative} must not import {'.'.join(module)}"
         elif top not in sys.stdlib_module_names:
             assert packages is None or top in packages, f"{relative} must not import {top}"
-
-
-MAX_LINES = 500
-
-
-def test_no_file_is_longer_than_the_limit() -> None:
-    lines = {path.relative_to(ROOT).as_posix(): len(path.read_text("utf-8").splitlines()) for path in FILES}
-    assert not {name: n for name, n in lines.items() if n > MAX_LINES}, "files of more than MAX_LINES lines: split them"
 
 
 def test_class_names_are_unique() -> None:

@@ -18,7 +18,7 @@ from ..names import read
 from ..runtime.buffers import RULES
 from ..runtime.driver import MAX_NONFINITE, Driver
 from ..runtime.entry import enter
-from ..runtime.layout import layout_of, plain_name
+from ..runtime.layout import module_hello, plain_name
 from ..runtime.protocol.leases import LeaseRequest
 from ..runtime.rank_group import RankGroup
 from ..runtime.rendezvous import Rendezvous
@@ -139,7 +139,7 @@ class Replica(Optimizer):
         self._parameter_guard = ParameterGuard(module, self.flat.tensors) if self.flat.whole else None
         shared = SharedState(module, buffers != "own", self.ranks.whole) if rendezvous.servers else None
         self._buffers = BufferPolicy(buffers, module, shared, rendezvous, self.ranks)
-        hello = {"layout": layout_of(module)} | ({} if default is None else {"default": repr(default)})
+        hello = module_hello(module) | ({} if default is None else {"default": repr(default)})
         show_by_default()
         self._guard = ExitGuard(WORKER)
         try:

@@ -36,7 +36,7 @@ from .archive import Archive
 from .evaluation import Evaluator
 from .io.network import ProcessNetwork
 from .meter import Meter
-from .parts import MODEL, file_content
+from .parts import model_content, write_model
 from .protocol.admission import Refusal
 from .protocol.config import RunConfig
 from .protocol.coordinator import CoordinatorMachine
@@ -298,16 +298,14 @@ class Host(Actor):
     def _write_last(self, watch: Callable[[], None]) -> bool:
         """Write the last snapshot and the model, with retries for a while. Returns whether both are written."""
         saved, reporter = False, WriteReporter("the model", self.folder, self.log)
-        if self.machine.model_state.large:
-            self.log.warning(
-                "the model is written without its frozen parameters and buffers, which are too large to be sent"
-            )
+        if omission := self.machine.model_state.omission:
+            self.log.warning(omission)
         self.ending = "writing the model"
         began = time.monotonic()
         while True:
             saved = saved or self.save()
             try:
-                snapshot.write_whole(self.folder / MODEL, self.model())
+                write_model(self.folder, self.x(), self.machine.admission, self.machine.model_state, self.log)
                 reporter.succeeded()
                 if saved:
                     return True
@@ -350,10 +348,8 @@ class Host(Actor):
             return self.machine.x()
 
     def model(self) -> dict[str, Any]:
-        """The content of the file `MODEL`: the model that would be shipped now, or this host's part of it."""
-        admission = self.machine.admission
-        fragments = admission.model_fragments() if admission.whole else None
-        return file_content(self.x().detach(), admission.layout, self.machine.model_state, fragments)
+        """The content of the file ``model.pt``: the model that would be shipped now, or this host's part of it."""
+        return model_content(self.x(), self.machine.admission, self.machine.model_state)
 
     def save(self) -> bool:
         """Write a snapshot while the run goes on: states are never changed in place. Returns whether it is written."""

@@ -8,6 +8,7 @@ from torch import nn
 
 from ..core.problem import Problem, shapes_of
 from ..tasks.flat import local
+from .protocol.description import ModelDescription
 from .protocol.model import Layout, ParameterEntry
 
 WRAPPERS = {
@@ -37,6 +38,12 @@ def layout_of(model: nn.Module) -> Layout:
     """The layout of the model's trainable parameters, named by `plain_name`. Shards have shapes of their own."""
     named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     return [ParameterEntry(plain_name(model, name), tuple(local(p).shape)) for name, p in named]
+
+
+def module_hello(model: nn.Module) -> dict[str, Any]:
+    """The fields of `frames.Hello` that describe a script's model."""
+    dtypes = [str(p.dtype) for p in model.parameters() if p.requires_grad]
+    return {"layout": layout_of(model), "description": ModelDescription(dtypes)}
 
 
 def task_hello(problem: Problem) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ from torch import Tensor
 
 from ..core.fragments import Fragments
 from . import snapshot
+from .protocol.admission import Admission
 from .protocol.model import Layout, ParameterEntry
 from .protocol.model_state import ModelState
 
@@ -39,6 +41,16 @@ def file_content(x: Tensor, layout: Layout, state: ModelState, fragments: Fragme
     entries, rest = [tuple(entry) for entry in layout], ModelState(state.account, state.data | state.changed).content()
     pieces = fragments and [[tuple(piece) for piece in pieces] for pieces in fragments.pieces]
     return {"part": {"x": x, "fragments": pieces, "layout": entries, "state": rest}}
+
+
+def model_content(x: Tensor, admission: Admission, state: ModelState) -> dict[str, Any]:
+    """The `file_content` of a host with the parameters ``x``."""
+    return file_content(x, admission.layout, state, admission.model_fragments() if admission.whole else None)
+
+
+def write_model(folder: Path, x: Tensor, admission: Admission, state: ModelState, log: logging.Logger) -> None:
+    """Write the files of the model with the parameters ``x``, or of this host's part. Raises ``OSError``."""
+    snapshot.write_whole(folder / MODEL, model_content(x, admission, state))
 
 
 def unite_parts(parts: Sequence[dict[str, Any]]) -> dict[str, Tensor]:

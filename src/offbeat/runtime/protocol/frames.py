@@ -23,6 +23,7 @@ import msgspec
 from msgspec import Meta
 
 from ...trace import Load
+from .description import ModelDescription
 from .fields import Count, Endpoint, Members, Short
 from .leases import Grant, Lease, LeaseRequest
 from .model import ParameterEntry, StateAccount
@@ -78,6 +79,8 @@ class Hello(Frame, tag=1):
     """Where a peer accepts connections of others: HOST:PORT or tls://HOST:PORT. Empty: the process is no peer."""
     endpoint: Endpoint | None = None
     """How a peer can take averages in a process group; None: only by `AveragePart`."""
+    description: ModelDescription = ModelDescription()
+    """What the host needs beside ``layout`` to write the model's files."""
 
 
 class Refused(Frame, tag=2):

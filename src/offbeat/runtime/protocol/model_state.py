@@ -45,6 +45,12 @@ class ModelState:
         """Whether they are too large to be sent: see `LIMIT`."""
         return sum(entry.bytes for entry in self.entries) > LIMIT
 
+    @property
+    def omission(self) -> str:
+        """A warning that names what `state_dict` leaves out; empty if it is complete."""
+        text = "the model is written without its frozen parameters and buffers, which are too large to be sent"
+        return text if self.large else ""
+
     def agree(self, account: StateAccount) -> tuple[list[int], list[int]]:
         """Compare the account of a worker that joins with the run's. Returns the indices of the entries that the worker
         must send, and of those that it receives. Raises ``ValueError`` if it has another model, or if entries differ
