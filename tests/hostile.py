@@ -28,7 +28,7 @@ EXAMPLES = (
     f.Progress([1.0]), f.Push(0, 1), f.Reply(1, 1), f.AskLeases(LeaseRequest(minibatches=1)), f.LeaseAnswer(Grant()), f.AskBuffers(0, "average", [0]),
     f.BufferAnswer([0]), f.Leaving(True), PEER, f.Enter(1), f.Entered(1), f.PeerList([PEER]), f.Donor(1, 1), f.DonorLost(1, 1),
     f.Newcomers([(1, 1)]), f.BeginRound(1), f.Proceed(2, [0, 1]), f.AskAverage(1, 0, [0, 1]), f.Group(1, [0, 1]), f.GroupLeft(1, 1, 0, [0, 1]), f.Averaged(1, 0), f.MayLeave(),
-    f.PeerHello(1, 1), f.PeerWelcome(1, 1), f.PeerMessage(1, 0), f.FirstState(1, 0), f.Inherit(1), f.PeerVisit(1), f.Accepted(1), f.Declined(1), f.Answer(1),
+    f.PeerHello(1, 1), f.PeerWelcome(1, 1), f.PeerMessage(1, 0), f.FirstState(1, 0), f.Inherit(1), f.PeerVisit(1), f.Accepted(1), f.Declined(1), f.Answer(1), f.Settled(1),
     f.AveragePart(1, 0), f.PartsLost(), f.AskMean(1, 0, 0), f.Mean(1, "a", [0, 1]), f.SharedMemory((8, 8), 1),
 )  # fmt: skip
 """One valid frame of each kind."""

@@ -81,6 +81,9 @@ class Hello(Frame, tag=1):
     """How a peer can take averages in a process group; None: only by `AveragePart`."""
     description: ModelDescription = ModelDescription()
     """What the host needs beside ``layout`` to write the model's files."""
+    blocks: list[int] = []
+    """The digests of the blocks of the trainable parameters that the worker has. The host leaves equal ones out of the
+    first model that it sends."""
 
 
 class Refused(Frame, tag=2):
@@ -440,7 +443,13 @@ class Answer(Frame, tag=37):
     number: Count
 
 
-class AveragePart(Frame, tag=38):
+class Settled(Frame, tag=38):
+    """Visitor to the visited peer: the answer to this `PeerVisit` has arrived, and need not be kept."""
+
+    number: Count
+
+
+class AveragePart(Frame, tag=39):
     """Member of a group to another one: a contribution to an average. Payload: some or all elements of one vector."""
 
     group: Count
@@ -449,11 +458,11 @@ class AveragePart(Frame, tag=38):
     """The number of parts that the sender has sent to each other member of this group before."""
 
 
-class PartsLost(Frame, tag=39):
+class PartsLost(Frame, tag=40):
     """Peer to peer, after a broken connection: an `AveragePart` may be lost, so their groups are no longer valid."""
 
 
-class AskMean(Frame, tag=40):
+class AskMean(Frame, tag=41):
     """Member of an average to a peer that has it: requests the average. Answer: `Mean` or `Declined`."""
 
     number: Count
@@ -461,7 +470,7 @@ class AskMean(Frame, tag=40):
     index: Count
 
 
-class Mean(Frame, tag=41):
+class Mean(Frame, tag=42):
     """Peer to peer: the answer to `AskMean`. Payload: the average."""
 
     number: Count
@@ -474,7 +483,7 @@ class Mean(Frame, tag=41):
 # connections
 
 
-class SharedMemory(Frame, tag=42):
+class SharedMemory(Frame, tag=43):
     """Accepting end to dialling end: payloads may use shared memory, whose file descriptor comes with this frame."""
 
     sizes: tuple[Count, Count]
