@@ -1,0 +1,125 @@
+"""Programs for earlier releases give the results that they gave, and what these releases stored opens. `promises.py`
+describes the folders."""
+
+from __future__ import annotations
+
+import json
+import re
+import runpy
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from crew import Processes
+from promises import RELEASES, Stored, public_names, stored_by
+from torch import Tensor
+
+import offbeat as ob
+from offbeat import cli
+from offbeat.experiment import Comparison, rerun
+from offbeat.names import read
+
+STORED = [stored for release in RELEASES for stored in stored_by(release)]
+PROGRAMS = [program for release in RELEASES for program in sorted(release.glob("programs/*.py"))]
+LAUNCHED = [stored for stored in STORED if stored.command[0] == "launch"]
+OF_SCRIPTS = [stored for stored in LAUNCHED if "--task" not in stored.command]
+OF_TASKS = [stored for stored in LAUNCHED if "--task" in stored.command]
+
+
+def copy_of(stored: Stored, folder: Path) -> Path:
+    """Copy a stored run and its script into ``folder``. Returns the run's folder."""
+    shutil.copy(stored.release / "train.py", folder)
+    return Path(shutil.copytree(stored.folder, folder / "run"))
+
+
+def resume(processes: Processes, stored: Stored, words: tuple[str, ...]) -> Path:
+    """Resume a copy of a stored run whose model is deleted. Returns its folder."""
+    run = copy_of(stored, processes.folder)
+    (run / "model.pt").unlink()
+    process = processes.offbeat(*stored.words("--resume", *words))
+    assert processes.wait(process) == 0, processes.output(process)
+    return run
+
+
+def load(path: Path) -> dict[str, Tensor]:
+    model: dict[str, Tensor] = torch.load(path, weights_only=True)
+    return model
+
+
+def joined(model: dict[str, Tensor]) -> Tensor:
+    return torch.cat([t.reshape(-1).double() for t in model.values()])
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_no_name_argument_or_flag_is_gone(release: Path) -> None:
+    promised = set((release / "names.txt").read_text("utf-8").splitlines())
+    assert {"ob.Replica(0: model)", "ob.methods.DiLoCo(period=)", "offbeat launch --workers"} <= promised
+    assert sorted(promised - public_names()) == []
+
+
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parts[-3]}-{path.stem}")
+def test_a_program_prints_what_it_printed(program: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    runpy.run_path(str(program), run_name="__main__")
+    assert capsys.readouterr().out == program.with_suffix(".txt").read_text("utf-8")
+
+
+@pytest.mark.parametrize("stored", OF_SCRIPTS, ids=str)
+def test_the_last_snapshot_gives_the_stored_model(stored: Stored, processes: Processes) -> None:
+    run = resume(processes, stored, stored.first)
+    assert len(ob.Trace.read(run / "trace.jsonl")) == len(ob.Trace.read(stored.folder / "trace.jsonl"))
+    now, then = load(run / "model.pt"), load(stored.folder / "model.pt")
+    assert list(now) == list(then)
+    trained = [name for name in then if not re.search("running_|num_batches", name)]  # snapshots hold no statistics
+    torch.testing.assert_close({n: now[n] for n in trained}, {n: then[n] for n in trained}, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("stored", OF_SCRIPTS, ids=str)
+def test_the_run_of_a_script_goes_on_as_it_did_in_its_release(stored: Stored, processes: Processes) -> None:
+    run = resume(processes, stored, stored.then)
+    assert len(ob.Trace.read(run / "trace.jsonl")) == stored.gradients
+    now, then, before = load(run / "model.pt"), load(stored.resumed), load(stored.folder / "model.pt")
+    assert [(n, t.dtype, t.shape) for n, t in now.items()] == [(n, t.dtype, t.shape) for n, t in then.items()]
+    assert stored.tolerance is not None
+    assert (joined(now) - joined(then)).norm() < stored.tolerance * (joined(then) - joined(before)).norm()
+
+
+@pytest.mark.parametrize("stored", OF_TASKS, ids=str)
+def test_the_run_of_a_task_is_replayed_and_resumed(stored: Stored, processes: Processes) -> None:
+    """The second replay is of a trace that the release has begun and today's code has continued. Peers resume
+    from a model that the trace does not have, so their runs have no second replay."""
+    run = resume(processes, stored, stored.then)
+    trace = ob.Trace.read(run / "trace.jsonl")
+    assert len(trace) == stored.gradients
+    for folder in (stored.folder, run)[: 1 + isinstance(read(trace.header["method"]), ob.ServerMethod)]:
+        replayed = rerun(ob.Trace.read(folder / "trace.jsonl")).x
+        torch.testing.assert_close(replayed, joined(load(folder / "model.pt")), rtol=1e-9, atol=0)
+
+
+@pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "simulate"], ids=str)
+def test_a_simulated_run_is_repeated(stored: Stored) -> None:
+    figures = json.loads((stored.folder / "summary.json").read_text("utf-8"))["figures"]
+    summary = rerun(ob.Trace.read(stored.folder / "trace.jsonl")).summary()
+    assert {name: summary[name] for name in figures} == pytest.approx(figures, rel=1e-9)
+    assert cli.main(["replay", str(stored.folder)]) == 0
+
+
+@pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "compare"], ids=str)
+def test_the_runs_of_a_comparison_are_repeated(stored: Stored) -> None:
+    cells = Comparison.read(stored.folder).cells
+    assert cells
+    for cell in cells:
+        assert rerun(cell.trace).figures["loss"] == pytest.approx(cell.figures["loss"], rel=1e-9)
+
+
+@pytest.mark.parametrize("stored", [s for s in STORED if s.name in ("diloco", "simulated", "compared")], ids=str)
+def test_a_stored_folder_gets_its_page(stored: Stored, tmp_path: Path) -> None:
+    run = copy_of(stored, tmp_path)
+    assert cli.main(["report", str(run)]) == 0
+    assert "<img" in (run / "index.html").read_text("utf-8")
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_no_stored_file_names_a_folder_of_the_machine_that_made_it(release: Path) -> None:
+    files = [path for path in release.rglob("*") if path.is_file() and path.suffix != ".pyc"]
+    assert [path for path in files if re.search(rb"/(tmp|home|root|work|Users|usr|opt)/", path.read_bytes())] == []
