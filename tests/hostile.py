@@ -24,7 +24,8 @@ TEXTS = ["", "7", "DanaZero()", "__import__('os').mkdir('mine')", "(" * 50, "\0"
 
 PEER = f.PeerInfo(1, 1, "10.0.0.1:1", 0, "in")
 EXAMPLES = (
-    f.Heartbeat(), f.Hello("it", 5, 1), f.Refused("ASGD()", "kind"), f.Welcome(0, 1, "ASGD()", 0, 1, 1.0, 9.0, True), f.StateTensor(0), f.Model(1), f.AskModel(),
+    f.Heartbeat(), f.Hello("it", 5, 1), f.Refused("ASGD()", "kind"), f.Welcome(0, 1, "ASGD()", 0, 1, 1.0, 9.0, True), f.StateTensor(0), f.StateTaken(), f.AskState([0]), f.OfferState(1),
+    f.Model(1), f.AskModel(),
     f.Progress([1.0]), f.Push(0, 1), f.Reply(1, 1), f.AskLeases(LeaseRequest(minibatches=1)), f.LeaseAnswer(Grant()), f.AskBuffers(0, "average", [0]),
     f.BufferAnswer([0]), f.Leaving(True), PEER, f.Enter(1), f.Entered(1), f.PeerList([PEER]), f.Donor(1, 1), f.DonorLost(1, 1),
     f.Newcomers([(1, 1)]), f.BeginRound(1), f.Proceed(2, [0, 1]), f.AskAverage(1, 0, [0, 1]), f.Group(1, [0, 1]), f.GroupLeft(1, 1, 0, [0, 1]), f.Averaged(1, 0), f.MayLeave(),

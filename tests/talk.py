@@ -15,6 +15,7 @@ from offbeat.names import read
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
+from offbeat.runtime.protocol.digests import parts
 from offbeat.runtime.protocol.events import (
     Close,
     Closed,
@@ -154,7 +155,8 @@ class HostHarness:
         welcome, _ = self.expect(link, f.Welcome)
         data = list(entries)
         for k in welcome.requested:
-            self.send(link, f.StateTensor(k), data[k])
+            for offset, part in parts(data[k]):
+                self.send(link, f.StateTensor(k, offset=offset), part)
         if welcome.first:
             self.send(link, f.Model(), Form.of(x).pack(x))
         return welcome

@@ -16,8 +16,9 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.digests import as_bytes
 from offbeat.runtime.protocol.model import StateAccount, StateEntry
-from offbeat.runtime.protocol.model_state import as_bytes, average
+from offbeat.runtime.protocol.model_state import average
 
 __all__ = ["start_run"]
 Serve = Callable[..., ServerThread]

@@ -9,15 +9,17 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from crew import ServerThread, wait_until
+from hostile import FakeNetwork
 from talk import HostHarness
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat.names import read
+from offbeat.runtime.joining import HostLink, agree_on_terms
 from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol import model_state
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.digests import BLOCK, PART, as_bytes, digest, digest_and_sum, parts
 from offbeat.runtime.protocol.model import StateAccount, StateEntry
-from offbeat.runtime.protocol.model_state import BLOCK, ModelState, digest
 from offbeat.runtime.rank_group import RankGroup
 from offbeat.runtime.shared_state import SharedState
 
@@ -86,6 +88,38 @@ def test_a_digest_does_not_depend_on_the_memory_format() -> None:
     assert digest(t.t()) == digest(t.t().contiguous()) != digest(t)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_a_digest_tells_a_tensor_from_its_negative(dtype: torch.dtype) -> None:
+    """Flipped signs cancel out in a weighted sum of words, which is why that is no digest."""
+    t = torch.arange(1.0, 9.0, dtype=dtype)
+    other = t.clone()
+    other[[1, 3]] *= -1
+    assert digest_and_sum(t)[1] == digest_and_sum(other)[1]
+    assert digest(t) != digest(other)
+
+
+@pytest.mark.parametrize(
+    "view",
+    [
+        lambda t: t,
+        lambda t: t.permute(2, 0, 1),
+        lambda t: t.transpose(1, 2),
+        lambda t: t.flatten()[1:],
+        lambda t: t.flatten()[::2],
+        lambda t: t[:1, :1, :1].expand(3, 400, 500),
+        lambda t: t[0, :1, 0],
+    ],
+)
+def test_the_parts_of_a_tensor_are_its_bytes_and_hold_no_copy_of_it(view: Callable[[Tensor], Tensor]) -> None:
+    t = view(torch.randn(2, 701, 499))
+    found = list(parts(t))
+    assert [offset for offset, _ in found] == list(range(0, t.nbytes, PART))
+    assert torch.equal(torch.cat([part for _, part in found]), as_bytes(t))
+    for _, part in found:
+        memory = part.untyped_storage()
+        assert memory.data_ptr() == t.untyped_storage().data_ptr() or memory.nbytes() <= PART
+
+
 # the state at a host, and workers that join
 
 
@@ -93,18 +127,14 @@ class HostState:
     """A host's copy of the frozen parameters and buffers, and the workers that join."""
 
     def __init__(self) -> None:
-        self.state = ModelState()
+        self.network = FakeNetwork(HostHarness(SERVER))
 
-    def join(self, model: nn.Module, whole: bool = True, buffers: bool = True) -> SharedState:
-        shared = SharedState(model, buffers, whole)
-        hello = f.decode(f.encode(f.Hello("", 1, 1, state=shared.account())))
-        assert isinstance(hello, f.Hello)
-        assert hello.state.valid
-        requested, shared.received = self.state.agree(hello.state)
-        for k in requested:
-            self.state.store(f.StateTensor(k), shared.bytes_of(k), "the worker")
-        for k in shared.received:
-            shared.put(k, self.state.data[k])
+    def join(self, model: nn.Module, buffers: bool = True) -> SharedState:
+        shared, host = SharedState(model, buffers), HostLink(self.network, "10.0.0.1:1", "the server")
+        if agree_on_terms(host, f.Hello(str(len(self.network.host.sent)), 2, 0), read, shared).first:
+            host.send(f.Model(), torch.zeros(8, dtype=torch.uint8))
+        host.max_payload = 8
+        host.receive(f.Reply, "its first reply", 8)
         shared.joined(RankGroup())
         return shared
 
@@ -131,19 +161,6 @@ def test_a_model_whose_state_has_other_shapes_or_names_is_refused() -> None:
         host.join(other)
     with pytest.raises(ValueError, match=r"is none in the worker's model and buffer mask"):
         host.join(nn.Linear(3, 1))
-
-
-@pytest.mark.parametrize("large", [True, False])
-def test_state_that_is_not_sent_must_be_equal(large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """State above the size limit is not sent, and neither is that of workers whose ranks have a part of it each."""
-    monkeypatch.setattr(model_state, "LIMIT", 100 if large else 1 << 30)
-    host = HostState()
-    host.join(Net(1), whole=large)
-    host.join(Net(1), whole=large)
-    with pytest.raises(ValueError, match=r"buffer mask \[7\] of bool differs .*\(6 of 11 do\)"):
-        host.join(Net(2), whole=large)
-    assert host.state.large == large
-    assert not host.state.data
 
 
 def test_a_worker_can_keep_its_own_buffers() -> None:
@@ -193,6 +210,8 @@ def test_a_first_worker_whose_state_does_not_match_its_digest_is_refused() -> No
     "account",
     [
         StateAccount([StateEntry("a", (1,), "torch.float32", True)], [], []),
+        StateAccount([StateEntry("a", (1,), "torch.int8", True)], [], [1], sums=[1, 2]),
+        StateAccount([StateEntry("a", (1,), "torch.int8", True)], [], [None], earlier=[1, 2]),
         StateAccount([StateEntry("a", (-1,), "torch.int8", True)], [], [1]),
         StateAccount([StateEntry("a", (1,), "torch.float31", True)], [], [1]),
     ],

@@ -14,9 +14,13 @@ import torch
 from . import snapshot
 from .protocol.model_state import ModelState
 from .trace_writer import TraceWriter, WriteReporter, gradients_after, intact_length
+from .vault import FileVault
 
 STATE = "shared-state.pt"
-"""The file, in the folder of the snapshots, with the first worker's frozen parameters and buffers."""
+"""The file, in the folder of the snapshots, with the digests of the run's frozen parameters and buffers, and the small
+ones themselves."""
+FROZEN = "frozen"
+"""The folder, beside that of the snapshots, with the large ones that the host has."""
 
 
 class Archive:
@@ -31,7 +35,8 @@ class Archive:
         self.writing = threading.RLock()
         """Held while files are written. A disk may block, so the network's lock must not be held when it is taken."""
         self.reporter = WriteReporter("a snapshot", folder, log)
-        self._state_written = False
+        self.vault = FileVault(folder / FROZEN)
+        self._state_written: tuple[list[int], list[int], list[int]] | None = None  # the `_summary` of that file
 
     def open(self, size: int, header: dict[str, Any]) -> tuple[int, float]:
         """Open the trace, and drop what follows its first ``size`` bytes. An empty trace gets the ``header``.
@@ -74,18 +79,24 @@ class Archive:
         return found
 
     def _write_state(self, state: ModelState) -> None:
-        """Write the first worker's frozen parameters and buffers, once."""
-        if state.account is not None and state.entries and not self._state_written:
+        """Write the run's frozen parameters and buffers, unless the file has all that the host has."""
+        if not state.entries:
+            return
+        content, written = state.content(), self._state_written
+        if _summary(content) != written:
+            self.vault.sync(set(content["vault"]).difference(written[1] if written else ()))
             self.snapshots.mkdir(parents=True, exist_ok=True)
-            snapshot.write_whole(self.snapshots / STATE, state.content())
-            self._state_written = True
+            snapshot.write_whole(self.snapshots / STATE, content)
+            self._state_written = _summary(content)
 
     def read_state(self) -> ModelState:
         """The state that `_write_state` has written. If there is none, an empty one, so that the next worker sends its
         own."""
         try:
-            state = ModelState.restored(torch.load(self.snapshots / STATE, weights_only=True))
-            self._state_written = True
+            content = torch.load(self.snapshots / STATE, weights_only=True)
+            state = ModelState.restored(content)
+            self._map_vault(state, content.get("vault", []))
+            self._state_written = _summary(state.content())
             return state
         except FileNotFoundError:
             pass
@@ -95,3 +106,23 @@ class Archive:
                 "parameters of the next worker are used"
             )
         return ModelState()
+
+    def _map_vault(self, state: ModelState, numbers: list[int]) -> None:
+        """Give ``state`` the entries that the vault had when the state was written."""
+        errors = []
+        for k in numbers:
+            try:
+                state.data[k] = self.vault.mapped(k, state.entries[k].bytes)
+                state.in_vault.add(k)
+            except OSError as error:
+                errors.append(error)
+        if errors:
+            self.log.warning(
+                f"{len(errors)} of the files in {self.vault.folder} cannot be read ({errors[0]}): these frozen "
+                "parameters must come from a worker that has them"
+            )
+
+
+def _summary(content: dict[str, Any]) -> tuple[list[int], list[int], list[int]]:
+    """What can change in a `ModelState.content`: the entries with data, those in the vault, and those with sums."""
+    return list(content["data"]), content["vault"], list(content["sums"])

@@ -12,10 +12,11 @@ from ..log import WORKER
 from .errors import LinkLost
 from .joining import connected
 from .protocol import frames as f
+from .protocol.digests import parts
 from .protocol.model import STATE_DTYPES
-from .protocol.model_state import digest
 from .rendezvous import Rendezvous
 from .shared_state import SharedState
+from .state_sending import receive_entries
 
 if TYPE_CHECKING:
     from .rank_group import RankGroup
@@ -51,7 +52,7 @@ class Buffers:
         shared = self.shared
         for k, entry in enumerate(shared.entries):
             eligible = entry.buffer and (self.rule == "first" or STATE_DTYPES[entry.dtype].is_floating_point)
-            if eligible and k not in self._changed and digest(shared.bytes_of(k)) != shared.digests[k]:
+            if eligible and k not in self._changed and shared.has_changed(k):
                 self._changed.add(k)
         if not self._changed:
             return []
@@ -60,9 +61,8 @@ class Buffers:
             host.entry_sizes = [entry.bytes for entry in shared.entries]
             host.send(f.AskBuffers(worker, self.rule, changed))
             for k in changed:
-                host.send(f.StateTensor(k), shared.bytes_of(k))
+                for offset, part in parts(shared.bytes_of(k)):
+                    host.send(f.StateTensor(k, offset=offset), part)
             replaced = host.receive(f.BufferAnswer, "the buffers of all workers")[0].entries
-            for _ in replaced:
-                frame, data = host.receive(f.StateTensor, "a buffer")
-                shared.put(frame.number, data)
+            receive_entries(host, shared, replaced, confirm=False)
         return replaced

@@ -5,25 +5,32 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, TypeVar
 
 from torch import Tensor
 
 from ..formats import OtherVersion
 from .errors import LinkLost, MessageRejected, NumberTaken
-from .io.network import ProcessNetwork
+from .io.network import TLS, ProcessNetwork
 from .protocol import frames as f
 from .protocol.admission import OtherKind
+from .protocol.digests import offsets, part_size
 from .protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
+from .protocol.model import StateAccount
 from .rendezvous import Address, Rendezvous, resolve
 from .shared_state import SharedState
+from .state_sending import lend, receive_entries, send_entries
 
 T = TypeVar("T")
 F = TypeVar("F", bound=f.Frame)
 MAX_QUEUED = 8
 """The most frames, beside frozen parameters and buffers, that may wait for `HostLink.receive`."""
+MAX_LOANS = 4
+"""The most `AskState` frames that a worker answers at once. A host asks again only if it has given up an answer."""
 
 
 class HostLink:
@@ -40,6 +47,7 @@ class HostLink:
         """
         address = resolve(server)
         self.network, self.name = network, f"{name} at {address}"
+        self.address, self.title = address, name
         self.link: Any = None
         self.frames: deque[tuple[f.Frame, Tensor]] = deque()
         self.lost: Closed | None = None
@@ -47,6 +55,9 @@ class HostLink:
         self.deadline, self.last_received = math.inf, network.now()
         self.max_payload = 0  # bytes of the largest payload that is accepted in a `Reply` or `Model`
         self.entry_sizes: list[int] = []  # bytes of each frozen parameter and buffer of the model
+        self.shared: SharedState | None = None  # the entries that the host may ask for
+        self.incarnation = 0  # from the host's `Welcome`; 0 before it
+        self.loans: list[threading.Thread] = []  # each answers an `AskState`
         network.dial(address, name, self)
         network.wait(lambda: self.link is not None or self.lost is not None)
         if self.link is None:
@@ -61,7 +72,11 @@ class HostLink:
                 self.network.owners.append(self)
             case Received(_, frame, payload):
                 self.last_received = now
-                if not isinstance(frame, f.Heartbeat):
+                if isinstance(frame, f.Welcome):  # an `AskState` may follow before `receive` takes this frame
+                    self.incarnation = frame.incarnation
+                if isinstance(frame, f.AskState):
+                    self.lend(frame)
+                elif not isinstance(frame, f.Heartbeat):
                     self.frames.append((frame, payload.clone() if isinstance(frame, f.StateTensor) else payload))
             case PartReceived():
                 self.last_received = now
@@ -80,13 +95,31 @@ class HostLink:
         if isinstance(frame, f.SharedMemory):
             length, allowed = max(frame.sizes), self.max_payload if frame.places == 1 else -1
         elif isinstance(frame, f.StateTensor):
-            allowed = self.entry_sizes[frame.number] if frame.number < len(self.entry_sizes) else -1
-        if len(self.frames) > len(self.entry_sizes) + MAX_QUEUED:
+            size = self.entry_sizes[frame.number] if frame.number < len(self.entry_sizes) else -1
+            allowed = part_size(size, frame.offset) if frame.offset in offsets(size) else -1
+        elif isinstance(frame, f.AskState):
+            self._admit_request(frame)
+        beyond = len(self.frames) - MAX_QUEUED
+        if beyond > len(self.entry_sizes) and beyond > sum(len(offsets(size)) for size in self.entry_sizes):
             raise f.Corrupt(f"{self.name} sends more frames than are due")
         if length > allowed or (isinstance(frame, f.StateTensor) and length < allowed):
             raise f.Corrupt(
                 f"{self.name} sends {type(frame).__name__} with {length:,} bytes, where {allowed:,} are due"
             )
+
+    def _admit_request(self, ask: f.AskState) -> None:
+        """Raise `Corrupt` unless the host may ask for these entries now."""
+        self.loans = [thread for thread in self.loans if thread.is_alive()]
+        account = StateAccount() if self.shared is None else self.shared.account()
+        large = set(range(len(account.entries))) - account.small
+        if not (self.incarnation and ask.entries and set(ask.entries) <= large and len(self.loans) < MAX_LOANS):
+            raise f.Corrupt(f"{self.name} sends an AskState that is not due")
+
+    def lend(self, ask: f.AskState) -> None:
+        """Begin to send the entries that the host asks for, while the worker goes on."""
+        assert self.shared is not None
+        connect = partial(_connected, self.address, self.network.token, self.title, self.timeout)
+        self.loans.append(lend(connect, self.incarnation, self.shared, ask.entries))
 
     def start_heartbeats(self, welcome: f.Welcome) -> None:
         """Send heartbeats from now on. ``welcome`` says how often, and for how long the host may be silent."""
@@ -99,6 +132,12 @@ class HostLink:
         self.beat, self.timeout = 1.0, timeout
         self.deadline = self.last_received = self.network.now()
         self.network.wait(lambda: self.lost is not None)
+
+    def wait_for_close(self) -> None:
+        """Wait until the host disconnects, or is silent for too long. Raises its refusal, if it sends one."""
+        self.network.wait(self.readable)
+        if self.frames:
+            self._next("")
 
     def send(self, frame: f.Frame, payload: Tensor | None = None) -> None:
         """Send a frame."""
@@ -162,23 +201,46 @@ class HostLink:
             self.lost = self.lost or Closed(self.link, f"the connection to {self.name} is closed")
 
     def hand_over(self, owner: Any) -> None:
-        """Make ``owner`` the owner of the connection. It also gets the frames that are queued here."""
+        """Make ``owner`` the owner of the connection. It also gets the frames that are queued here, but no `AskState`."""
         with self.network.locked():
             self.network.owners.remove(self)
-            self.link.owner = owner
+            self.link.owner = _HandedOver(self, owner) if self.entry_sizes else owner
             for frame, payload in self.frames:
                 owner.handle(Received(self.link, frame, payload))
             if self.lost is not None:
                 owner.handle(self.lost)
 
 
-@contextlib.contextmanager
-def connected(run: Rendezvous, name: str, timeout: float) -> Iterator[HostLink]:
+class _HandedOver:
+    """The owner of a connection that ``host`` has handed over to ``owner``. It leaves `AskState` to ``host``."""
+
+    def __init__(self, host: HostLink, owner: Any) -> None:
+        self._host, self._owner = host, owner
+
+    def handle(self, event: Event) -> None:
+        if isinstance(event, Received) and isinstance(event.frame, f.AskState):
+            self._host.lend(event.frame)
+        else:
+            self._owner.handle(event)
+
+    def admit(self, link: Link, frame: f.Frame, length: int) -> Any:
+        return (self._host if isinstance(frame, f.AskState) else self._owner).admit(link, frame, length)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._owner, name)
+
+
+def connected(run: Rendezvous, name: str, timeout: float) -> contextlib.AbstractContextManager[HostLink]:
     """A further connection to the first host of ``run``, for the time of a ``with`` block. See `HostLink` for ``name``
     and exceptions."""
-    network = ProcessNetwork(run.token, timeout)
+    return _connected(run.servers[0], run.token, name, timeout)
+
+
+@contextlib.contextmanager
+def _connected(server: Address, token: str, name: str, timeout: float) -> Iterator[HostLink]:
+    network = ProcessNetwork(token, timeout)
     try:
-        host = HostLink(network, run.servers[0], name)
+        host = HostLink(network, server, name)
         yield host
         host.close()
     finally:
@@ -205,8 +267,8 @@ def agree_on_terms(
     method is of another kind than the worker supports.
     """
     if shared is not None:
-        hello.state = shared.account()
-        host.entry_sizes = [entry.bytes for entry in shared.entries]
+        hello.state, hello.loopback = shared.account(), _is_loopback(host.address)
+        host.shared, host.entry_sizes = shared, [entry.bytes for entry in shared.entries]
     host.send(hello)
     host.network.wait(lambda: bool(host.frames) or host.lost is not None)
     if host.frames and isinstance(frame := host.frames[0][0], f.Refused) and frame.code == "kind":
@@ -217,15 +279,17 @@ def agree_on_terms(
     if not requested | offered <= set(range(len(host.entry_sizes))):
         raise f.Corrupt(f"{host.name} requests or offers entries that the model does not have")
     if shared is not None:
-        for k in sorted(requested):
-            host.send(f.StateTensor(k), shared.bytes_of(k))
-        shared.received = []
-        while offered:
-            entry, data = host.receive(f.StateTensor, "frozen parameters and buffers")
-            offered.discard(entry.number)
-            shared.put(entry.number, data)
-            shared.received.append(entry.number)
+        send_entries(host, shared, sorted(requested))
+        try:
+            receive_entries(host, shared, welcome.provided, confirm=True)
+        finally:  # so that the next attempt gets only what is still missing
+            shared.note_received(welcome.provided)
     return welcome
+
+
+def _is_loopback(address: str) -> bool:
+    """Whether ``address``, HOST:PORT or tls://HOST:PORT, is one by which a machine reaches itself."""
+    return address.removeprefix(TLS).startswith(("127.", "localhost:", "[::1]:"))
 
 
 def join_with_retries(

@@ -84,6 +84,8 @@ class Hello(Frame, tag=1):
     blocks: list[int] = []
     """The digests of the blocks of the trainable parameters that the worker has. The host leaves equal ones out of the
     first model that it sends."""
+    loopback: bool = False
+    """Whether the worker has dialled a loopback address, so that it is probably on the host's machine."""
 
 
 class Refused(Frame, tag=2):
@@ -124,7 +126,7 @@ class Welcome(Frame, tag=3):
     requested: list[Count] = []
     """The frozen parameters and buffers that the worker must send, as indices into its `StateAccount.entries`."""
     provided: list[Count] = []
-    """Those that the host sends after this frame, because the worker's differ from the run's."""
+    """Those that the host sends after this frame, in this order, because the worker's differ from the run's."""
     transport: Short = "auto"
     """How payloads travel between peers: see `RunConfig.transport`."""
     round: Count = 0
@@ -136,16 +138,38 @@ class Welcome(Frame, tag=3):
 
 
 class StateTensor(Frame, tag=4):
-    """Worker to host or host to worker: a frozen parameter or a buffer, after `Welcome`, `AskBuffers` or
-    `BufferAnswer`, or before `Leaving`. Payload: its bytes."""
+    """Worker to host or host to worker: a part of a frozen parameter or a buffer, after `Welcome`, `OfferState`,
+    `AskBuffers` or `BufferAnswer`, or before `Leaving`. Payload: `digests.PART` of its bytes, or the rest. The parts of
+    a tensor follow each other in order. Answer, of a worker after `Welcome`: `StateTaken`."""
 
     number: Count
     """Its index in `StateAccount.entries`."""
     changed: bool = False
     """Whether it is a buffer that has changed in training, from a worker that leaves."""
+    offset: Count = 0
+    """The bytes of the tensor before this part."""
 
 
-class Model(Frame, tag=5):
+class StateTaken(Frame, tag=5):
+    """Worker to host, while it joins: a `StateTensor` has arrived, so that the host may send another one."""
+
+
+class AskState(Frame, tag=6):
+    """Host to a worker that has joined, at any time: a newcomer needs these frozen parameters and buffers, which the
+    host does not have. Answer, on a separate connection: `OfferState`."""
+
+    entries: list[Count]
+    """Indices into `StateAccount.entries`. None of them is in `StateAccount.small`."""
+
+
+class OfferState(Frame, tag=7):
+    """Worker to host, first on a separate connection: the entries of the `AskState` to this incarnation follow, as
+    `StateTensor` frames. The host closes the connection when it has them."""
+
+    incarnation: Count
+
+
+class Model(Frame, tag=8):
     """Worker to host or host to worker: the trainable parameters. Payload: the vector.
 
     - Worker to host: the first model of the run, as `Welcome.first` requests.
@@ -159,11 +183,11 @@ class Model(Frame, tag=5):
     """The next step of a peer that has this model; 0 between a worker and a server."""
 
 
-class AskModel(Frame, tag=6):
+class AskModel(Frame, tag=9):
     """Worker to server: requests the model that would be shipped now. Answer: `Model`."""
 
 
-class Progress(Frame, tag=7):
+class Progress(Frame, tag=10):
     """Worker to host, before a `Push` and other frames: what the worker has done since its last report."""
 
     losses: list[float] = []
@@ -188,7 +212,7 @@ class Progress(Frame, tag=7):
     """What a peer has done and received, in order, for a replay: see `simulator.replay`."""
 
 
-class Push(Frame, tag=8):
+class Push(Frame, tag=11):
     """Worker to server: the method's message. Payload: the message. Answer: `Reply`, unless the worker leaves."""
 
     step: Count
@@ -201,7 +225,7 @@ class Push(Frame, tag=8):
     """The fragment of the model that the message contains. The sizes of message and reply follow from it."""
 
 
-class Reply(Frame, tag=9):
+class Reply(Frame, tag=12):
     """Server to worker: the answer to a `Push`, as soon as the method allows it. The first one is sent without a
     `Push`, when the worker has joined. Payload: the method's reply."""
 
@@ -213,19 +237,19 @@ class Reply(Frame, tag=9):
     """The next minibatches."""
 
 
-class AskLeases(Frame, tag=10):
+class AskLeases(Frame, tag=13):
     """Worker to host: returns leases, requests others, or opens a pass. Answer: `LeaseAnswer`."""
 
     request: LeaseRequest
 
 
-class LeaseAnswer(Frame, tag=11):
+class LeaseAnswer(Frame, tag=14):
     """Host to worker: the answer to `AskLeases`."""
 
     grant: Grant
 
 
-class AskBuffers(Frame, tag=12):
+class AskBuffers(Frame, tag=15):
     """Worker to host, after a pass over the data, on a separate connection: the worker's buffers follow, each as a
     `StateTensor`, and it requests the combined buffers of all workers. Answer: `BufferAnswer`."""
 
@@ -236,14 +260,14 @@ class AskBuffers(Frame, tag=12):
     """The buffers that follow, as indices into `StateAccount.entries`."""
 
 
-class BufferAnswer(Frame, tag=13):
+class BufferAnswer(Frame, tag=16):
     """Host to worker: the answer to `AskBuffers`. The combined buffers follow, each as a `StateTensor`."""
 
     entries: list[Count]
     """The buffers that follow, as indices into `StateAccount.entries`."""
 
 
-class Leaving(Frame, tag=14):
+class Leaving(Frame, tag=17):
     """Worker to host: the worker leaves in good order. If it is ``done``, it stays connected until `MayLeave` arrives.
     A peer answers other peers until then, and sends this frame again."""
 
@@ -258,7 +282,7 @@ class Leaving(Frame, tag=14):
 # a peer and its coordinator
 
 
-class PeerInfo(Frame, tag=15):
+class PeerInfo(Frame, tag=18):
     """An entry of `PeerList`: what other peers need to know about a peer."""
 
     worker: Count
@@ -272,40 +296,40 @@ class PeerInfo(Frame, tag=15):
     endpoint: Endpoint | None = None
 
 
-class Enter(Frame, tag=16):
+class Enter(Frame, tag=19):
     """Peer to coordinator, after it has joined: requests to take part from ``round`` on. Answer: `Entered`."""
 
     round: Count
 
 
-class Entered(Frame, tag=17):
+class Entered(Frame, tag=20):
     """Coordinator to peer: the answer to `Enter`. The peer may take part from ``round`` on. The state to begin with
     follows later, as a `Model` from the coordinator or as a `FirstState` from another peer."""
 
     round: Count
 
 
-class PeerList(Frame, tag=18):
+class PeerList(Frame, tag=21):
     """Coordinator to all peers, at each change: the peers to which frames can be sent."""
 
     peers: list[PeerInfo]
 
 
-class Donor(Frame, tag=19):
+class Donor(Frame, tag=22):
     """Coordinator to newcomer: names the peer that will send it a `FirstState`."""
 
     worker: Count
     incarnation: Count
 
 
-class DonorLost(Frame, tag=20):
+class DonorLost(Frame, tag=23):
     """Newcomer to coordinator: its donor, named here, has left before it sent a state. Answer: `Donor` or `Model`."""
 
     worker: Count
     incarnation: Count
 
 
-class Newcomers(Frame, tag=21):
+class Newcomers(Frame, tag=24):
     """Coordinator to peer, for methods without rounds: the peer must send these newcomers a `FirstState` as soon as its
     gradient is computed."""
 
@@ -313,7 +337,7 @@ class Newcomers(Frame, tag=21):
     """The worker and the incarnation of each."""
 
 
-class BeginRound(Frame, tag=22):
+class BeginRound(Frame, tag=25):
     """Peer to coordinator: the peer begins a round, and computes its gradient meanwhile. If the method has rounds, all
     numbered frames from the peer's earlier rounds have been answered. Answer: `Proceed`."""
 
@@ -322,7 +346,7 @@ class BeginRound(Frame, tag=22):
     """The request for the next minibatches."""
 
 
-class Proceed(Frame, tag=23):
+class Proceed(Frame, tag=26):
     """Coordinator to peer: the answer to `BeginRound`. It permits all rounds before ``end``."""
 
     end: Count
@@ -337,7 +361,7 @@ class Proceed(Frame, tag=23):
     """Whether the peer must send its `Model`, for the mean that is evaluated and saved."""
 
 
-class AskAverage(Frame, tag=24):
+class AskAverage(Frame, tag=27):
     """Peer to coordinator: requests a group for an average, because it has no valid one. Answer: `Group`."""
 
     round: Count
@@ -346,7 +370,7 @@ class AskAverage(Frame, tag=24):
     """The workers whose vectors are to be averaged."""
 
 
-class Group(Frame, tag=25):
+class Group(Frame, tag=28):
     """Coordinator to peer: the answer to `AskAverage`, once each living member has sent one or has the average."""
 
     name: Count
@@ -357,7 +381,7 @@ class Group(Frame, tag=25):
     """A peer that has the average and sends it on `AskMean`; None: the group computes it."""
 
 
-class GroupLeft(Frame, tag=26):
+class GroupLeft(Frame, tag=29):
     """Coordinator to the other members of an average: a peer could not complete it, so their group is no longer valid.
     Answer, if the receiver has this average: `Averaged`."""
 
@@ -369,35 +393,35 @@ class GroupLeft(Frame, tag=26):
     """The members of the average."""
 
 
-class Averaged(Frame, tag=27):
+class Averaged(Frame, tag=30):
     """Peer to coordinator, after `GroupLeft`: the sender has the average that another peer could not complete."""
 
     round: Count
     index: Count
 
 
-class MayLeave(Frame, tag=28):
+class MayLeave(Frame, tag=31):
     """Host to a worker whose training loop has ended: the host knows that, and no peer needs the worker any longer."""
 
 
 # peers
 
 
-class PeerHello(Frame, tag=29):
+class PeerHello(Frame, tag=32):
     """Dialling peer to the other one, first on a connection: identifies the sender. Answer: `PeerWelcome`."""
 
     worker: Count
     incarnation: Count
 
 
-class PeerWelcome(Frame, tag=30):
+class PeerWelcome(Frame, tag=33):
     """Dialled peer to the dialling one: identifies the sender."""
 
     worker: Count
     incarnation: Count
 
 
-class PeerMessage(Frame, tag=31):
+class PeerMessage(Frame, tag=34):
     """Peer to peer: a message of a gossip method. Payload: the message. Answer: `Accepted` or `Declined`."""
 
     number: Count
@@ -405,7 +429,7 @@ class PeerMessage(Frame, tag=31):
     """The round that the message belongs to; None: the method has no rounds."""
 
 
-class FirstState(Frame, tag=32):
+class FirstState(Frame, tag=35):
     """Donor to newcomer: the state to begin with. Payload: the state. Answer: `Accepted` or `Declined`."""
 
     number: Count
@@ -413,43 +437,43 @@ class FirstState(Frame, tag=32):
     """The newcomer's first step."""
 
 
-class Inherit(Frame, tag=33):
+class Inherit(Frame, tag=36):
     """Leaving peer to another one: a state to take over. Payload: the state. Answer: `Accepted` or `Declined`."""
 
     number: Count
 
 
-class PeerVisit(Frame, tag=34):
+class PeerVisit(Frame, tag=37):
     """Peer to peer: a message that changes the states of both. Payload: the message. Answer: `Answer` or `Declined`."""
 
     number: Count
 
 
-class Accepted(Frame, tag=35):
+class Accepted(Frame, tag=38):
     """Receiver to sender: the frame with this number was processed."""
 
     number: Count
 
 
-class Declined(Frame, tag=36):
+class Declined(Frame, tag=39):
     """Receiver to sender: the frame with this number will not be processed. The sender takes its content back."""
 
     number: Count
 
 
-class Answer(Frame, tag=37):
+class Answer(Frame, tag=40):
     """Peer to peer: the answer to a `PeerVisit`. Payload: the method's answer."""
 
     number: Count
 
 
-class Settled(Frame, tag=38):
+class Settled(Frame, tag=41):
     """Visitor to the visited peer: the answer to this `PeerVisit` has arrived, and need not be kept."""
 
     number: Count
 
 
-class AveragePart(Frame, tag=39):
+class AveragePart(Frame, tag=42):
     """Member of a group to another one: a contribution to an average. Payload: some or all elements of one vector."""
 
     group: Count
@@ -458,11 +482,11 @@ class AveragePart(Frame, tag=39):
     """The number of parts that the sender has sent to each other member of this group before."""
 
 
-class PartsLost(Frame, tag=40):
+class PartsLost(Frame, tag=43):
     """Peer to peer, after a broken connection: an `AveragePart` may be lost, so their groups are no longer valid."""
 
 
-class AskMean(Frame, tag=41):
+class AskMean(Frame, tag=44):
     """Member of an average to a peer that has it: requests the average. Answer: `Mean` or `Declined`."""
 
     number: Count
@@ -470,7 +494,7 @@ class AskMean(Frame, tag=41):
     index: Count
 
 
-class Mean(Frame, tag=42):
+class Mean(Frame, tag=45):
     """Peer to peer: the answer to `AskMean`. Payload: the average."""
 
     number: Count
@@ -483,7 +507,7 @@ class Mean(Frame, tag=42):
 # connections
 
 
-class SharedMemory(Frame, tag=43):
+class SharedMemory(Frame, tag=46):
     """Accepting end to dialling end: payloads may use shared memory, whose file descriptor comes with this frame."""
 
     sizes: tuple[Count, Count]

@@ -38,10 +38,9 @@ from .events import (
     Save,
     Transmit,
 )
-from .model import StateAccount
-from .model_state import LIMIT, ModelState
-from .recording import Recording
+from .model_state import ModelState
 from .sessions import DUE, Session, State
+from .state_transfers import StateTransfers
 from .wire import Form
 
 Parse = Callable[[str], Any]
@@ -53,7 +52,7 @@ class NotFiniteRefusal(Refusal):
     code = "diverged"
 
 
-class HostMachine(Recording, ABC):
+class HostMachine(StateTransfers, ABC):
     """The common part of all hosts. ``parse`` makes a method from its ``repr``.
 
     Incarnations are numbered from ``epoch`` + 1 on. Each new host process of a run needs an ``epoch`` above all earlier
@@ -69,7 +68,6 @@ class HostMachine(Recording, ABC):
         self.admission = Admission(config, parse, self.kind)
         self.links: dict[Link, Session] = {}  # all open connections
         self.sessions: dict[int, Any] = {}  # workers that have joined
-        self.model_state = ModelState()
         self.joins: dict[int, int] = {}  # how many incarnations each worker has had, with the current one
         self.finished: set[int] = set()  # workers whose training loops have ended
         self.resumed = resumed
@@ -195,7 +193,8 @@ class HostMachine(Recording, ABC):
         session = self.links.get(link)
         if session is None:
             return
-        session.require(type(frame) in DUE[session.state], f"sends {type(frame).__name__}")
+        begins_anew = session.buffers is not None and isinstance(frame, f.Hello | f.OfferState)
+        session.require(type(frame) in DUE[session.state] and not begins_anew, f"sends {type(frame).__name__}")
         expected = 0
         if isinstance(frame, f.StateTensor):
             expected = self._state_tensor_size(session, frame)
@@ -224,6 +223,7 @@ class HostMachine(Recording, ABC):
             else:
                 self._send(session, f.Heartbeat())
                 self._log_quiet(session)
+        self._pass_on_state()
 
     def _guarded(self, session: Session, act: Callable[[], None]) -> None:
         """Call ``act``. An error in it ends this session only."""
@@ -260,20 +260,18 @@ class HostMachine(Recording, ABC):
                 self._on_hello(session, frame)
             case f.StateTensor():
                 self._on_state_tensor(session, frame, payload)
+            case f.StateTaken():
+                self._on_state_taken(session)
+            case f.OfferState():
+                self._on_offer(session, frame)
             case f.Model() if session.state == State.JOINING:
                 self._on_first_model(self.model_form.unpack(payload).clone())
                 session.first = False
                 self._complete_joining(session)
             case f.Progress():
                 self._on_progress(session, frame)
-            case f.AskBuffers(worker, rule, numbers):
-                entries, known = self.model_state.entries, worker in self.joins and rule in ("average", "first")
-                valid = known and all(k < len(entries) and entries[k].buffer for k in numbers)
-                session.require(
-                    valid and sum(entries[k].bytes for k in numbers) <= LIMIT, "sends an invalid AskBuffers"
-                )
-                session.buffers = frame, {}
-                self._answer_buffers(session)
+            case f.AskBuffers():
+                self._on_ask_buffers(session, frame)
             case _:
                 self._on_worker_frame(session, frame, payload)
 
@@ -296,12 +294,12 @@ class HostMachine(Recording, ABC):
         alive = {w: (s.process, self.now - s.last_received < 3 * self.config.beat) for w, s in self.sessions.items()}
         worker = self.admission.choose_number(hello, alive, joining, self.finished)
         try:
-            requested, provided = self.model_state.agree(hello.state if hello.state.valid else StateAccount())
+            requested, provided = self._agree_on_state(session, hello)
         except ValueError as error:
             raise Refusal(str(error)) from None
         self.incarnation += 1
         session.worker, session.incarnation, session.process = worker, self.incarnation, hello.process
-        session.first, session.missing_entries, session.state = first, set(requested), State.JOINING
+        session.first, session.state = first, State.JOINING
         extra = self._prepare_welcome(session, hello)
         config = self.config
         welcome = f.Welcome(
@@ -319,13 +317,12 @@ class HostMachine(Recording, ABC):
             **extra,
         )
         self._send(session, welcome)
-        for k in provided:
-            self._send(session, f.StateTensor(k), self.model_state.data[k])
         self._complete_joining(session)
+        self._pass_on_state()
 
     def _complete_joining(self, session: Session) -> None:
-        """Let a worker take part once it has sent all that its `Welcome` requests."""
-        if session.missing_entries or session.first:
+        """Let a worker take part once it has sent all that its `Welcome` requests, and taken all that it provides."""
+        if session.missing_entries or session.first or session.unsent or session.untaken:
             return
         old = self.sessions.get(session.worker)
         if old is not None:
@@ -358,44 +355,6 @@ class HostMachine(Recording, ABC):
     def model_form(self) -> Form:
         """The form of the model's vector, as the payload of `Model`."""
         return Form(torch.empty(self.admission.parameters, dtype=self.admission.dtype, device="meta"))
-
-    # frozen parameters and buffers
-
-    def _state_tensor_size(self, session: Session, frame: f.StateTensor) -> int:
-        """The number of bytes that the payload of ``frame`` must have. Raises `Corrupt` if it was not requested."""
-        entries, k = self.model_state.entries, frame.number
-        due = (
-            session.missing_entries
-            if session.buffers is None
-            else set(session.buffers[0].entries) - set(session.buffers[1])
-        )
-        changed_buffer = frame.changed and session.worker in self.sessions and k < len(entries) and entries[k].buffer
-        session.require(
-            changed_buffer or (k in due and not frame.changed), f"sends StateTensor {k}, which was not requested"
-        )
-        return entries[k].bytes
-
-    def _on_state_tensor(self, session: Session, frame: f.StateTensor, payload: Tensor) -> None:
-        if session.buffers is not None:
-            session.buffers[1][frame.number] = payload.clone()
-            self._answer_buffers(session)
-            return
-        self.model_state.store(frame, payload, session.name)
-        if not frame.changed:
-            session.missing_entries.discard(frame.number)
-            self._complete_joining(session)
-
-    def _answer_buffers(self, session: Session) -> None:
-        """Answer an `AskBuffers` once all its buffers have arrived, and end the session."""
-        assert session.buffers is not None
-        ask, arrived = session.buffers
-        if len(arrived) < len(set(ask.entries)):
-            return
-        merged = self.model_state.combine_buffers(ask.worker, ask.rule, arrived)
-        self._send(session, f.BufferAnswer(list(merged)))
-        for k, data in merged.items():
-            self._send(session, f.StateTensor(k), data)
-        self._end_session(session, True)
 
     # leaving
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
 import torch
@@ -12,6 +13,8 @@ STATE_DTYPES = {
     str(d): d for d in vars(torch).values() if isinstance(d, torch.dtype) and not str(d).startswith("torch.q")
 }
 """The dtypes that frozen parameters and buffers may have, by name: all of torch except the quantized ones."""
+SMALL = 4 << 20
+"""The most bytes of frozen parameters and buffers that the first worker sends to any host: see `StateAccount.small`."""
 
 
 class ParameterEntry(NamedTuple):
@@ -59,14 +62,28 @@ class StateAccount(NamedTuple):
     """Each key of the module's ``state_dict``, with the name of its tensor. Tied parameters have several keys, one
     name."""
     digests: Sequence[int | None] = ()
-    """The digest of each entry (`model_state.digest`); None for an entry that is not compared."""
+    """The digest of each entry (`digests.digest`); None for an entry that is not compared."""
     whole: bool = True
     """Whether this is the whole model. False if it is sharded over the ranks of a worker."""
+    sums: Sequence[int] = ()
+    """The `digests.WordSum` of each entry, for a run that has stored no digests; empty: not known."""
+    earlier: Sequence[int] = ()
+    """Of a worker that joins again: the digest of each entry, for a host that has lost the run's. Else empty."""
+
+    @property
+    def small(self) -> set[int]:
+        """The entries that travel even if no worker needs them: the smallest ones, up to `SMALL` bytes in all. A
+        sharded model has none."""
+        ordered = sorted((entry.bytes, k) for k, entry in enumerate(self.entries) if self.whole)
+        totals = accumulate(size for size, _ in ordered)
+        return {k for (_, k), total in zip(ordered, totals, strict=True) if total <= SMALL}
 
     @property
     def valid(self) -> bool:
         """Whether the description is valid, as far as it can be checked."""
-        return len(self.digests) == len(self.entries) and all(entry.valid for entry in self.entries)
+        count = len(self.entries)
+        complete = len(self.digests) == count and {len(self.sums), len(self.earlier)} <= {0, count}
+        return complete and all(entry.valid for entry in self.entries)
 
 
 def difference(worker_layout: Sequence[object], run_layout: Sequence[object], what: str = "parameter") -> str:

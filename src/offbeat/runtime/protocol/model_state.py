@@ -1,35 +1,49 @@
 """The frozen parameters and buffers of a run, at its host.
 
 A script that sets no seed creates different ones in each process, so all workers receive those of the first one. Each
-worker describes its own when it joins: names, shapes, dtypes and digests. The first worker then sends the data, and a
-later one receives what differs.
+worker describes its own when it joins: names, shapes, dtypes and digests. `state_transfers` decides which data travel.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Self
+from collections.abc import Iterable, Sequence
+from typing import Any, Protocol, Self
 
 import torch
 from torch import Tensor
 
-from .frames import Corrupt, StateTensor
+from .digests import as_bytes, digest
 from .model import STATE_DTYPES, StateAccount, StateEntry, difference
-from .wire import WORD_MASK
 
-LIMIT = 2 << 30
-"""The most bytes of frozen parameters and buffers that are sent. If a model has more, they must be equal everywhere."""
-BLOCK = 1 << 16
-"""Words that a digest sums at once, few enough for a processor's cache."""
+
+class Vault(Protocol):
+    """A place outside of a host's memory for large entries, by their index. All but `free` may raise ``OSError``."""
+
+    def free(self) -> int:
+        """The bytes that it has room for."""
+
+    def write(self, number: int, offset: int, part: Tensor) -> None:
+        """Add the next part of an entry, ``uint8 Tensor[n]``. The offset 0 begins the entry anew."""
+
+    def finish(self, number: int, size: int) -> Tensor:
+        """Complete an entry. Returns it, ``uint8 Tensor[size]``, in a form that needs no memory until it is read."""
+
+    def read(self, number: int, offset: int, size: int) -> Tensor:
+        """A part of a complete entry, ``uint8 Tensor[size]``."""
 
 
 class ModelState:
     """The frozen parameters and buffers of one run. ``account`` is the first worker's, and ``data`` has the bytes of
-    entries that it sent, ``uint8 Tensor[bytes]``, by index."""
+    the entries that the host has, ``uint8 Tensor[bytes]``, by index."""
 
     def __init__(self, account: StateAccount | None = None, data: dict[int, Tensor] | None = None) -> None:
         self.account, self.data = account, data or {}
         self.digests = [] if account is None else list(account.digests)  # of the run's entries; None: unknown
+        self.sums: dict[int, int] = {}
+        """The `digests.WordSum` of entries whose digest is unknown, by index, from an older run."""
+        self.small = set[int]() if account is None else account.small
+        self.in_vault = set[int]()
+        """The entries whose data are in a `Vault`."""
         self.changed: dict[int, Tensor] = {}
         """The bytes of buffers that changed in training, by index, as the last worker that left has sent them."""
         self.buffers: dict[int, dict[int, Tensor]] = {}
@@ -40,49 +54,56 @@ class ModelState:
         """The descriptions of all frozen parameters and buffers."""
         return () if self.account is None else self.account.entries
 
-    @property
-    def large(self) -> bool:
-        """Whether they are too large to be sent: see `LIMIT`."""
-        return sum(entry.bytes for entry in self.entries) > LIMIT
+    def size(self, numbers: Iterable[int]) -> int:
+        """The bytes of these entries."""
+        return sum(self.entries[k].bytes for k in numbers)
 
     @property
     def omission(self) -> str:
-        """A warning that names what `state_dict` leaves out; empty if it is complete."""
-        text = "the model is written without its frozen parameters and buffers, which are too large to be sent"
-        return text if self.large else ""
+        """A warning that names what `state_dict` leaves out, and how to load it; empty if it is complete."""
+        account, present = self.account or StateAccount(), self._written()
+        saved = {name for _, name in account.keys}
+        missing = [k for k, entry in enumerate(account.entries) if entry.name in saved and k not in present]
+        if not missing:
+            return ""
+        names = ", ".join(self.entries[k].name[:200] for k in missing[:3]) + (", ..." if len(missing) > 3 else "")
+        why = "the workers did not send to this host" if account.whole else "are sharded with the model"
+        return (
+            f"the model is written without {len(missing)} of its frozen parameters and buffers "
+            f"({self.size(missing) / 1e6:,.1f} MB: {names}), which {why}: build the model as the script does, then "
+            "call load_state_dict(torch.load('model.pt'), strict=False)"
+        )
 
-    def agree(self, account: StateAccount) -> tuple[list[int], list[int]]:
-        """Compare the account of a worker that joins with the run's. Returns the indices of the entries that the worker
-        must send, and of those that it receives. Raises ``ValueError`` if it has another model, or if entries differ
-        that cannot be sent."""
+    def compare(self, account: StateAccount) -> list[int]:
+        """The entries in which the account of a worker that joins differs from the run's. The first account becomes
+        the run's. Raises ``ValueError`` if the worker has another model."""
         if self.account is None:
-            self.account, self.digests = account, list(account.digests)
-            sendable = account.entries and account.whole and not self.large
-            return (list(range(len(account.entries))) if sendable else []), []
-        entries, worker_entries = self.entries, account.entries
-        if different := difference(worker_entries, entries, "of frozen parameters and buffers, number"):
+            self.account, self.digests, self.small = account, list(account.earlier or account.digests), account.small
+            return []
+        if different := difference(account.entries, self.entries, "of frozen parameters and buffers, number"):
             raise ValueError(f"{different}: start the same script everywhere")
-        pairs = zip(account.digests, self.digests, strict=True)
-        differ = [k for k, (worker, run) in enumerate(pairs) if None not in (worker, run) and worker != run]
-        if any(k not in self.data for k in differ):
-            why = f"more than {LIMIT / 2**30:g} GiB are not" if self.large else "the shards of ranks are not"
-            raise ValueError(
-                f"{entries[differ[0]]} differs from the first worker's ({len(differ)} of {len(entries)} do), and {why} "
-                "sent: let the script load it from the same file, or create it with the same seed, at all workers"
-            )
-        return [], differ
+        differ = []
+        for k, own in enumerate(account.digests):
+            if own is None:
+                continue
+            if k in self.sums and account.sums and account.sums[k] == self.sums[k]:
+                self.digests[k] = own
+                del self.sums[k]
+            if k in self.sums or self.digests[k] not in (None, own):
+                differ.append(k)
+        return differ
 
-    def store(self, frame: StateTensor, payload: Tensor, name: str) -> None:
-        """Keep an entry from the first worker, or a changed buffer from a worker that leaves. ``name`` is the worker's.
-        Raises `Corrupt` if an entry does not match the digest in the worker's account."""
-        if frame.changed:
-            self.changed[frame.number] = payload.clone()
-            return
-        expected, actual = self.digests[frame.number], digest(payload)
-        if expected not in (None, actual):
-            raise Corrupt(f"{name} sent {self.entries[frame.number]}, which does not match its digest")
-        self.data[frame.number] = payload.clone()
-        self.digests[frame.number] = actual
+    def keep(self, number: int, data: Tensor, digest: int, in_vault: bool = False) -> None:
+        """Keep the ``data`` of an entry, ``uint8 Tensor[bytes]``, which have this ``digest``."""
+        if in_vault:  # first, because another thread may be writing `content`
+            self.in_vault.add(number)
+        self.digests[number], self.data[number] = digest, data
+        self.sums.pop(number, None)
+
+    def forget(self, number: int) -> None:
+        """Drop the data of an entry that the vault has lost."""
+        del self.data[number]
+        self.in_vault.discard(number)
 
     def combine_buffers(self, worker: int, rule: str, sent: dict[int, Tensor]) -> dict[int, Tensor]:
         """Keep the buffers that a worker ``sent`` after a pass, as bytes by index, and return the combined ones.
@@ -95,28 +116,36 @@ class ModelState:
         return {k: as_bytes(combined[k]) for k in sent if k in combined}
 
     def content(self) -> dict[str, Any]:
-        """The account and the data, to be saved in a file for `restored`."""
-        account = self.account or StateAccount()
-        fields = [[tuple(entry) for entry in account.entries], list(account.keys), self.digests, account.whole]
-        return {"account": fields, "data": self.data}
+        """The account and the data, to be saved in a file for `restored`. It has no data that are in a vault, but
+        their indices. It may be called while the run goes on."""
+        account, sums, data = self.account or StateAccount(), dict(self.sums), dict(self.data)
+        fields = [[tuple(entry) for entry in account.entries], list(account.keys), list(self.digests), account.whole]
+        in_vault = sorted(self.in_vault & set(data))
+        data = {k: data[k] for k in sorted(set(data) - set(in_vault))}
+        return {"account": fields, "data": data, "sums": sums, "vault": in_vault}
 
     @classmethod
     def restored(cls, content: dict[str, Any]) -> Self:
-        """The state whose `content` this is."""
+        """The state whose `content` this is, without the data that are in a vault."""
         entries, keys, digests, whole = content["account"]
-        return cls(
-            StateAccount([StateEntry(*entry) for entry in entries], [tuple(k) for k in keys], digests, whole),
-            content["data"],
-        )
+        data, sums = content["data"], content.get("sums")
+        if sums is None:  # older runs have stored sums in the place of digests
+            sums = {k: value for k, value in enumerate(digests) if value is not None and k not in data}
+            digests = [digest(data[k]) if k in data else None for k in range(len(entries))]
+        state = cls(StateAccount([StateEntry(*e) for e in entries], [tuple(k) for k in keys], digests, whole), data)
+        state.sums = sums
+        return state
 
     def state_dict(self, trained: dict[str, Tensor]) -> dict[str, Tensor]:
-        """The module's ``state_dict`` with the parameters ``trained``, by name. Tensors that no worker has sent are
-        left out."""
-        account = self.account or StateAccount()
-        data = self.data | self.changed
+        """The module's ``state_dict`` with the parameters ``trained``, by name. See `omission` for what it lacks."""
+        account, data = self.account or StateAccount(), self._written()
         tensors = {entry.name: shaped(data[k], entry) for k, entry in enumerate(account.entries) if k in data} | trained
         keys = account.keys or [(name, name) for name in trained]
         return {key: tensors[name] for key, name in keys if name in tensors}
+
+    def _written(self) -> dict[int, Tensor]:
+        """The data for `state_dict`. A sharded model has none: the host cannot tell shards from whole tensors."""
+        return self.data | self.changed if self.account is not None and self.account.whole else {}
 
 
 def average(buffers: dict[int, dict[int, Tensor]]) -> dict[int, Tensor]:
@@ -129,32 +158,9 @@ def average(buffers: dict[int, dict[int, Tensor]]) -> dict[int, Tensor]:
     return means
 
 
-def as_bytes(t: Tensor) -> Tensor:
-    """The elements of ``t`` as ``uint8 Tensor[bytes]``, on the same device."""
-    return t.detach().contiguous().reshape(-1).view(torch.uint8)
-
-
 def shaped(data: Tensor, entry: StateEntry) -> Tensor:
     """``data``, ``uint8 Tensor[bytes]``, as a tensor with the dtype and shape of ``entry``."""
     dtype = STATE_DTYPES[entry.dtype]
     if data.storage_offset() % dtype.itemsize:
         data = data.clone()
     return data.view(dtype).view(entry.shape)
-
-
-def digest(t: Tensor) -> int:
-    """A digest of 64 bits of the bytes of ``t``, computed on its device as fast as memory can be read.
-
-    Two different tensors have the same digest with a probability of 2**-64, unless they were constructed for it.
-    """
-    data = as_bytes(t)
-    total = len(data)
-    if rest := len(data) % 8:
-        data = torch.cat([data, data.new_zeros(8 - rest)])
-    elif data.storage_offset() % 8:
-        data = data.clone()
-    words = data.view(torch.int64)
-    factors = torch.arange(1, 2 * BLOCK, 2, device=words.device) * 0x5851F42D4C957F2D  # odd factors lose no bit
-    for block in torch.split(words, BLOCK):
-        total = (total * 0x9E3779B97F4A7C15 + int(torch.sum(block * factors[: len(block)]))) & WORD_MASK
-    return total

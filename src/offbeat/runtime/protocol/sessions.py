@@ -11,7 +11,9 @@ from typing import Any
 from torch import Tensor
 
 from . import frames as f
+from .digests import Digest
 from .events import Link
+from .progress import Transfer
 
 
 class State(Enum):
@@ -21,6 +23,7 @@ class State(Enum):
     STAYING = "waits for the end of the run"
     QUEUED = "waits until the first worker has sent the model"
     JOINING = "sends what its Welcome requests"
+    LENDING = "sends frozen parameters for another worker"
     # workers of a server
     COMPUTING = "computes"
     WAITING = "waits for its reply"
@@ -38,10 +41,11 @@ Kinds = frozenset[type[f.Frame]]
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
 JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor}
 DUE: dict[State, Kinds] = {
-    State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.StateTensor},
+    State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor},
     State.STAYING: ANYTIME,
     State.QUEUED: ANYTIME,
-    State.JOINING: ANYTIME | {f.StateTensor, f.Model},
+    State.JOINING: ANYTIME | {f.StateTensor, f.StateTaken, f.Model},
+    State.LENDING: ANYTIME | {f.StateTensor},
     State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskLeases, f.Model},
     State.WAITING: ANYTIME,
     State.ENTERING: JOINED | {f.Enter},
@@ -53,6 +57,17 @@ DUE: dict[State, Kinds] = {
     State.GONE: frozenset(),
 }
 """The frames that a worker may send in each state."""
+
+
+@dataclass(eq=False)
+class Arrival:
+    """A frozen parameter or a buffer of which some parts have arrived."""
+
+    number: int  # its index in `StateAccount.entries`
+    digest: Digest
+    size: int = 0  # bytes so far
+    parts: list[Tensor] = field(default_factory=list)  # empty if they go to a vault
+    lost: bool = False  # whether the vault has failed to take a part
 
 
 @dataclass(eq=False)
@@ -69,6 +84,13 @@ class Session:
     hello: f.Hello | None = None
     first: bool = False  # whether it is still to send the first model of the run
     missing_entries: set[int] = field(default_factory=set)  # those that it is still to send: see `Welcome.requested`
+    arrival: Arrival | None = None  # the entry that it is sending
+    transfer: Transfer | None = None  # of the requested entries, for the log
+    transferred: int = 0  # bytes of them so far
+    unsent: deque[tuple[int, int]] = field(default_factory=deque)  # parts of `Welcome.provided`: entry and offset
+    untaken: int = 0  # parts that were sent, and not answered by `StateTaken`
+    failed_loans: int = 0  # how often it has not sent what an `AskState` requests
+    lender: int = -1  # the worker whose separate connection this is, after `OfferState`
     buffers: tuple[f.AskBuffers, dict[int, Tensor]] | None = None  # its request, and the buffers that have arrived
     lag: int = 0  # at its last gradient, see `trace.Event`; likewise `gap`
     gap: float = math.nan
@@ -87,7 +109,8 @@ class Session:
 
     @property
     def name(self) -> str:
-        return f"worker {self.worker}" if self.worker >= 0 else str(getattr(self.link, "name", "a process"))
+        worker = max(self.worker, self.lender)
+        return f"worker {worker}" if worker >= 0 else str(getattr(self.link, "name", "a process"))
 
     def require(self, valid: bool, action: str) -> None:
         """Raise `Corrupt` unless ``valid``. ``action`` is what the worker has done, such as "sends Push"."""
@@ -144,6 +167,6 @@ class PeerSession(Session):
         return max(1, self.end - (self.step or 0))
 
     def activity(self) -> str:
-        if self.state in (State.AVERAGING, State.DONE, State.GONE, State.CONNECTED, State.JOINING):
+        if self.state in (State.AVERAGING, State.DONE, State.GONE, State.CONNECTED, State.JOINING, State.LENDING):
             return str(self.state.value)
         return "has not begun" if self.step is None else f"step {self.step} of a block until {self.end}"

@@ -1,0 +1,313 @@
+"""The part of a host that receives frozen parameters and buffers, and passes them on to workers whose own differ.
+
+The host has the small ones, and those that a worker on its own machine has sent. If a newcomer needs another one, the
+host asks a worker that has joined, the *lender*. It sends them over a separate connection while it trains. The host
+keeps them, because they have proven to differ between processes: no script could make them again.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections import deque
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from . import frames as f
+from .config import RunConfig
+from .digests import Digest, offsets, part_size, parts
+from .events import INFO, Link, Save
+from .model import StateAccount
+from .model_state import ModelState, Vault
+from .progress import Transfer
+from .recording import Recording
+from .sessions import Arrival, Session, State
+
+WINDOW = 8
+"""The most parts that are sent to a newcomer and that it has not taken yet."""
+ATTEMPTS = 2
+"""How often a lender may fail before a newcomer is refused."""
+
+
+@dataclass(eq=False)
+class Loan:
+    """Entries that a worker was asked for."""
+
+    lender: Session
+    entries: list[int]
+    deadline: float  # until which the lender must connect
+    connection: Session | None = None  # over which it sends them
+
+
+class StateTransfers(Recording, ABC):
+    """The transfers of frozen parameters and buffers between a host and its workers."""
+
+    links: dict[Link, Session]
+    sessions: dict[int, Any]
+    joins: dict[int, int]
+
+    def __init__(self, config: RunConfig, now: float) -> None:
+        super().__init__(config, now)
+        self.model_state = ModelState()
+        self.vault: Vault | None = None
+        """Where large entries are kept. A driver sets it; without one they stay in memory."""
+        self._vault_error = ""  # why an entry could not be kept
+        self._loan: Loan | None = None
+        self._hopeless_at = math.inf  # when newcomers are refused, unless a lender has joined by then
+
+    @abstractmethod
+    def _send(self, session: Session, frame: f.Frame, payload: Tensor | None = None) -> None:
+        """Send a frame."""
+
+    @abstractmethod
+    def _complete_joining(self, session: Session) -> None:
+        """Let a worker take part, unless something is still to be sent."""
+
+    @abstractmethod
+    def _end_session(self, session: Session, orderly: bool) -> None:
+        """End a session and close its connection."""
+
+    @abstractmethod
+    def _dismiss(self, session: Session, reason: str, code: str) -> None:
+        """Refuse a process, and end its session."""
+
+    # joining
+
+    def _agree_on_state(self, session: Session, hello: f.Hello) -> tuple[list[int], list[int]]:
+        """Returns the entries that a worker that joins must send, and those that it receives. Raises ``ValueError`` if
+        it has another model."""
+        state, account = self.model_state, hello.state if hello.state.valid else StateAccount()
+        provided, self._vault_error = state.compare(account), ""  # there may be room by now
+        lacking = set(range(len(state.entries))) - set(state.data) - set(provided) - self._awaited_entries()
+        requested = lacking & account.small
+        # with the transport tcp the host has no local socket, by which it would recognise its own machine
+        near = session.is_local or (hello.loopback and self.config.transport == "tcp")
+        if near and account.whole and self._has_room(lacking - requested):
+            requested = lacking
+        session.missing_entries = requested
+        session.unsent = deque((k, offset) for k in provided for offset in offsets(state.entries[k].bytes))
+        return sorted(requested), provided
+
+    def _awaited_entries(self) -> set[int]:
+        """The entries that are on their way to the host. It takes each from one process at a time."""
+        asked = self._loan.entries if self._loan is not None and self._loan.connection is None else ()
+        return set(asked).union(*(session.missing_entries for session in self.links.values()))
+
+    def _has_room(self, entries: set[int]) -> bool:
+        """Whether the vault can take these entries, and leave room for the model's file, which has them too."""
+        if self.vault is None or not entries:
+            return True
+        size, free = self.model_state.size(entries), self.vault.free()
+        if free < 2 * size:
+            self._warn(
+                f"the host keeps no copy of the frozen parameters: that and the model's file need {2 * size / 1e6:,.0f}"
+                f" MB, and its disk has {free / 1e6:,.0f} MB free"
+            )
+        return free >= 2 * size
+
+    # from workers
+
+    def _state_tensor_size(self, session: Session, frame: f.StateTensor) -> int:
+        """The number of bytes that the payload of ``frame`` must have. Raises `Corrupt` if it is not due."""
+        entries, k, arrival = self.model_state.entries, frame.number, session.arrival
+        due = (
+            session.missing_entries
+            if session.buffers is None
+            else set(session.buffers[0].entries) - set(session.buffers[1])
+        )
+        joined = self.sessions.get(session.worker) is session
+        session.require(
+            joined and k < len(entries) and entries[k].buffer if frame.changed else k in due,
+            f"sends StateTensor {k}, which was not requested",
+        )
+        number, offset = (k, 0) if arrival is None else (arrival.number, arrival.size)
+        session.require(
+            (k, frame.offset) == (number, offset),
+            f"sends StateTensor {k} from byte {frame.offset:,} on instead of {number} from byte {offset:,} on",
+        )
+        return part_size(entries[k].bytes, offset)
+
+    def _on_state_tensor(self, session: Session, frame: f.StateTensor, payload: Tensor) -> None:
+        state, k = self.model_state, frame.number
+        arrival = session.arrival = session.arrival or Arrival(k, Digest())
+        requested = k in session.missing_entries
+        vault = self.vault if requested and k not in state.small else None
+        if requested:
+            arrival.digest.add(payload)
+            self._log_transfer(session, len(payload))
+        if vault is None:
+            arrival.parts.append(payload.clone())
+        elif not arrival.lost:
+            try:
+                vault.write(k, frame.offset, payload)
+            except OSError as error:
+                self._lose(arrival, error)
+        arrival.size += len(payload)
+        if arrival.size < state.entries[k].bytes:
+            return
+        session.arrival = None
+        if requested:
+            self._keep(session, arrival, vault)
+        elif session.buffers is not None:
+            session.buffers[1][k] = torch.cat(arrival.parts)
+            self._answer_buffers(session)
+        else:
+            state.changed[k] = torch.cat(arrival.parts)
+
+    def _keep(self, session: Session, arrival: Arrival, vault: Vault | None) -> None:
+        """Keep a requested entry that is complete. Raises `Corrupt` if it contradicts the worker's account."""
+        state, k, actual = self.model_state, arrival.number, arrival.digest.value
+        if session.hello is not None and session.hello.state.digests[k] not in (None, actual):
+            raise f.Corrupt(f"{session.name} sent {state.entries[k]}, which does not match its digest")
+        if session.state == State.LENDING and state.digests[k] not in (None, actual):
+            self._warn(f"{state.entries[k]} has changed in training: newcomers get it as {session.name} has it now")
+        try:
+            if not arrival.lost:
+                data = torch.cat(arrival.parts) if vault is None else vault.finish(k, arrival.size)
+                state.keep(k, data, actual, vault is not None)
+        except OSError as error:
+            self._lose(arrival, error)
+        session.missing_entries.discard(k)
+        if session.state == State.JOINING:
+            self._complete_joining(session)
+        elif not session.missing_entries:
+            self._effects.append(Save())  # from now on the run survives the loss of all workers
+            self._end_session(session, True)
+        self._pass_on_state()
+
+    def _lose(self, arrival: Arrival, error: OSError) -> None:
+        """Give up an entry that the vault cannot take. Its other parts are dropped."""
+        if not self._vault_error:
+            self._warn(f"{self.model_state.entries[arrival.number]} cannot be written to the disk ({error})")
+        arrival.lost, self._vault_error = True, str(error)
+
+    def _log_transfer(self, session: Session, size: int) -> None:
+        """Count ``size`` bytes that a process has sent on request, and log how far a long transfer has come."""
+        if session.transfer is None:
+            total = self.model_state.size(session.missing_entries)
+            session.transfer = Transfer(f"receiving frozen parameters from {session.name}", total, self.now)
+        session.transferred += size
+        if line := session.transfer.line(session.transferred, self.now):
+            self._log(line, INFO)
+
+    # to newcomers
+
+    def _on_state_taken(self, session: Session) -> None:
+        session.require(session.untaken > 0, "sends StateTaken without a StateTensor")
+        session.untaken -= 1
+        self._send_parts(session)
+        self._complete_joining(session)
+
+    def _send_parts(self, session: Session) -> None:
+        """Send a newcomer the next parts that the host has, as far as `WINDOW` allows."""
+        state = self.model_state
+        while session.unsent and session.untaken < WINDOW and session.unsent[0][0] in state.data:
+            k, offset = session.unsent[0]
+            size = part_size(state.entries[k].bytes, offset)
+            try:
+                # a read leaves nothing in the memory of this process, unlike an access to the mapped file
+                vault = self.vault if k in state.in_vault else None
+                part = state.data[k][offset : offset + size] if vault is None else vault.read(k, offset, size)
+            except OSError as error:
+                self._warn(f"{state.entries[k]} cannot be read from the disk ({error}): a worker must send it again")
+                state.forget(k)
+                return
+            session.unsent.popleft()
+            session.untaken += 1
+            self._send(session, f.StateTensor(k, offset=offset), part)
+
+    def _pass_on_state(self) -> None:
+        """Send newcomers what the host has. Ask a lender for the rest, or refuse them if there is no hope for one."""
+        state, waiting = self.model_state, dict[Session, set[int]]()
+        for session in self.links.values():
+            self._send_parts(session)
+            if lacking := {k for k, _ in session.unsent if k not in state.data}:
+                waiting[session] = lacking
+        self._check_loan()
+        wanted = set[int]().union(*waiting.values()) - self._awaited_entries()
+        if not wanted or self._loan is not None:
+            self._hopeless_at = math.inf
+            return
+        names = " and ".join(session.name for session in waiting)
+        need = f"{names}: {len(wanted)} of the frozen parameters and buffers ({state.size(wanted) / 1e6:,.1f} MB)"
+        if self._vault_error:
+            self._refuse_waiting(waiting, f"the host cannot write it to its disk ({self._vault_error}): make room, or")
+        elif (lender := self._next_lender()) is not None and (entries := sorted(wanted - state.small)):
+            self._warn(f"{need} differ from the run's, and {lender.name} is asked for them; a seed avoids this")
+            self._loan, self._hopeless_at = Loan(lender, entries, self.now + self.config.timeout), math.inf
+            self._send(lender, f.AskState(entries))
+        elif self._hopeless_at == math.inf:  # workers that have lost their connection may be about to join again
+            self._warn(f"{need} differ from the run's; waiting {self.config.timeout:g} s for a worker that has them")
+            self._hopeless_at = self.now + self.config.timeout
+        elif self.now >= self._hopeless_at:
+            self._refuse_waiting(waiting, "no worker that has the run's is left to send it:")
+
+    def _next_lender(self) -> Session | None:
+        """The worker to ask next. All that have joined have the run's entries."""
+        able = [session for session in self.sessions.values() if session.failed_loans < ATTEMPTS]
+        return min(able, key=lambda s: (s.failed_loans, not s.is_local, s.worker), default=None)
+
+    def _check_loan(self) -> None:
+        """End the present loan if it is complete or has failed."""
+        if (loan := self._loan) is None:
+            return
+        if loan.connection is not None:
+            if loan.connection.state != State.GONE:
+                return
+            failure = "has not sent all of them" if loan.connection.missing_entries else ""
+        elif self.now >= loan.deadline:
+            failure = f"has not connected within {self.config.timeout:g} s"
+        elif loan.lender.state == State.GONE and self._next_lender() is not None:  # else it may still connect
+            failure = "has left"
+        else:
+            return
+        self._loan = None
+        if failure:
+            loan.lender.failed_loans += 1
+            self._warn(f"{loan.lender.name} was asked for frozen parameters, and {failure}")
+
+    def _on_offer(self, session: Session, offer: f.OfferState) -> None:
+        loan = self._loan
+        due = loan is not None and loan.connection is None and loan.lender.incarnation == offer.incarnation
+        session.require(due, "sends an OfferState that is not awaited")
+        assert loan is not None
+        loan.connection, session.state, session.missing_entries = session, State.LENDING, set(loan.entries)
+        session.lender = loan.lender.worker
+
+    def _refuse_waiting(self, waiting: dict[Session, set[int]], why: str) -> None:
+        """Refuse the newcomers that are ``waiting`` for entries. The next ones get a new attempt."""
+        entries, self._hopeless_at = self.model_state.entries, math.inf
+        for session in self.sessions.values():
+            session.failed_loans = 0
+        for session, lacking in waiting.items():
+            reason = (
+                f"{entries[min(lacking)]} differs from the first worker's ({len(lacking)} of {len(entries)} do), and "
+                f"{why} let the script load it from the same file, or create it with the same seed, at all workers"
+            )
+            self._log_refusal(f"{session.name}: {reason}")
+            self._dismiss(session, reason, "refused")
+
+    # buffers after a pass
+
+    def _on_ask_buffers(self, session: Session, ask: f.AskBuffers) -> None:
+        entries, known = self.model_state.entries, ask.worker in self.joins and ask.rule in ("average", "first")
+        valid = known and session.arrival is None and all(k < len(entries) and entries[k].buffer for k in ask.entries)
+        session.require(valid, "sends an invalid AskBuffers")
+        session.buffers = ask, {}
+        self._answer_buffers(session)
+
+    def _answer_buffers(self, session: Session) -> None:
+        """Answer an `AskBuffers` once all its buffers have arrived, and end the session."""
+        assert session.buffers is not None
+        ask, arrived = session.buffers
+        if len(arrived) < len(set(ask.entries)):
+            return
+        merged = self.model_state.combine_buffers(ask.worker, ask.rule, arrived)
+        self._send(session, f.BufferAnswer(list(merged)))
+        for k, data in merged.items():
+            for offset, part in parts(data):
+                self._send(session, f.StateTensor(k, offset=offset), part)
+        self._end_session(session, True)
