@@ -146,13 +146,14 @@ class HostActor:
             self.host.stop(LEAVING)
             self.thread.join()
 
-    def result(self) -> tuple[bytes, dict[str, torch.Tensor]]:
-        """End the run if it is not over. Returns the content of the trace's file, and the model."""
+    def result(self, model: bool = True) -> tuple[bytes, dict[str, torch.Tensor]]:
+        """End the run if it is not over. Returns the content of the trace's file, and the model if it is asked for."""
         self.host.stop()
         self.thread.join()
         if self.host.failure:
             raise RuntimeError(f"the run has failed: {self.host.failure}")
-        return (self.folder / "trace.jsonl").read_bytes(), torch.load(self.folder / "model.pt", weights_only=True)
+        tensors = torch.load(self.folder / "model.pt", weights_only=True) if model else {}
+        return (self.folder / "trace.jsonl").read_bytes(), tensors
 
 
 @dataclass(frozen=True)
@@ -183,8 +184,9 @@ class RayRun:
         for task in self.tasks:
             ray.cancel(task)
 
-    def wait(self, watch: Callable[[dict[str, Any]], None] = lambda status: None) -> RunResult:
-        """Wait until the run is over. ``watch`` is called with its status every few seconds.
+    def wait(self, watch: Callable[[dict[str, Any]], None] = lambda status: None, model: bool = True) -> RunResult:
+        """Wait until the run is over. ``watch`` is called with its status every few seconds. Without ``model``, the
+        result has no tensors: a large model then stays in the run's files.
 
         The run goes on if Ray gives up a worker. Raises ``RuntimeError`` if it gives up all, or if the host has failed.
         """
@@ -209,12 +211,12 @@ class RayRun:
         if len(failed) == len(self.tasks):
             ray.kill(self.host)
             raise RuntimeError(f"no worker is left; the last one failed with {list(failed.values())[-1]}")
-        trace, model = ray.get(self.host.result.remote())
+        trace, tensors = ray.get(self.host.result.remote(model))
         ray.kill(self.host)
         with tempfile.NamedTemporaryFile(suffix=".jsonl") as file:  # the run's folder may be on another machine
             file.write(trace)
             file.flush()
-            return RunResult(Trace.read(file.name), model, returned, failed)
+            return RunResult(Trace.read(file.name), tensors, returned, failed)
 
 
 def create_host(

@@ -10,6 +10,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
+import torch
 import tyro
 from tyro.conf import arg
 
@@ -19,7 +20,7 @@ from ..figures import entries
 from ..log import Lines, lines_to
 from ..names import method_of
 from ..plain import dumps
-from ..runtime import snapshot
+from ..runtime.export import loading_calls
 from ..runtime.parts import MODEL, unite_files
 from ..runtime.shutdown import grace
 from ..simulator.faults import Fault, Straggler
@@ -173,7 +174,7 @@ class LaunchCommand(Command):
                 _write_results(_read_trace(folder), folder, argv, model=True),
             )
         )
-        out.print(f"model: {shown(folder / MODEL)}", soft_wrap=True)
+        _show_model(folder)
         return PARTLY if failed else 0
 
     @lines_to(Lines())
@@ -236,7 +237,7 @@ class LaunchCommand(Command):
         if figures:
             out.print(table([self.method or "launch", f"workers: {self.workers}"], figures))
         if end.whole:
-            out.print(f"model: {shown(folder / MODEL)}", soft_wrap=True)
+            _show_model(folder)
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
         if end.failed and end.ending is Ending.OVER:
@@ -296,6 +297,13 @@ def _checked(script: Sequence[str]) -> Sequence[str]:
     return script
 
 
+def _show_model(folder: Path) -> None:
+    """Print where the model is, and the call that loads it if it is one of transformers or PEFT."""
+    out.print(f"model: {shown(folder / MODEL)}", soft_wrap=True)
+    for call in loading_calls(folder):
+        out.print(f"load it with {shown(call)}", soft_wrap=True)
+
+
 def _read_trace(folder: Path) -> Trace:
     """The trace of a run; empty if it has none yet."""
     path = file_in(folder)
@@ -306,9 +314,9 @@ def _write_results(trace: Trace, folder: Path, argv: Sequence[str], model: bool)
     """Write the summary and the page of a run that has ended. Returns its figures as lines of a table."""
     figures: dict[str, float] = {}
     if model:
-        x = snapshot.vector(folder / MODEL)
         last = trace.evaluations[-1].figures if trace.evaluations else {}
-        figures = {n: v for n, v in Run(x, trace, trace[-1].seconds, last).summary().items() if v == v}
+        run = Run(torch.empty(0), trace, trace[-1].seconds, last)  # no figure depends on the model
+        figures = {n: v for n, v in run.summary().items() if v == v}
     summary = {"command": command_line(argv), "failure": "", "message": "", "figures": figures}
     try:
         (folder / "summary.json").write_text(dumps(summary, indent=1) + "\n", encoding="utf-8")

@@ -6,7 +6,7 @@ import importlib.util
 import os
 import runpy
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -40,15 +40,17 @@ def executor(**options: Any) -> RayExecutor:
     return RayExecutor(**options)
 
 
-def train(script: Sequence[str], workers: int, method: Method | None, **options: Any) -> dict[int, str]:
+def train(
+    script: Sequence[str], workers: int, method: Method | None, watch: Callable[[dict[str, Any]], None], **options: Any
+) -> dict[int, str]:
     """Train with ``script`` on the cluster. Returns why workers were given up, by number.
 
-    ``options`` and exceptions are those of `offbeat.ray.launch`.
+    ``watch``, ``options`` and exceptions are those of `offbeat.ray.launch`.
     """
     from .. import ray as cluster
 
     work = partial(_run, tuple(script), os.getcwd())
-    return cluster.launch(work, workers, method, **options).failed
+    return cluster.start(work, workers, method, **options).wait(watch, model=False).failed
 
 
 def _run(script: tuple[str, ...], folder: str) -> None:

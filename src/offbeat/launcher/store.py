@@ -6,7 +6,9 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
-KEPT = ("trace.jsonl", "snapshots/*", "model.pt")
+from ..runtime.export import FILES
+
+KEPT = ("trace.jsonl", "snapshots/*", "model.pt", *FILES)
 """Files that a run resumes from, and its results. The trace is first, because snapshots refer to positions in it."""
 
 

@@ -7,7 +7,9 @@ from typing import Any
 from torch import nn
 
 from ..core.problem import Problem, shapes_of
+from ..log import WORKER
 from ..tasks.flat import local
+from .describe import describe
 from .protocol.description import ModelDescription
 from .protocol.model import Layout, ParameterEntry
 
@@ -43,7 +45,21 @@ def layout_of(model: nn.Module) -> Layout:
 def module_hello(model: nn.Module) -> dict[str, Any]:
     """The fields of `frames.Hello` that describe a script's model."""
     dtypes = [str(p.dtype) for p in model.parameters() if p.requires_grad]
-    return {"layout": layout_of(model), "description": ModelDescription(dtypes)}
+    try:
+        description = describe(_unwrapped(model))
+    except Exception as error:  # of other libraries, in any of their versions: training does not depend on them
+        WORKER.warning(
+            f"the run will write no files for from_pretrained ({error}): load its model.pt into the model, by "
+            "load_state_dict(..., strict=False), and call save_pretrained"
+        )
+        description = ModelDescription()
+    return {"layout": layout_of(model), "description": description._replace(dtypes=dtypes)}
+
+
+def _unwrapped(model: nn.Module) -> nn.Module:
+    """The user's own module inside `WRAPPERS`."""
+    inside = [attribute for attribute, classes in WRAPPERS.items() if type(model).__name__ in classes]
+    return _unwrapped(getattr(model, inside[0])) if inside else model
 
 
 def task_hello(problem: Problem) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import torch
 from ...core.fragments import Contiguous, Fragments, tensors_of
 from ...core.method import Method, ServerMethod
 from .config import RunConfig
+from .description import ModelDescription
 from .frames import Hello
 from .model import Layout, ParameterEntry, difference
 from .wire import DTYPES
@@ -61,6 +62,7 @@ class Admission:
         self.parameters = 0  # of this host's part of the model
         self.whole = 0  # parameters of the model of which that part is a share (`core.fragments`); 0: it is none
         self.dtype = torch.float32
+        self.description = ModelDescription()
 
     def agree(self, hello: Hello) -> str:
         """Raise `Refusal` or `OtherKind` if a worker does not fit the run. The first worker determines what is still
@@ -74,6 +76,9 @@ class Admission:
         dtype, parameters = DTYPES[hello.dtype], hello.parameters
         valid = all(len(shape) <= 64 and min(shape, default=0) >= 0 for _, shape in hello.layout)
         layout = hello.layout if valid else []
+        description = hello.description if valid else ModelDescription()
+        if defect := description.defect(layout):
+            raise Refusal(f"{defect}: install the same versions of offbeat and torch everywhere")
         try:
             fragments = self._divide(parameters, layout)
         except ValueError as error:
@@ -93,6 +98,8 @@ class Admission:
                 f"{different}: names, shapes and order must be the same everywhere, so start the same script, and make "
                 "no modules in the order of a set, which differs between processes"
             )
+        if different := description.difference(self.description, layout):
+            raise Refusal(f"{different}: load the model with the same dtype everywhere")
         if self.parameters and hello.problem != self.problem:
             ours, theirs = (text[:300] or "a script of its own" for text in (self.problem, hello.problem))
             raise Refusal(f"the worker trains {theirs}, and the run {ours}: give the same task and settings everywhere")
@@ -100,6 +107,8 @@ class Admission:
         if not self.parameters:
             self.parameters, self.dtype, self.layout, self.problem = parameters, dtype, layout, hello.problem
             self.whole, self.default = hello.parameters if hello.whole else 0, is_default
+        if not self.description.dtypes or (description.names and not self.description.names):  # see `resume`
+            self.description = description
         if self.default_expected and hello.default and not (hello.method or is_default):
             return (
                 f"the script's default method is now {hello.default[:300]}, and has no effect: the resumed run continues "
@@ -181,6 +190,7 @@ class Admission:
             "whole": self.whole,
             "dtype": DTYPES.index(self.dtype),
             "shard": list(self.config.shard),
+            "description": self.description.content(),
         }
 
     def resume(self, content: dict[str, Any], where: str) -> Method:
@@ -199,4 +209,7 @@ class Admission:
         self.method, self.problem, self.default = method, content["problem"], content["default"]
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"]]
         self.parameters, self.whole, self.dtype = content["parameters"], content["whole"], DTYPES[content["dtype"]]
+        # Earlier releases stored no description, and had one dtype. The next worker to join tells the rest.
+        earlier = ModelDescription([str(DTYPES[content["dtype"]])] * len(self.layout))
+        self.description = ModelDescription.restored(content.get("description") or earlier.content())
         return method
