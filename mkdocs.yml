@@ -85,6 +85,7 @@ nav:
       - recipes/seeds.md
       - recipes/slow-links.md
       - recipes/groups.md
+      - recipes/finetune.md
       - recipes/huggingface.md
       - recipes/lightning.md
       - recipes/fabric.md

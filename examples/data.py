@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 from offbeat.tasks.data import folder
-from offbeat.tasks.language import characters, windows
+from offbeat.tasks.language import SHAKESPEARE, characters, windows
 from offbeat.tasks.mnist import load
 
 
@@ -29,6 +29,11 @@ def digits() -> tuple[TensorDataset, TensorDataset]:
     images, labels = load_digits(return_X_y=True)
     images, labels = torch.tensor(images).float() / 8 - 1, torch.tensor(labels)
     return TensorDataset(images[:1400], labels[:1400]), TensorDataset(images[1400:], labels[1400:])
+
+
+def shakespeare_text() -> str:
+    """Tiny Shakespeare as one text."""
+    return SHAKESPEARE.read(folder())["input.txt"].text()
 
 
 def shakespeare(context: int) -> tuple[TensorDataset, TensorDataset, int]:
