@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from crew import ServerThread, make_logger, wait_until
+from crew import Processes, ServerThread, make_logger, wait_until
 from hostile import FakeNetwork, corrupted_bytes, frame_bytes
 from talk import HostHarness
 from torch import Tensor, nn
@@ -494,3 +494,35 @@ def test_a_local_script_without_a_seed_is_resumed_with_the_frozen_parameters_of_
     saved.load_state_dict(torch.load(run.folder / "model.pt"))
     assert same_frozen(second, first)
     assert same_frozen(saved, first)
+
+
+SHARDED = """
+import os
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+import offbeat as ob
+
+torch.set_num_threads(1)
+dist.init_process_group("gloo")
+torch.manual_seed(os.getpid())
+model = torch.nn.Sequential(torch.nn.Linear(5, 7).requires_grad_(False), torch.nn.Linear(7, 4))
+fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+replica = ob.Replica(model, ob.methods.LocalSGD(period=2), group=dist.group.WORLD)
+torch.save(model[0].weight.full_tensor(), f"{replica.id}-{replica.ranks.rank}.pt")
+for _ in range(4):
+    model(torch.ones(2, 5)).square().mean().backward()
+    replica.step()
+replica.leave()
+dist.destroy_process_group()
+"""
+
+
+def test_sharded_workers_without_a_seed_get_the_same_frozen_parameters(processes: Processes, tmp_path: Path) -> None:
+    (tmp_path / "sharded.py").write_text(SHARDED)
+    words = ("--workers", "2", "--ranks", "2", "--restarts", "0", "--out", "run", "sharded.py")
+    process = processes.offbeat("launch", *words)
+    assert processes.wait(process) == 0, processes.output(process)
+    assert torch.equal(torch.load(tmp_path / "0-0.pt"), torch.load(tmp_path / "1-0.pt"))
+    assert list(torch.load(tmp_path / "run/model.pt")) == ["1.weight", "1.bias"]
