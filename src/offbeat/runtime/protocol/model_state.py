@@ -12,7 +12,8 @@ from typing import Any, Protocol, Self
 import torch
 from torch import Tensor
 
-from .digests import as_bytes, digest
+from .digests import as_bytes as as_bytes
+from .digests import digest
 from .model import STATE_DTYPES, StateAccount, StateEntry, difference
 
 
