@@ -36,17 +36,34 @@ def main(names: Sequence[str]) -> None:
     for name in names:
         if name not in known:
             raise SystemExit(f"{name!r} is no benchmark: choose among {', '.join(known)}")
-    OUT.mkdir(parents=True, exist_ok=True)
-    console = Console(width=None if sys.stdout.isatty() else 140)
     for name in names or known:
         question = (known[name].__doc__ or name).splitlines()[0]
-        console.print(f"[bold]{name}[/]: {question}")
+        console().print(f"[bold]{name}[/]: {question}")
         start = time.perf_counter()
         record = Record.new(name, question, known[name].run(), time.perf_counter() - start)
-        record.write(OUT)
-        (OUT / f"{name}.png").write_bytes(png(partial(draw, record)))
-        console.print(terminal_table(record))
-        console.print(f"{record.seconds:.0f} s; {OUT / name}.json and .png\n")
+        show(record)
+        publish(record)
+
+
+def console() -> Console:
+    return Console(width=None if sys.stdout.isatty() else 140)
+
+
+def show(record: Record) -> None:
+    console().print(terminal_table(record))
+
+
+def publish(record: Record) -> None:
+    """Write the record and its picture."""
+    OUT.mkdir(parents=True, exist_ok=True)
+    record.write(OUT)
+    (OUT / f"{record.name}.png").write_bytes(png(partial(draw, record)))
+    console().print(f"{record.seconds:.0f} s; {OUT / record.name}.json and .png\n")
+
+
+def end_on_sigterm() -> None:
+    """Let SIGTERM raise ``SystemExit``, so that started processes are ended."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
 
 
 def terminal_table(record: Record) -> Table:
@@ -61,5 +78,5 @@ def terminal_table(record: Record) -> Table:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # raises SystemExit, so that started processes are ended
+    end_on_sigterm()
     main(sys.argv[1:])

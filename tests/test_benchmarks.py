@@ -16,7 +16,7 @@ ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT))
 
 import offbeat as ob  # noqa: E402
-from benchmarks import exchanges, gpu, slow_links, steps, systems  # noqa: E402
+from benchmarks import exchanges, gpu, slow_links, stacks, steps, systems  # noqa: E402
 from benchmarks.__main__ import benchmarks, main  # noqa: E402
 from benchmarks.measure import Row, over  # noqa: E402
 from benchmarks.page import BLOCK, block, refresh  # noqa: E402
@@ -146,7 +146,9 @@ def test_all_compared_pairs_and_scripts_exist() -> None:
     assert {system.name for system in listed if not system.ours} == {theirs for _, theirs in steps.PAIRS}
     scripts = {system.script for groups in (steps.GROUPS, exchanges.GROUPS) for g in groups.values() for system in g}
     scripts |= {system.script for system in slow_links.SYSTEMS}
-    assert {*scripts, "work.py", "learner.py"} == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}
+    scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
+    shared = {"work.py", "learner.py", "stack.py", "torchft_manager.py"}
+    assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}
     assert any(isinstance(system, BusyWaiting) for system in listed)
 
 

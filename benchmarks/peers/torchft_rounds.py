@@ -2,36 +2,16 @@
 
 import importlib.metadata
 import os
-from datetime import timedelta
 
 import torch
-import torch.distributed as dist
-from torchft import Manager, ProcessGroupGloo
 from torchft.local_sgd import DiLoCo, LocalSGD
+from torchft_manager import manager_of
 from work import PERIOD, batches, loss, mode, model, optimizer, timed
 
 kind, rank = mode(), int(os.environ["RANK"])
-os.environ["TORCHFT_LIGHTHOUSE"] = f"http://127.0.0.1:{int(os.environ['MASTER_PORT']) + 1}"
 net, batch = model(), batches(rank)
 sgd = optimizer(net)
-store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-limit = timedelta(seconds=20)
-manager = Manager(
-    pg=ProcessGroupGloo(timeout=limit),
-    load_state_dict=lambda state: net.load_state_dict(state["model"]),
-    state_dict=lambda: {"model": net.state_dict()},
-    min_replica_size=2,
-    use_async_quorum=False,
-    timeout=limit,
-    quorum_timeout=limit,
-    connect_timeout=limit,
-    rank=0,
-    world_size=1,
-    store_addr="127.0.0.1",
-    store_port=store.port,
-    replica_id=f"worker-{rank}",
-    hostname="127.0.0.1",
-)
+manager = manager_of(net, patience=20)
 outer = torch.optim.SGD(net.parameters(), lr=0.7, momentum=0.9, nesterov=True)
 
 
