@@ -87,15 +87,16 @@ def title(parameters: int) -> str:
     return f"{parameters / 1e6:g} M parameters"
 
 
-def fixed() -> tuple[float, float]:
-    """The bytes of a worker beyond a plain loop, and of a host, with a tiny model."""
-    ours = cost(Launched.of(CASES[0].method), TINY, 1)
-    return ours.worker - cost(PLAIN, TINY, 1).worker, ours.host
+def fixed(gradients: bool = False) -> tuple[float, float]:
+    """The bytes of a worker beyond a plain loop, and of a host, with a tiny model. ``gradients``: the worker has no
+    optimizer, and so imports less of torch than the plain loop."""
+    ours = cost(Launched.of(ob.methods.ASGD(lr=LR) if gradients else ob.methods.AllReduce()), TINY, 1)
+    return ours.worker - cost(GRADIENTS if gradients else PLAIN, TINY, 1).worker, ours.host
 
 
 def memory(cases: Sequence[Case], parameters: int, rounds: int, group: str, peers: Sequence[System] = ()) -> list[Row]:
     """The rows of the workers of ``peers`` and ``cases``, and then those of the hosts."""
-    model, (of_worker, of_host), workers, hosts = 4 * size(parameters), fixed(), [], []
+    model, workers, hosts = 4 * size(parameters), [], []
     for system in peers:
         theirs, plain = cost(system, parameters, rounds), cost(PLAIN, parameters, rounds)
         value = (theirs.worker - plain.worker) / model
@@ -103,6 +104,7 @@ def memory(cases: Sequence[Case], parameters: int, rounds: int, group: str, peer
     for case in cases:
         system, (at_worker, at_host) = Launched.of(case.method), states(case.method, 2)
         gradients = system.argument == "gradients"
+        of_worker, of_host = fixed(gradients)
         ours = cost(system, parameters, case.rounds(rounds))
         plain = cost(GRADIENTS if gradients else PLAIN, parameters, rounds)
         for rows, role, extra, state, aim in (

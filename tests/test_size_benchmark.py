@@ -86,7 +86,9 @@ def test_memory_is_in_models_beyond_the_plain_loop_and_the_fixed_cost(monkeypatc
     def cost(system: System, parameters: int, rounds: int) -> Cost:
         model = 4 * stack.size(parameters) * (parameters > size.TINY)
         if isinstance(system, Launched):
-            return Cost(worker=230e6 + 7 * model, host=180e6 + system.workers * model)
+            return Cost(
+                worker=(230e6 if system.argument == "adamw" else 150e6) + 7 * model, host=180e6 + system.workers * model
+            )
         return Cost(worker=200e6 + (4 if system is stacks.PLAIN else 2) * model)
 
     monkeypatch.setattr(size, "cost", cost)
