@@ -90,7 +90,7 @@ def cost(system: System, parameters: int, rounds: int) -> Cost:
             python, port = system.python(), free_ports()
             starts = [Start(command, variables | sizes) for command, variables in system.starts(python, port)]
             peaks = watch(starts, Path(name), system.helpers(python, port)).each
-        except (Failed, OSError) as reason:
+        except (Failed, FileNotFoundError) as reason:
             return Cost(failure=f"did not run: {reason}")
         times = {int(path.stem): json.loads(path.read_text()) for path in Path(name).glob("*.times")}
     if len(times) != system.workers:

@@ -1,5 +1,6 @@
 """torch alone trains the stack: ``plain``, ``ddp``, ``post-local``, or ``gradients`` without an optimizer's state."""
 
+import os
 import sys
 
 import torch
@@ -20,4 +21,4 @@ if kind in ("ddp", "post-local"):
 train(net, optimizer)
 if dist.is_initialized():
     dist.barrier()
-    dist.destroy_process_group()
+    os._exit(0)  # on a busy machine, a process with DistributedDataParallel may hang when its group is destroyed
