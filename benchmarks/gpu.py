@@ -1,4 +1,4 @@
-"""On a GPU: ResNet-20 on CIFAR-10 with 32 simulated workers, exchanges, and the server's handlers beside plain copies.
+"""On a GPU: ResNet-20 on CIFAR-10 with 32 simulated workers, and exchanges beside plain copies.
 
 The benchmark computes a few hundred gradients on random images of the same size, because the speed does not depend on
 the images. Without a GPU, its only row reports this. ``python -m benchmarks.gpu --whole`` trains for 160 epochs on the
@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Sequence
 from functools import partial
 
 import torch
@@ -18,8 +17,6 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import offbeat as ob
-from offbeat.core.tree import leaves, rebuild
-from offbeat.kernels.handlers import Visits
 from offbeat.tasks import Supervised
 from offbeat.tasks.cifar import crop_and_flip
 from offbeat.tasks.recipe import OnDevice
@@ -28,7 +25,7 @@ from offbeat.tasks.resnet import resnet20
 from . import runtime
 from .measure import Row, over, seconds
 
-WORKERS, GRADIENTS, REPEATS, SIZE = 32, 400, 5, 25_000_000
+WORKERS, GRADIENTS, REPEATS = 32, 400, 5
 IMAGES, EPOCHS = 50_000, 160
 MODELS = {"1 M": 1_000_000, "25 M": 25_000_000, "350 M": 350_000_000}
 
@@ -37,11 +34,7 @@ def run() -> list[Row]:
     if not torch.cuda.is_available():
         return [Row("ResNet-20 on CIFAR-10, 32 workers", "images/s", (math.nan,), note="no GPU was found")]
     torch.backends.cudnn.benchmark = True
-    return (
-        training(problem("cuda"), WORKERS, GRADIENTS, REPEATS)
-        + exchanges("cuda", MODELS)
-        + kernels("cuda", SIZE, REPEATS, ob.methods.all_methods())
-    )
+    return training(problem("cuda"), WORKERS, GRADIENTS, REPEATS) + exchanges("cuda", MODELS)
 
 
 def problem(device: str, images: int = IMAGES, batch: int = 128) -> Supervised:
@@ -125,44 +118,6 @@ def exchanges(device: str, models: dict[str, int]) -> list[Row]:
             took = runtime.ours("shared", size, 1, count, device, server)
             row = Row(f"with a server on {server}", "ms", tuple(1e3 * s for s in took), group)
             rows += [row, over(row, bare, f"{row.what} / the bare transfer", group)]
-    return rows
-
-
-def kernels(device: str, size: int, repeats: int, methods: Sequence[type[ob.Method]]) -> list[Row]:
-    """Bytes per second that the handler of each server method reads and writes, over those of a copy.
-
-    Handler and copy take turns. Other ``methods`` are left out.
-    """
-    source = torch.ones(size, device=device)
-    target = torch.empty_like(source)
-    rows = []
-    for cls in methods:
-        if not issubclass(cls, ob.ServerMethod):
-            continue
-        group = f"serve / copy, {size:,} float32"
-        try:
-            kernel = Visits(cls(), source).serve
-            kernel.warm(size, repeats=1)
-        except Exception as error:  # a compiler can raise nearly any exception
-            reason = f"{type(error).__name__}: {error}".splitlines()[0]
-            rows.append(Row(cls.__name__, "x", (math.nan,), group, reason[:100]))
-            continue
-        args = rebuild(kernel.args, [torch.ones_like(source) if t.dim() else t for t in leaves(kernel.args)])
-        moved = kernel.reads + sum(t.dim() for t in kernel.new)
-        if not moved:
-            rows.append(Row(cls.__name__, "x", (math.nan,), group, "it neither reads nor writes a vector"))
-            continue
-
-        def visit(kernel=kernel, args=args) -> None:
-            kernel.fused(*args)
-            synchronize(source.device)
-
-        def copy() -> None:
-            target.copy_(source)
-            synchronize(source.device)
-
-        shares = tuple(moved / 2 * seconds(copy) / seconds(visit) for _ in range(repeats))
-        rows.append(Row(cls.__name__, "x", shares, group, aim=1.0))
     return rows
 
 

@@ -4,8 +4,7 @@ A ratio is the time of the bare transport over that of an exchange, so 1 means t
 bare transport for TCP is a ping-pong between two processes over one connection. For shared memory, each way consists of
 a copy into memory that both processes map, one byte over a connection as a signal, and a copy out of the memory.
 
-The server takes a plain ASGD step at each visit. If the model is large enough, the step is compiled before the
-measurement starts.
+The server takes a plain ASGD step at each visit.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ from torch import Tensor
 import offbeat as ob
 from offbeat.log import WORKER
 from offbeat.names import read
-from offbeat.runtime.host import LARGE, Host
+from offbeat.runtime.host import Host
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.wire import view
+from offbeat.runtime.protocol.parcel import view
 from offbeat.runtime.remote import RemoteServer
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker import Worker
@@ -72,16 +71,7 @@ def ours(transport: str, d: int, workers: int, count: int, device: str = "cpu", 
         config = RunConfig(
             ob.methods.ASGD(lr=1e-6), None, workers, transport=transport, timeout=TIMEOUT, every=1e9, device=server
         )
-        compiled = threading.Event()
-
-        def notice_compiled(line: logging.LogRecord) -> bool:
-            if "visit" in line.getMessage():  # the server logs this after it has tried to compile its handler
-                compiled.set()
-            return False
-
-        log = logging.Logger("bench")
-        log.addFilter(notice_compiled)
-        host = Host(config, TOKEN, Path(folder), read, log)
+        host = Host(config, TOKEN, Path(folder), read, logging.Logger("bench"))
         thread = threading.Thread(target=host.run)
         thread.start()
         context = mp.get_context("spawn")
@@ -94,8 +84,6 @@ def ours(transport: str, d: int, workers: int, count: int, device: str = "cpu", 
         for process in processes:
             process.start()
         try:
-            if d >= LARGE and server == "cpu" and not compiled.wait(120):
-                raise RuntimeError("the server has not logged within 120 s whether visits are compiled")
             seconds = []
             for _ in range(REPEATS):
                 barrier_and_queue[0].wait(60)

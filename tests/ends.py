@@ -34,8 +34,6 @@ class Endpoint:
         self.on_event: Callable[[Event], None] = lambda event: None
 
     def handle(self, event: Event) -> None:
-        if isinstance(event, Received):
-            event = Received(event.link, event.frame, event.payload.clone())
         self.events.append(event)
         self.on_event(event)
 

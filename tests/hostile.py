@@ -107,10 +107,7 @@ class FakeLink:
         self.network, self.owner, self.name, self.key = network, owner, name, key
         self.decoder = Decoder(lambda frame, length: self.owner.admit(self, frame, length), refuse_shared_memory)
         self.address = "127.0.0.1"
-        self.pending = False
-
-    def payload_buffer(self, length: int) -> None:
-        return None
+        self.pending, self.sinks = False, self.decoder.sinks
 
     def send(self, frame: f.Frame, payload: Tensor | None = None) -> None:
         if not self.closed:

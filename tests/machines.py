@@ -36,9 +36,9 @@ from offbeat.runtime.protocol.events import (
     Save,
     Transmit,
 )
+from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.leases import LeaseRequest
 from offbeat.runtime.protocol.peer import PeerMachine, PeerState
-from offbeat.runtime.protocol.wire import Form
 from offbeat.trace import Event as Gradient
 
 TIMEOUT, BEAT = 12.0, 4.0
@@ -59,7 +59,6 @@ class End:
     incoming: deque[Event] = field(default_factory=deque)  # events that have not arrived at this end yet
     closed: bool = False
     delayed: bool = False  # whether incoming events do not arrive for now
-    delivered: deque[Tensor] = field(default_factory=deque)  # the payloads that the owner may still read
 
     def arrive(self) -> None:
         """Pass the next incoming event to the owner."""
@@ -71,10 +70,6 @@ class End:
                 self.send(f.Refused(str(error), "lost"))
                 self.close()
                 event = Closed(self, str(error), self.key, error)
-            else:
-                self.delivered.append(event.payload)
-                if len(self.delivered) > 2:  # a real connection reuses this memory; as numbers, these bytes are NaN
-                    self.delivered.popleft().fill_(255)
         elif isinstance(event, Closed):
             self.closed = True
             self.incoming.clear()

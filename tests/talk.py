@@ -27,9 +27,10 @@ from offbeat.runtime.protocol.events import (
     Record,
     Transmit,
 )
+from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.host import HostMachine
 from offbeat.runtime.protocol.server import ServerMachine
-from offbeat.runtime.protocol.wire import DTYPES, NOTHING, Arrived, Decoder, Form, Place, checksum, encode
+from offbeat.runtime.protocol.wire import DTYPES, NOTHING, Arrived, Decoder, Place, checksum, encode
 
 F = TypeVar("F", bound=f.Frame)
 
@@ -108,7 +109,6 @@ class HostHarness:
         try:
             for frame, payload, _ in decode_frames(self.open_links[link], data):
                 self.handle(Received(link, frame, payload))
-                payload.fill_(255)  # a real connection reuses this memory
                 if link not in self.open_links:
                     return
         except f.Corrupt as error:

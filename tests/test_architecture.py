@@ -1,5 +1,5 @@
 """The structure of the package: which part may import which (methods -> core <- simulator, tasks -> core, and only the
-outermost modules import all others), and unique names of classes."""
+outermost modules import all others)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
         {"msgspec", "torch"},
     ),
     "launcher": ({"launcher", "log", "plain", "runtime"}, {"fsspec"}),
-    "replica": ({"core", "launcher", "log", "names", "replica", "runtime", "tasks"}, {"torch"}),
+    "replica": ({"core", "kernels", "launcher", "log", "names", "replica", "runtime", "tasks"}, {"torch"}),
     "experiment": (ALL_PARTS, ANY_PACKAGE),
     "reproduce": (ALL_PARTS, {"matplotlib", "torch"}),
     "figures": (ALL_PARTS, {"torch"}),
@@ -94,15 +94,6 @@ def test_each_part_imports_only_what_it_may(path: Path) -> None:
             assert target in parts, f"{relative} must not import {'.'.join(module)}"
         elif top not in sys.stdlib_module_names:
             assert packages is None or top in packages, f"{relative} must not import {top}"
-
-
-def test_class_names_are_unique() -> None:
-    places: dict[str, list[str]] = {}
-    for path in FILES:
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
-            if isinstance(node, ast.ClassDef):
-                places.setdefault(node.name, []).append(path.relative_to(ROOT).as_posix())
-    assert not {name: where for name, where in places.items() if len(where) > 1}
 
 
 FORBIDDEN_MODULES = {

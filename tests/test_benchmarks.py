@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shutil
 import sys
 from dataclasses import replace
 from functools import partial
@@ -159,14 +158,9 @@ def test_without_a_gpu_the_result_has_a_note(monkeypatch: pytest.MonkeyPatch) ->
     assert row.note == "no GPU was found"
 
 
-@pytest.mark.skipif(not shutil.which("g++"), reason="needs a C++ compiler")
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, inside its compiler
 def test_the_gpu_benchmark_measures_on_any_device() -> None:
     rows = gpu.training(gpu.problem("cpu", images=64, batch=4), workers=1, gradients=6, repeats=1)
     assert all(row.median > 0 for row in rows)
     exchanged = gpu.exchanges("cpu", {"3 k": 3000})
     assert [row.unit for row in exchanged] == ["ms", "ms", "x"]
     assert all(row.median > 0 for row in exchanged)
-    kernels = gpu.kernels("cpu", 3000, 1, [ob.methods.ASGD, ob.methods.SGP])
-    assert [row.what for row in kernels] == ["ASGD"]
-    assert kernels[0].median > 0, kernels

@@ -19,7 +19,7 @@ import fake_device
 import pytest
 import torch
 from conftest import matrix_except, same
-from crew import ServerThread, make_logger, wait_until
+from crew import make_logger, wait_until
 from peers import (
     PROBLEM,
     Run,
@@ -29,8 +29,8 @@ from peers import (
     train_after,
     train_all,
 )
-from test_devices import DEVICE, DEVICE_NAME, SERVER, data, net, vector
-from torch import Tensor, nn
+from test_devices import DEVICE, DEVICE_NAME, net
+from torch import Tensor
 
 import offbeat as ob
 from offbeat.names import read
@@ -38,7 +38,6 @@ from offbeat.runtime.driver import train
 from offbeat.runtime.entry import enter
 from offbeat.runtime.io.collectives import Backend, Gloo, Nccl
 from offbeat.runtime.io.network import ProcessNetwork
-from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 
 __all__ = ["start_run"]  # a fixture
@@ -203,52 +202,12 @@ def test_averages_copy_no_vector_to_the_host(start_run: Callable[..., Run], sums
     assert DEVICE_NAME or copies < 1 < 2 <= by_messages
 
 
-@pytest.mark.parametrize("transport", ["shared", "tcp"])
-def test_gradients_that_are_copied_early_give_the_same_model(
-    transport: str,
-    serve: Callable[..., ServerThread],
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    """The script accumulates, uses a parameter only now and then, loses its connection, and changes some gradients."""
-    changed = {4, 10, 11, 12}
-
-    def trained(early: str) -> tuple[Tensor, list[int]]:
-        monkeypatch.setenv("OFFBEAT_EARLY_COPY", early)
-        run, model = serve(RunConfig(ob.DanaZero(0.05), transport=transport), folder=early), net(DEVICE)
-        model.rare, on_host = nn.Parameter(torch.ones(2).double().to(DEVICE)), []
-        with ob.Replica(model, rendezvous=run.rendezvous(0)) as replica:
-            step = replica.worker.step
-            replica.worker.step = lambda g, loss: (on_host.append(g.is_cpu), step(g, loss))
-            for k in range(15):
-                for part in range(2):
-                    x, y = data(DEVICE, k, part)
-                    (nn.functional.cross_entropy(model(x), y) + (model.rare.sum() if k % 2 else 0)).backward()
-                if k in changed:
-                    model[0].weight.grad.data.mul_(0.5)  # this changes no version of a tensor
-                if k == 7:
-                    with replica.worker.exchange.network.locked():
-                        replica.worker.exchange.shards[0].host.link.abort()
-                replica.step()
-        return vector(model), [k for k, was in enumerate(on_host) if was]
-
-    (x, early_steps), (expected, none) = trained("1"), trained("0")
-    assert torch.equal(x, expected)
-    assert (early_steps, none) == ([1, 2, 3, 5, 6, 7, 8, 9], [])
-    assert caplog.text.count("OFFBEAT_EARLY_COPY is off from now on") == 1
-
-
-@pytest.mark.parametrize("cls", matrix_except(SERVER, ob.DanaSlim, ob.GapAware, ob.Overlap), ids=lambda cls: cls.name)
-def test_each_method_copies_early_or_says_that_it_does_not(
-    cls: type[ob.Method],
-    serve: Callable[..., ServerThread],
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
+def test_the_setting_for_early_copies_is_accepted_and_said_to_have_no_effect(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("OFFBEAT_EARLY_COPY", "1")
-    model = net(DEVICE)
-    with ob.Replica(model, rendezvous=serve(RunConfig(cls())).rendezvous(0)) as replica:
-        for k in range(3):
-            model(data(DEVICE, k)[0]).square().mean().backward()
-            replica.step()
-        assert (replica._sync.early is None) == ("OFFBEAT_EARLY_COPY has no effect" in caplog.text)
+    ob.Replica(net(DEVICE), ob.DanaZero()).leave()
+    assert caplog.text.count("OFFBEAT_EARLY_COPY has no effect") == 1
+    monkeypatch.setenv("OFFBEAT_EARLY_COPY", "yes")
+    with pytest.raises(ValueError, match="OFFBEAT_EARLY_COPY = 'yes': must be 0 or 1"):
+        ob.Replica(net(DEVICE), ob.DanaZero())

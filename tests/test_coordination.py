@@ -6,6 +6,7 @@ import math
 from random import Random
 
 import pytest
+import torch
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -15,9 +16,9 @@ import offbeat as ob
 from offbeat.core.topology import Ring
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Closed, Received
+from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.leases import LeaseRequest
 from offbeat.runtime.protocol.sessions import DUE, State
-from offbeat.runtime.protocol.wire import Form
 
 METHODS: dict[str, ob.Method] = {
     "rounds": ob.methods.DPSGD(topology=Ring()),
@@ -258,11 +259,11 @@ def test_a_frame_with_impossible_values_is_refused(state: State, frame: f.Frame,
 
 def test_a_model_that_is_not_finite_is_dropped() -> None:
     world, link = in_state(State.TRAINING)
-    before = dict(world.coordinator.models)
+    before = world.coordinator.x().clone()
     link.incoming.appendleft(Received(link, f.Model(7), Form.of(X0).pack(X0 / 0)))
     link.arrive()
     assert "worker 3, step 7: its model is not finite" in world.log[-2]
-    assert world.coordinator.models == before
+    assert torch.equal(world.coordinator.x(), before)
 
 
 def test_frames_of_an_earlier_incarnation_are_ignored() -> None:

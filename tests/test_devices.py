@@ -35,8 +35,8 @@ from offbeat.names import read
 from offbeat.runtime.driver import Driver
 from offbeat.runtime.entry import enter
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.reduce import GroupBroken, Reducer
-from offbeat.runtime.protocol.wire import Form
 from offbeat.runtime.rank_group import RankGroup
 from offbeat.runtime.rendezvous import Rendezvous
 

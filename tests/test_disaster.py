@@ -38,7 +38,7 @@ def test_every_promise_is_kept(first: int) -> None:
 def test_minibatches_that_were_reserved_for_a_lost_worker_are_reported() -> None:
     """The worker is killed before its first step, when the others have ended their loops."""
     with unmeasured():
-        run = Run(11459)
+        run = Run(3990)
         assert not run.play()
     assert run.host.close() == 2
 

@@ -19,10 +19,11 @@ from offbeat.core.tree import far_from_overflow, finite, leaves
 from offbeat.formats import OtherVersion
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.handshake import GREETING, NONCE, REFUSAL, Handshake
 from offbeat.runtime.protocol.leases import TASK, Lease, LeaseRequest
 from offbeat.runtime.protocol.model import ParameterEntry
-from offbeat.runtime.protocol.wire import AT_ONCE, MAX_FRAME, SIZE, Decoder, Form, Place, checksum, encode
+from offbeat.runtime.protocol.wire import AT_ONCE, MAX_FRAME, SIZE, Decoder, Place, checksum, encode
 from offbeat.trace import Event, Load
 
 PROBLEM = ob.tasks.Quadratic(d=64, noise=0.3)
@@ -123,7 +124,7 @@ def test_a_claimed_length_allocates_no_memory() -> None:
     decoder = new_decoder()
     with pytest.raises(f.Corrupt, match="too much"):
         list(decode_frames(decoder, frame_bytes(f.Model(), place=Place.INLINE, length=1 << 46)))
-    assert not any(map(len, decoder.areas))
+    assert not len(decoder.data)
 
 
 def test_a_frame_that_is_too_long_is_not_sent() -> None:

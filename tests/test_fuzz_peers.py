@@ -17,8 +17,9 @@ import offbeat as ob
 from offbeat.core.topology import Ring
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Closed, Event, Received
+from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.incoming import MAX_EARLY
-from offbeat.runtime.protocol.wire import Decoder, Form
+from offbeat.runtime.protocol.wire import Decoder
 
 KINDS: dict[str, ob.Method] = {
     "rounds": ob.methods.DPSGD(topology=Ring()),

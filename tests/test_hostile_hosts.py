@@ -110,7 +110,7 @@ def test_damaged_frames_cause_only_expected_errors(
         damaged += corruptor.count
         for link in network.links:
             assert len(link.decoder.buffer) <= 2 * AT_ONCE
-            assert sum(map(len, link.decoder.areas)) <= 1 << 12
+            assert len(link.decoder.data) <= 1 << 12
     assert outcomes["well"] > outcomes.total() / 10, "too few workers have joined again and ended well"
     assert outcomes["LinkLost"]
     assert not os.listdir(tmp_path)

@@ -24,7 +24,6 @@ from peers import Run, start_run  # noqa: F401
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.cli.run import _exit_if_busy
 from offbeat.log import SERVER, Lines, lines_to
 from offbeat.runtime import host, snapshot, trace_writer
 from offbeat.runtime.driver import train
@@ -32,6 +31,7 @@ from offbeat.runtime.host import Host
 from offbeat.runtime.io import network
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
+from offbeat.runtime.protocol.peer_models import PeerModels
 from offbeat.runtime.trace_writer import TraceWriter, gradients_after, intact_length
 from offbeat.runtime.worker import Worker
 
@@ -141,7 +141,7 @@ def test_a_failed_snapshot_is_retried(serve: Serve, disk: Disk, monkeypatch: pyt
     step(worker)
     write, attempts = snapshot.write, list[int]()
 
-    def failing_write(folder: Path, number: int, content: dict[str, Any]) -> Path:
+    def failing_write(folder: Path, number: int, content: dict[str, Any], **options: Any) -> Path:
         attempts.append(number)
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
@@ -629,44 +629,21 @@ def test_a_snapshot_omits_the_state_of_workers(serve: Serve) -> None:
     run.join()
 
 
-@pytest.mark.parametrize(("dtype", "limit"), [(torch.float32, 20_000_000), (torch.bfloat16, 50_000_000)])
-def test_the_mean_of_peers_models_needs_little_memory(dtype: torch.dtype, limit: int) -> None:
-    """It takes one model more than the peers' models, or for 16-bit numbers the sum and one model as float32."""
-    coordinator = CoordinatorMachine(config(method=ob.methods.DPSGD()), ob.names.read, 0.0)
-    coordinator.models = {k: torch.full((4_000_000,), 1.0 + k % 3, dtype=dtype) for k in range(6)}
-    with memory_limit(limit):
-        x = coordinator.x()
-    assert torch.equal(x, torch.full((4_000_000,), 2.0, dtype=dtype))
+def test_a_coordinator_keeps_sums_and_no_model_for_each_peer() -> None:
+    models = PeerModels(torch.zeros(3))
+    for k in range(6):
+        models.add(torch.full((3,), 1.0 + k % 3))
+    assert (len(models.sums), models.mean().tolist()) == (1, [2.0] * 3)
+    models.begin_collection()
+    assert models.mean().tolist() == [2.0] * 3, "the old models count until a new one arrives"
+    models.add(torch.full((3,), 5.0))
+    assert models.mean().tolist() == [5.0] * 3
+    models.add_final(torch.full((3,), 7.0))
+    models.begin_collection()
+    models.add(torch.full((3,), 9.0))
+    assert (len(models.sums), models.mean().tolist()) == (2, [8.0] * 3)
+    models.add_final(torch.full((3,), 11.0))
+    assert (len(models.sums), models.mean().tolist()) == (1, [9.0] * 3)
 
 
 # the end
-
-
-def test_the_end_of_a_run_does_not_wait_for_the_compiler(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process exits by `os._exit`, because a normal exit of Python would abort inside the compiler."""
-    compiles, ends = threading.Event(), threading.Event()
-
-    def tune(visits: Any) -> dict[str, float]:
-        compiles.set()
-        assert ends.wait(60)
-        return {}
-
-    monkeypatch.setattr("offbeat.runtime.host.LARGE", 11)
-    monkeypatch.setattr("offbeat.kernels.handlers.Visits.tune", tune)
-    run = serve(config())
-    worker = connect_worker(run.rendezvous(0), PROBLEM)
-    assert compiles.wait(60)
-    step(worker, 2)
-    worker.leave(done=True)
-    run.join()
-    assert run.succeeded
-    assert (run.folder / "model.pt").exists()
-    assert run.server.running_threads == ["the search for the fastest handler"]
-    exits: list[int] = []
-    monkeypatch.setattr(os, "_exit", exits.append)
-    assert _exit_if_busy(run.server, 3) == 3
-    assert exits == [3]
-    ends.set()
-    wait_until(lambda: not run.server.running_threads, "the end of the compiler")
-    assert _exit_if_busy(run.server, 0) == 0
-    assert exits == [3]

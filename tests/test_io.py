@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import math
-import mmap
 import os
 import selectors
 import socket
@@ -22,7 +21,7 @@ from crew import wait_until
 from ends import PAYLOAD_BYTES, TOKEN, Endpoint, connected_pair, each_transport, linux_only, open_files, serve_until
 
 from offbeat.runtime.io import connection, reactor
-from offbeat.runtime.io.memory import SEALS, Memory, receive_buffer
+from offbeat.runtime.io.memory import SEALS, Memory
 from offbeat.runtime.io.network import MAX_STRANGERS
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import DeadlinePassed, Event, PartReceived
@@ -58,20 +57,18 @@ def test_frames_arrive_in_order(local: bool, shared: bool, make_endpoint: Callab
 
 
 @linux_only
-def test_a_payload_can_be_created_in_shared_memory(make_endpoint: Callable[..., Endpoint]) -> None:
+def test_a_payload_stays_intact_when_its_slot_of_shared_memory_is_used_again(
+    make_endpoint: Callable[..., Endpoint],
+) -> None:
     a, b = connected_pair(make_endpoint, True)
-    assert a.links[0].payload_buffer(PAYLOAD_BYTES) is None
     a.links[0].create_shared_memory((PAYLOAD_BYTES, PAYLOAD_BYTES), 1)
     for k in range(5):
-        buffer = a.links[0].payload_buffer(PAYLOAD_BYTES)
-        buffer.fill_(k)
-        a.links[0].send(f.Heartbeat(), buffer)
-        assert a.links[0].payload_buffer(PAYLOAD_BYTES) is None, "there is a second buffer while the first is in use"
+        a.links[0].send(f.Heartbeat(), torch.full((PAYLOAD_BYTES,), k, dtype=torch.uint8))
         serve_until(a, b, condition=lambda: len(b.frames) > k)  # noqa: B023
         b.links[0].send(f.Heartbeat())  # acknowledges the payload
         serve_until(a, b, condition=lambda: len(a.frames) > k)  # noqa: B023
+    assert b.links[0].memory.received == 5
     assert [payload.unique().tolist() for _, payload in b.frames] == [[k] for k in range(5)]
-    assert a.links[0].payload_buffer(PAYLOAD_BYTES + 1) is None
 
 
 @each_transport
@@ -136,7 +133,7 @@ def test_an_unexpected_payload_is_refused_before_memory_is_allocated(make_endpoi
     serve_until(a, b, condition=lambda: a.closed and b.closed)
     assert isinstance(a.closed[0].error, f.Corrupt)
     assert not a.frames
-    assert all(len(area) == 0 for area in a.links[0]._decoder.areas)
+    assert not len(a.links[0]._decoder.data)
 
 
 @pytest.mark.parametrize("wrong", ["the one that dials", "the one that listens"])
@@ -235,7 +232,7 @@ def test_a_part_of_a_frame_is_reported_before_the_rest_arrives(
     make_endpoint: Callable[..., Endpoint], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a slow connection would time out."""
-    monkeypatch.setattr(connection, "PART_INTERVAL", 0.0)
+    monkeypatch.setattr(connection, "SIGN_INTERVAL", 0.0)
     a, b = connected_pair(make_endpoint, False)
     data = encode(f.Model(), Place.INLINE, 8, checksum(torch.zeros(8, dtype=torch.uint8)))
     with b.network.locked():
@@ -535,10 +532,3 @@ def test_too_little_room_for_shared_memory_is_reported_with_the_size(monkeypatch
     with pytest.raises(OSError, match=r"there is no room for [0-9,]+ bytes of shared memory"):
         Memory.make((1 << 60, 0), 1)
     assert open_files() == before
-
-
-@linux_only
-def test_a_large_receive_buffer_begins_at_a_page_and_lives_as_long_as_its_views() -> None:
-    part = receive_buffer(1 << 22).fill_(7)[:8]
-    assert part.data_ptr() % mmap.PAGESIZE == 0
-    assert part.tolist() == [7] * 8

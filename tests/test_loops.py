@@ -363,39 +363,6 @@ def test_a_restarted_worker_continues_where_the_run_is(serve: Serve) -> None:
     assert len(run.trace()) == 18
 
 
-@pytest.mark.parametrize("transport", ["shared", "tcp"])
-def test_gradients_of_a_replica_are_created_in_shared_memory(serve: Serve, transport: str) -> None:
-    """Each incarnation uses the memory of its own connection. If that has none, gradients have memory of their own."""
-    run = serve(config(SGD, None, workers=1, transport=transport))
-    model = net()
-    replica = ob.Replica(model, rendezvous=run.rendezvous(0))
-    addresses, gradients = set(), []
-    step = replica.worker.step
-    replica.worker.step = lambda g, loss: (gradients.append(g), step(g, loss))  # type: ignore[method-assign]
-    for number in range(8):
-        if number == 4:
-            run.cut(0)
-        x, before = random_inputs(number), vector(model)
-        buffer = replica.worker.gradient_buffer()
-        model(x).square().mean().backward()
-        grads = torch.cat([p.grad.flatten() for p in model.parameters()])  # type: ignore[union-attr]
-        broken = number == 4  # if the replica knows that already, there is no shared memory
-        assert broken or (buffer is not None) == (transport == "shared")
-        expected = before - LR * grads
-        gradients.clear()
-        replica.step()
-        assert torch.equal(gradients[0], grads)
-        if not broken:
-            assert buffer is None or gradients[0].data_ptr() == buffer.data_ptr()
-            addresses.add(gradients[0].data_ptr())
-            assert same(vector(model), expected)
-        assert same(run.x(), vector(model))
-        assert all(p.grad is None for p in model.parameters())
-    assert len(addresses) <= 2, "an incarnation has used more than one buffer"
-    replica.leave()
-    wait_for_end(run)
-
-
 def test_a_replica_that_rejoins_between_steps_gets_new_parameters(serve: Serve) -> None:
     """The next gradient is taken at the parameters of the new incarnation, with a minibatch that it has leased."""
     run = serve(config(ob.methods.ASGD(lr=0.5), None, workers=1))

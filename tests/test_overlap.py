@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 
 import pytest
@@ -11,7 +10,6 @@ from conftest import same
 from crew import ServerThread, connect_worker, make_logger, remote_server, wait_until
 
 import offbeat as ob
-from offbeat.runtime.io.memory import Memory
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker import Worker
 from offbeat.simulator.replay import replay
@@ -126,41 +124,3 @@ def test_gradients_beyond_the_range_of_float16_are_refused(serve: Serve) -> None
 
 
 # ---------------------------------------------------------------- a GPU
-
-
-@pytest.mark.parametrize("refused", [False, True])
-def test_shared_memory_is_pinned_if_a_gpu_is_in_use(refused: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is unpinned when it is closed. If pinning fails, CUDA reports the error again at the next launch. So one
-    launch is made at once, and no later one fails."""
-    pinned, launches = dict[int, int](), list[int]()
-
-    class Runtime:
-        @staticmethod
-        def cudaHostRegister(address: int, size: int, flags: int) -> int:
-            if not refused:
-                pinned[address] = size
-            return int(refused)
-
-        @staticmethod
-        def cudaHostUnregister(address: int) -> int:
-            del pinned[address]
-            return 0
-
-    def launch(size: int, device: str) -> None:
-        launches.append(size)
-        raise RuntimeError("CUDA error: the memory cannot be pinned")
-
-    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-    monkeypatch.setattr(torch.cuda, "cudart", Runtime)
-    monkeypatch.setattr(torch, "zeros", launch)
-    one = Memory.make((1000, 1000), 2)
-    other = Memory.join(os.dup(one.fd), (1000, 1000), 2)
-    monkeypatch.undo()
-    assert len(pinned) == (0 if refused else 2)  # each end maps the memory at its own address
-    assert len(launches) == 2 * refused
-    assert all(size >= 4000 for size in pinned.values()), "fewer than two slots each way are pinned"
-    monkeypatch.setattr(torch.cuda, "cudart", Runtime)
-    one.close()
-    other.close()
-    other.close()
-    assert not pinned

@@ -30,9 +30,8 @@ def test_a_gradient_is_detached_from_its_graph() -> None:
     gradients = torch.autograd.grad(model(torch.ones(6)).square().sum(), flat.tensors, create_graph=True)
     for p, g in zip(flat.tensors, gradients, strict=True):
         p.grad = g
-    for out in (None, torch.empty_like(flat.held)):
-        assert not flat.gradient(out).requires_grad
-        assert torch.equal(flat.gradient(out), parameters_to_vector(gradients))
+    assert not flat.gradient().requires_grad
+    assert torch.equal(flat.gradient(), parameters_to_vector(gradients))
 
 
 def test_the_vector_is_read_and_written() -> None:
@@ -85,9 +84,7 @@ def test_gradients_are_combined_in_one_vector() -> None:
     model[0].bias.grad = torch.full((2,), 9.0)
     assert model[1].weight.grad is not None
     assert model[1].weight.grad.is_sparse
-    out = torch.full((len(flat.held),), -1.0)
-    g = flat.gradient(out=out)
-    assert g.data_ptr() == out.data_ptr()
+    g = flat.gradient()
     assert g.tolist() == [1.0] * 4 + [9.0] * 2 + [0.0] * 4 + [2.0] * 4 + [0.0] * 4 + [1.0] * 4 + [0.0] * 4 + [0.0] * 4
     assert torch.equal(flat.gradient(), g)
     flat.put_gradient(2 * g)

@@ -111,7 +111,7 @@ def test_no_weight_of_a_living_peer_is_lost_or_doubled(cls: type[Any], monkeypat
         return kept, new
 
     monkeypatch.setattr(cls, "welcome", count_created)
-    for seed in range(3):
+    for seed in range(12):
         world, rng = World(cls(), 3), Random(seed)
         for worker in range(3):
             world.start(worker)

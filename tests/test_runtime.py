@@ -9,7 +9,6 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import pytest
@@ -29,11 +28,9 @@ from small import METHODS, PROBLEM, SGD, SPEEDS, Serve, config, error_message, k
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.core.tree import leaves
 from offbeat.experiment import rerun
 from offbeat.runtime.driver import train
 from offbeat.runtime.protocol.leases import TASK
-from offbeat.runtime.protocol.wire import Form
 from offbeat.runtime.remote import RemoteServer
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker import Worker
@@ -89,29 +86,6 @@ def test_a_signal_handler_can_always_stop_a_server(serve: Serve) -> None:
 
 
 # memory
-
-
-def test_replies_are_computed_in_shared_memory_without_a_copy(serve: Serve) -> None:
-    """The server's own state lies elsewhere."""
-    run = serve(config(ob.methods.DanaZero(0.1), 5, workers=1, transport="shared"))
-    worker = connect_worker(run.rendezvous(0), PROBLEM)
-    (session,) = run.machine.sessions.values()
-    shared_memory = session.link.memory.out[0].memory
-    visits = run.server.visits
-    visits.tuned, visits.visit.way = True, partial(visits.visit.blocked, block=4)
-    packed, pack = [], Form.pack
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            Form, "pack", lambda form, message, out=None: packed.append(leaves(message)) or pack(form, message, out)
-        )
-        worker.step(torch.ones(PROBLEM.d, dtype=torch.float64), 0.0)
-    (_, (reply,)) = packed
-    assert reply.data_ptr() == shared_memory.data_ptr()
-    assert torch.equal(worker.x, reply)
-    storages = {t.untyped_storage().data_ptr() for t in leaves((run.machine.server.state, run.machine.server.own))}  # type: ignore[union-attr]
-    assert shared_memory.untyped_storage().data_ptr() not in storages
-    train(worker, PROBLEM)
-    wait_for_end(run)
 
 
 def test_a_requested_model_does_not_change_later(serve: Serve) -> None:

@@ -494,6 +494,7 @@ def test_a_local_script_without_a_seed_is_resumed_with_the_frozen_parameters_of_
     saved.load_state_dict(torch.load(run.folder / "model.pt"))
     assert same_frozen(second, first)
     assert same_frozen(saved, first)
+    assert sum(path.stat().st_size for path in (run.folder / "snapshots").iterdir()) < 100_000
 
 
 SHARDED = """

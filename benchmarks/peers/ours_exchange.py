@@ -2,13 +2,13 @@
 
 import os
 import sys
-import time
 from dataclasses import replace
 
 import torch
 from work import LR, SIZE, mode, timed
 
 import offbeat as ob
+from offbeat.kernels.home import Home
 from offbeat.log import WORKER
 from offbeat.names import read
 from offbeat.runtime.entry import enter
@@ -22,12 +22,9 @@ if os.environ["RANK"] == "0":
     os.execv(sys.executable, [sys.executable, "-m", "offbeat", "server", *flags, "--every", "1000000"])
 
 rendezvous = replace(Rendezvous.read(), servers=(f"127.0.0.1:{port}",), worker=0, job=None)
-worker = enter(rendezvous, torch.zeros(SIZE), read(method), {}, read, WORKER)
-buffer = worker.gradient_buffer()  # where a `Replica` would compute its gradients, too
-g = (torch.empty(SIZE) if buffer is None else buffer).fill_(1e-3)
-end = time.monotonic() + 15  # until then the server compiles its handler, and measures whether this is faster
-while time.monotonic() < end:
-    worker.step(g, 0.0)
-    time.sleep(0.2)
+model, gradient = torch.zeros(SIZE), torch.full((SIZE,), 1e-3)
+homes = [Home([t].__getitem__, [SIZE], t.dtype) for t in (model, gradient)]  # as a `Replica` lends its tensors
+worker = enter(rendezvous, homes[0], read(method), {}, read, WORKER)
+g = homes[1].lend()
 timed(lambda: worker.step(g, 0.0), 0, ob.__version__, warm=5, count=20)
 worker.leave(done=True)

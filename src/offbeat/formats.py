@@ -12,8 +12,8 @@ from . import __version__
 
 TRACE = "offbeat trace 1"
 COMPARISON = "offbeat comparison 1"
-SNAPSHOT = "offbeat snapshot 2"
-PROTOCOL = "offbeat protocol 2"
+SNAPSHOT = "offbeat snapshot 3"
+PROTOCOL = "offbeat protocol 3"
 
 
 class OtherVersion(ValueError):

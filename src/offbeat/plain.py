@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 
-def dumps(value: Any, indent: int | None = None) -> str:
-    """``value`` as JSON, with null for nan and the infinities."""
+def dumps(value: Any, indent: int | None = None, compact: bool = False) -> str:
+    """``value`` as JSON, with null for nan and the infinities. ``compact``: without spaces."""
+    separators = (",", ":") if compact else None
     try:
-        return json.dumps(value, indent=indent, allow_nan=False)
+        return json.dumps(value, indent=indent, separators=separators, allow_nan=False)
     except ValueError:
-        return json.dumps(_finite(value), indent=indent, allow_nan=False)
+        return json.dumps(_finite(value), indent=indent, separators=separators, allow_nan=False)
 
 
 def number(read: float | None) -> float:

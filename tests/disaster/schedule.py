@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field
 from functools import cache
-from itertools import count
+from itertools import count, islice
 from random import Random
 from typing import Any
 
@@ -21,9 +21,11 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.core.protocol import SERVER
-from offbeat.core.server import transaction
 from offbeat.core.topology import Ring
 from offbeat.failure import Diverged
+from offbeat.kernels import blocks
+from offbeat.kernels.vector import dense, settling
+from offbeat.kernels.visits import transaction
 from offbeat.names import read as read_name
 from offbeat.runtime import driver as driver_module
 from offbeat.runtime.acting import Actor
@@ -32,7 +34,7 @@ from offbeat.runtime.entry import enter
 from offbeat.runtime.errors import LinkLost
 from offbeat.runtime.host import machine_kind
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import Log, Record, Save
+from offbeat.runtime.protocol.events import Log, Record, Save, Store
 from offbeat.runtime.protocol.leases import COUNTED, Lease, Opening
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.trace import Event
@@ -77,8 +79,10 @@ TOKEN, HOST = "a token for all", "10.0.0.1"
 class Slope:
     """A problem whose gradients cost almost nothing."""
 
+    size: int = 2
+
     def x0(self) -> Tensor:
-        return torch.ones(2, dtype=torch.float64)
+        return torch.ones(self.size, dtype=torch.float64)
 
     def grad(self, x: Tensor, worker: int, step: int) -> tuple[Tensor, float]:
         return x * 0.5, 0.5 + worker + 0.001 * step
@@ -133,6 +137,8 @@ class Host(Actor):
         super().__init__(process, log)  # type: ignore[arg-type]
         self.machine: Any = machine_kind(config.method)(config, read, process.now(), int(process.now() * 1000), resumed)
         self.process, self.snapshot, self.disk_full = process, snapshot, False
+        self.on_commit: Callable[[Any], None] = lambda states: None  # is called before new states are computed
+        self.is_torn = False  # whether its model was a mixture of two
         self.gradients = 0  # gradients that were recorded in the trace
         if snapshot is not None:
             self.perform(self.machine.resume(snapshot, "the snapshot", process.now()))
@@ -149,9 +155,25 @@ class Host(Actor):
     def _save_regularly(self) -> None:
         if self.process.alive:
             self._save()
+            if hasattr(self.machine, "request_models"):
+                self.machine.request_models(self.process.now())
             self.process.world.at(self.process.now() + 5.0, self._save_regularly)
 
+    def perform(self, effects: Any) -> None:
+        for effect in effects:
+            if isinstance(effect, Store):
+                self.on_commit(effect.states)
+            if self.process.alive:
+                super().perform([effect])
+
+    def check_model(self) -> None:
+        """All parameters of `Slope` get the same gradients, so a part of a message would make them differ."""
+        if self.machine.running and getattr(self.machine.admission.method, "fragments", 1) == 1:
+            x = dense(self.machine.x())
+            self.is_torn = self.is_torn or not torch.allclose(x, x[0], rtol=1e-12, atol=0)
+
     def _save(self) -> None:
+        self.check_model()
         if self.machine.running and not self.disk_full:
             self.snapshot = {**self.machine.snapshot(), "seconds": self.machine.seconds} | self.machine.content()()
 
@@ -180,7 +202,11 @@ class Run:
             self.kind = Random(f"{self.seed}, which server").choice([self.kind, *ADDED_LATER])
         self.method = METHODS[self.kind]()
         self.workers, self.gradients = rng.randint(2, 4), rng.randint(6, 16)
-        self.world = World(self.seed, self.log, as_bytes=rng.random() < 0.1)
+        self.chunks = Random(f"{self.seed}, chunks")  # decides on failures in the middle of transfers and commits
+        self.in_blocks = self.chunks.random() < 0.1  # whether the model counts as large
+        self.world = World(self.seed, self.log, as_bytes=rng.random() < 0.1 or self.in_blocks)
+        self.world.on_chunk = self._on_chunk
+        self.chunk_failures = self.chunks.choice([0, 1, 2, 3]) if self.in_blocks else 0  # that may still happen
         self.logger = logging.Logger("disaster", logging.INFO if self.log else logging.WARNING)
         self.logger.addHandler(EventLogHandler(self._on_log))
         # passes over shared data; 0: a task without passes
@@ -208,6 +234,10 @@ class Run:
 
     def play(self) -> list[str]:
         """Run the schedule to its end, and return the violations."""
+        with small_blocks() if self.in_blocks else nullcontext():
+            return self._play()
+
+    def _play(self) -> list[str]:
         self._start_host(None)
         for worker in range(self.workers):
             self.world.at(self.rng.random() ** 4 * 20.0, self._start_worker, worker)
@@ -275,6 +305,9 @@ class Run:
             expected = expected or (worker in self.faulty and str(result) == HANDLER_ERROR)
             if not expected:
                 self.violations.append(f"worker {worker} ended with {result!r}")
+        self.host.check_model()
+        if any(host.is_torn for host in self.hosts):
+            self.violations.append("the host's model has taken a part of a message")
         machine = self.host.machine
         used = machine.leases.used
         if over and used + (unused := self.host.close()) != self.gradients:
@@ -298,6 +331,7 @@ class Run:
     def _start_host(self, snapshot: Any) -> None:
         process = Process(self.world, "host", HOST)
         self.hosts.append(Host(process, self.config, self.logger, snapshot, self.host_crashed))
+        self.host.on_commit = self._on_commit
 
     def _start_worker(self, worker: int) -> None:
         """Start a worker's process, unless it is running."""
@@ -309,7 +343,7 @@ class Run:
 
     def _train(self, process: Process, worker: int) -> None:
         """The training script of a worker."""
-        problem, pace = Slope(), self.rng.uniform(0.3, 2.0)
+        problem, pace = Slope(7 if self.in_blocks else 2), self.rng.uniform(0.3, 2.0)
         self.asked_to_leave.discard(worker)
         backend = "nccl" if worker < self.with_backend and isinstance(self.method, ob.PeriodicMethod) else ""
         rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=100.0, timeout=12.0, backend=backend)
@@ -416,6 +450,31 @@ class Run:
             self.host.process.kill()
             self.world.at(self.world.now + self.rng.random() * 10.0, self._start_host, snapshot)
 
+    def _fails_now(self, probability: float) -> bool:
+        fails = self.chunk_failures > 0 and self.chunks.random() < probability
+        self.chunk_failures -= fails
+        self.disasters += fails
+        return fails
+
+    def _on_chunk(self, sender: Process) -> None:
+        """Perhaps kill a process of which a chunk has just arrived."""
+        if sender.alive and self._fails_now(0.01):
+            self.world.log_event(f"{sender.name} dies after a chunk")
+            if sender is self.host.process:
+                self._crash_host()
+            elif worker := [worker for worker, process in self.scripts.items() if process is sender]:
+                sender.kill()
+                self.world.at(self.world.now + self.chunks.random() ** 2 * 30.0, self._start_worker, *worker)
+
+    def _on_commit(self, states: Any) -> None:
+        """Perhaps kill the host when it has computed some blocks of its new states. It may just write a snapshot."""
+        if self._fails_now(0.05):
+            self.world.log_event("the host dies in a commit")
+            list(islice(settling(states), self.chunks.randint(1, 3)))
+            if self.chunks.random() < 0.5:
+                self.host._save()
+            self._crash_host()
+
     def _fill_disk(self) -> None:
         """Keep the host from saving snapshots for a while."""
         host = self.host
@@ -425,6 +484,16 @@ class Run:
     def _add_worker(self) -> None:
         """Start a worker that was not launched with the run."""
         self._start_worker(self.workers + self.rng.randint(0, 1))
+
+
+@contextmanager
+def small_blocks() -> Iterator[None]:
+    """While this is active, a model of a few parameters is kept in blocks and sent in chunks."""
+    usual, (blocks.BLOCK, blocks.LARGE) = (blocks.BLOCK, blocks.LARGE), (2, 2)
+    try:
+        yield
+    finally:
+        blocks.BLOCK, blocks.LARGE = usual
 
 
 @contextmanager

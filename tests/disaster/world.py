@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import heapq
 import math
-from collections import deque
 from collections.abc import Callable, Hashable
 from itertools import count
 from random import Random
@@ -33,7 +32,8 @@ from offbeat.runtime.protocol.events import (
 )
 from offbeat.runtime.protocol.fields import Endpoint
 from offbeat.runtime.protocol.frames import Corrupt, Frame, Heartbeat, Refused
-from offbeat.runtime.protocol.wire import NOTHING, Decoder, Place, checksum, encode, view
+from offbeat.runtime.protocol.parcel import Parcel, view
+from offbeat.runtime.protocol.wire import NOTHING, Decoder, Place, checksum, encode, encode_chunk
 
 NUMBERED = f.PeerMessage, f.FirstState, f.Inherit, f.PeerVisit, f.AskMean, f.Accepted, f.Declined, f.Answer, f.Mean
 """The frames that may arrive twice. Others are never sent again, and a connection repeats nothing."""
@@ -55,6 +55,7 @@ class World:
         self.links: list[Link] = []
         self.ports = count(1)
         self.all_reduces: dict[Any, dict[int, Tensor]] = {}  # what each rank has contributed
+        self.on_chunk: Callable[[Process], None] = lambda sender: None  # is called when a chunk has arrived
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = count()
         self._after: dict[int, list[Callable[[], None]]] = {}  # by the number of an event
@@ -99,10 +100,7 @@ class Link:
         self.memory = None
         self.address = process.address
         self.last_arrival = 0.0  # when the last frame that was sent arrives; frames cannot overtake each other
-        self.delivered: deque[Tensor] = deque()  # the payloads that the owner may still read
-
-    def payload_buffer(self, length: int) -> None:
-        return None
+        self.sinks = {}
 
     def create_shared_memory(self, sizes: tuple[int, int], places: int) -> None:
         pass
@@ -133,11 +131,7 @@ class Link:
             self.lose(str(error), error)
 
     def _read(self, frame: Frame, payload: Tensor) -> None:
-        self.owner.admit(self, frame, length := payload.numel())
-        if length:
-            self.delivered.append(payload)
-            if len(self.delivered) > 2:
-                self.delivered.popleft().fill_(255)  # a real connection reuses this memory; these bytes are NaN
+        self.owner.admit(self, frame, payload.numel())
         self._pass_on(frame, payload)
 
     def _pass_on(self, frame: Frame, payload: Tensor) -> None:
@@ -184,11 +178,18 @@ class ByteLink(Link):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.decoder = Decoder(lambda frame, length: self.owner.admit(self, frame, length), NotImplemented)
+        self.is_cut_off = False
 
     def send(self, frame: Frame, payload: Tensor | None = None) -> None:
         if self.closed:
             return
         world = self.process.world
+        if isinstance(payload, Parcel):
+            parts = [encode(frame, Place.CHUNKS, payload.numel())]
+            parts += [b"".join(encode_chunk(chunk)) for chunk in payload.take()]
+            for part in parts:
+                world.at(self._next_arrival(), self._send_chunk, part)
+            return
         if payload is None or not payload.numel():
             data = encode(frame)
         else:
@@ -201,11 +202,26 @@ class ByteLink(Link):
             parts.append(data)
         for k, part in enumerate(parts):
             self.last_arrival = self._next_arrival() + (world.random_delay() if k else 0.0)
-            world.at(self.last_arrival, self.other.deliver, part)
+            world.at(self.last_arrival, self._send_rest, part)
+
+    def _send_chunk(self, data: bytes) -> None:
+        """A process that is killed sends no further chunk, nor anything that it has queued behind one."""
+        self.is_cut_off = self.is_cut_off or (not self.process.alive and self.process.was_killed)
+        if not self.is_cut_off:
+            self.other.deliver(data)
+            self.process.world.on_chunk(self.process)
+
+    def _send_rest(self, data: bytes) -> None:
+        if not self.is_cut_off:
+            self.other.deliver(data)
 
     def _read(self, data: bytes) -> None:  # type: ignore[override]
-        self.decoder.free_space()[: len(data)] = data
-        if arrived := list(self.decoder.received(len(data))):
+        arrived = []
+        while data:
+            space = self.decoder.free_space()[: len(data)]
+            space[:], data = data[: len(space)], data[len(space) :]
+            arrived += self.decoder.received(len(space))
+        if arrived:
             self._pass_on(arrived[0].frame, arrived[0].payload)  # no part has more than one frame
         else:
             self.process.handle(self.owner, PartReceived(self))
@@ -261,7 +277,7 @@ class Process:
 
     def __init__(self, world: World, name: str, address: str, run: Callable[[Process], Any] | None = None) -> None:
         self.world, self.name, self.address = world, name, address
-        self.alive, self.paused = True, False
+        self.alive, self.paused, self.was_killed = True, False, False
         self.owners: list[Any] = []
         self.postponed: list[tuple[Callable[..., None], tuple[Any, ...]]] = []  # events during a pause
         self.error: BaseException | None = None  # raised by an owner; `wait` raises it again
@@ -432,6 +448,7 @@ class Process:
         """End the process at once. Its connections close."""
         if not self.alive:
             return
+        self.was_killed = not self.ended or self._run is None
         if not self.ended:
             self.world.log_event(f"{self.name} is killed")
         self.alive, self.ended = False, True

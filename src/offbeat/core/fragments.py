@@ -89,10 +89,11 @@ class Fragments(Fragmentation):
 
     def paste(self, x: Tensor, k: int, part: Tensor) -> Tensor:
         """A copy of ``x`` [d] with ``part`` [sizes[k]] as its fragment ``k``."""
-        x = x.clone()
-        for start, values in self._placed(k, part):
-            x[start : start + len(values)].copy_(values)
-        return x
+        pieces, end = [], 0
+        for start, values in sorted(self._placed(k, part), key=lambda entry: entry[0]):
+            pieces += [x[end:start], values.to(x.dtype)]
+            end = start + len(values)
+        return torch.cat([*pieces, x[end:]])
 
     def join(self, parts: Sequence[Tensor]) -> Tensor:
         """The vector [d] whose fragments are ``parts``."""

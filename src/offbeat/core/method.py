@@ -22,6 +22,7 @@ from torch import Tensor
 from .descent import SGD, Rule
 from .fragments import Contiguous, Fragmentation, Fragments, tensors_of
 from .problem import UNNAMED, Shapes
+from .tree import unused
 from .values import require_kind
 
 Message = Any
@@ -371,7 +372,7 @@ class GradientServer(ServerMethod):
     additive = True
 
     def init(self, start: Tensor) -> Oracle:
-        return Oracle(start, start)
+        return Oracle(start, unused(start))
 
     def params(self, w: Oracle) -> Tensor:
         return w.x
@@ -383,4 +384,11 @@ class GradientServer(ServerMethod):
         return w.g
 
     def pull(self, w: Oracle, reply: Tensor) -> Oracle:
-        return Oracle(reply, reply)  # as in `init`: the old gradient is no longer needed, and its memory becomes free
+        return Oracle(reply, unused(reply))  # the old gradient is no longer needed, and its memory becomes free
+
+
+def only_sends_gradients(method: Method) -> bool:
+    """Whether a worker of ``method`` sends each gradient as it is, and takes the reply as its next parameters."""
+    handlers = "init", "params", "local", "push", "pull"
+    is_plain = all(getattr(type(method), name, None) is getattr(GradientServer, name) for name in handlers)
+    return isinstance(method, GradientServer) and is_plain and not method.late

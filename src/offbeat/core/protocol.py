@@ -2,7 +2,8 @@
 
 An engine (the simulator, the replay of a trace, or the processes of a real run) answers the requests and does not
 depend on the method. It never runs two handlers of one node at the same time. Between a request and its answer, other
-nodes may change a node's state. A loop therefore reads the state after the answer.
+nodes may change a node's state. A loop therefore reads the state after the answer. While a loop waits for
+a gradient, none of its variables refers to an earlier gradient or message, whose memory is then free.
 """
 
 from __future__ import annotations
@@ -154,12 +155,12 @@ def _server_loop(method: ServerMethod, node: Node) -> Loop:
             if under_way and k == min(method.late, steps):
                 yield from _collect(method, node)
             if k < steps:
-                g = yield Gradient(method.params(node.state), k == 0)
-                node.state = method.local(node.state, g)
+                yield from _step(method, node, k == 0)
                 node.step += 1
-        msg, under_way = method.push(node.state), method.late > 0
-        reply = yield Post(SERVER, msg) if under_way else Ask(SERVER, msg)
+        under_way = method.late > 0
+        reply = yield (Post if under_way else Ask)(SERVER, method.push(node.state))
         node.state = method.pull(node.state, reply)
+        del reply
 
 
 def _collect(method: ServerMethod, node: Node) -> Loop:
@@ -174,30 +175,42 @@ def _collect(method: ServerMethod, node: Node) -> Loop:
 @loop.register
 def _push_loop(method: PushGossipMethod, node: Node) -> Loop:
     while True:
-        for _, msg in (yield Inbox()):
-            node.state = method.receive(node.state, msg)
+        yield from _take_inbox(method, node)
         yield from _step(method, node)
-        peer = _neighbour(method, node)
-        if peer is not None:
-            node.state, msg = method.send(node.state)
-            if not (yield Send(peer, msg)):
-                node.state = method.returned(node.state, msg)
+        yield from _push(method, node)
         node.step += 1
+
+
+def _take_inbox(method: PushGossipMethod, node: Node) -> Loop:
+    for _, msg in (yield Inbox()):
+        node.state = method.receive(node.state, msg)
+
+
+def _push(method: PushGossipMethod, node: Node) -> Loop:
+    peer = _neighbour(method, node)
+    if peer is not None:
+        node.state, msg = method.send(node.state)
+        if not (yield Send(peer, msg)):
+            node.state = method.returned(node.state, msg)
 
 
 @loop.register
 def _pair_loop(method: PairGossipMethod, node: Node) -> Loop:
     while True:
-        x = method.params(node.state)
-        yield Begin(x)
-        peer = _neighbour(method, node)
-        if peer is not None:
-            reply = yield Ask(peer, method.offer(node.state))
-            if reply is not None:
-                node.state = method.settle(node.state, reply)
-        g = yield Gradient(x, free=False)
-        node.state = method.local(node.state, g)  # visits may have moved the state away from x
+        yield from _step_with_visit(method, node)
         node.step += 1
+
+
+def _step_with_visit(method: PairGossipMethod, node: Node) -> Loop:
+    x = method.params(node.state)
+    yield Begin(x)
+    peer = _neighbour(method, node)
+    if peer is not None:
+        reply = yield Ask(peer, method.offer(node.state))
+        if reply is not None:
+            node.state = method.settle(node.state, reply)
+    g = yield Gradient(x, free=False)
+    node.state = method.local(node.state, g)  # visits may have moved the state away from x
 
 
 @loop.register(RoundGossipMethod)

@@ -17,7 +17,7 @@ from torch import Tensor
 from .method import Message, ServerMethod
 from .problem import UNNAMED, Shapes
 from .rates import Dial, dial_of, with_rate
-from .tree import far_from_overflow, finite, require_tensors
+from .tree import far_from_overflow, finite, leaves, require_tensors
 
 Handler = Callable[[Any, Any, Message], tuple[Any, Any, Message]]
 """Takes the shared state, the visiting worker's state and its message; returns both new states and the reply."""
@@ -29,25 +29,29 @@ BLOCK = 1 << 17
 class NotFinite(ArithmeticError):
     """A message is not finite, or the model would not be after it. The text names the case. No state has changed."""
 
+    @classmethod
+    def of(cls, msg: Message) -> Self:
+        """The error for a visit with ``msg``."""
+        return cls("the model would no longer be finite" if finite(msg) else "the message is not finite")
+
 
 def transaction(method: ServerMethod) -> Handler:
     """The method's ``serve``, except that it raises `NotFinite` instead of returning values that are not finite."""
 
     def serve(s: Any, own: Any, msg: Message) -> tuple[Any, Any, Message]:
         new = method.serve(s, own, msg)
-        return checked(msg, new, method.plain and far_from_overflow(msg) and finite(new[2]))
+        known_finite = method.plain and far_from_overflow(msg) and finite(new[2])
+        if not known_finite and not finite((msg, made(new, (s, own, msg)))):
+            raise NotFinite.of(msg)
+        return new
 
     return serve
 
 
-def checked(msg: Message, new: tuple[Any, Any, Message], known_finite: bool) -> tuple[Any, Any, Message]:
-    """Return ``new``, the states and the reply that follow from ``msg``. Raises `NotFinite` if any value is not finite.
-
-    ``known_finite`` is True if the caller knows already that all values are finite, so that they need not be checked.
-    """
-    if not known_finite and not finite((msg, new)):
-        raise NotFinite("the model would no longer be finite" if finite(msg) else "the message is not finite")
-    return new
+def made(results: Any, arguments: Any) -> list[Tensor]:
+    """The tensors that a handler has made: those of ``results`` that are none of its ``arguments``, each once."""
+    given = {id(t) for t in leaves(arguments)}
+    return list({id(t): t for t in leaves(results) if id(t) not in given}.values())
 
 
 @dataclass

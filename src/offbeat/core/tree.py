@@ -9,6 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+MAX_DOT = 1 << 30
+"""Elements of the longest vector whose product is taken at once. CUDA refuses those of 2**31 and more."""
+
 
 def leaves(tree: Any) -> list[Tensor]:
     """The tensors of a tree, in order."""
@@ -55,12 +58,9 @@ def version(t: Tensor) -> int:
     return 0 if t.is_inference() else t._version
 
 
-def unshared(tree: Any, lent: Any) -> Any:
-    """``tree`` with copies of those tensors that share memory with ``lent``, which will be overwritten."""
-    parts, addresses = leaves(tree), {t.untyped_storage().data_ptr() for t in leaves(lent)}
-    if addresses.isdisjoint(t.untyped_storage().data_ptr() for t in parts):
-        return tree
-    return rebuild(tree, [t.clone() if t.untyped_storage().data_ptr() in addresses else t for t in parts])
+def unused(x: Tensor) -> Tensor:
+    """A vector like ``x`` [d] that takes no memory, for a field of a state that has no value at present."""
+    return x.new_zeros(()).expand(x.shape)
 
 
 def finite(tree: Any) -> bool:
@@ -82,7 +82,11 @@ def _square_sum(t: Tensor) -> float:
     if not t.dim():
         number = float(t)
         return number * number  # number**2 would raise OverflowError
-    return float(torch.dot(t, t) if t.dim() == 1 else t.double().square().sum())
+    if t.dim() > 1:
+        return float(t.double().square().sum())
+    if len(t) > MAX_DOT:
+        return sum(_square_sum(part) for part in torch.split(t, MAX_DOT))
+    return float(torch.dot(t, t))
 
 
 def _branches(tree: Any) -> Iterable[Any]:

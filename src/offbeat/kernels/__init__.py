@@ -1,1 +1,1 @@
-"""Compiled and blocked handlers of the parameter server."""
+"""Vectors in blocks: how pure handlers run on a large model, with a few MB of memory beside their states."""

@@ -1,21 +1,59 @@
-"""Memory for large vectors that begins at a page, and has huge pages on Linux."""
+"""Main memory for blocks. A block's memory returns here when its last tensor is dropped, and serves the next block.
+
+The system's allocator would return it to the kernel, or leave holes that no later block fits into. Each visit would
+then fault in its whole state, and the process would grow.
+"""
+
+from __future__ import annotations
 
 import contextlib
 import mmap
+import weakref
+from collections import defaultdict
 
-PAGE = 1 << 20
-"""Bytes from which a vector gets pages of its own."""
+import torch
+from torch import Tensor
+
+SMALL = 1 << 16
+"""Bytes up to which memory comes from torch's allocator."""
+SLAB = 1 << 25
+"""Bytes that are mapped at once. A page counts only when it is used."""
+
+_free: defaultdict[int, list[tuple[mmap.mmap, int]]] = defaultdict(list)  # by size: slabs and offsets; the hottest last
 
 
-def has_own_pages(length: int) -> bool:
-    """Whether ``length`` bytes are to be taken from `own_pages` on this system."""
-    return length >= PAGE and hasattr(mmap, "MAP_ANONYMOUS")
+def empty(size: int, dtype: torch.dtype) -> Tensor:
+    """An uninitialised tensor ``[size]`` in main memory."""
+    length = size * dtype.itemsize
+    if not SMALL < length <= SLAB or not hasattr(mmap, "MAP_ANONYMOUS"):
+        return torch.empty(size, dtype=dtype, device="cpu")
+    room = 1 << (length - 1).bit_length()
+    free = _free[room]
+    try:
+        slab, offset = free.pop()
+    except IndexError:
+        slab, offset = _new_slab(), 0
+        free += [(slab, other) for other in range(SLAB - room, 0, -room)]
+    memory = memoryview(slab)[offset : offset + length]  # referred to only by the tensor's storage
+    weakref.finalize(memory, free.append, (slab, offset)).atexit = False
+    return torch.frombuffer(memory, dtype=dtype)
 
 
-def own_pages(length: int) -> mmap.mmap:
-    """New memory of ``length`` bytes. It returns to the system when nothing refers to it."""
-    memory = mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+def trim() -> None:
+    """Give the memory that no block uses back to the system, after a peak that will not recur soon."""
+    for room, free in list(_free.items()):
+        taken = []
+        with contextlib.suppress(IndexError):  # other threads take and return memory meanwhile
+            while True:
+                taken.append(free.pop())
+        for slab, offset in taken:
+            slab.madvise(mmap.MADV_DONTNEED, offset, room)
+        free[:0] = reversed(taken)
+
+
+def _new_slab() -> mmap.mmap:
+    slab = mmap.mmap(-1, SLAB, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if hasattr(mmap, "MADV_HUGEPAGE"):
         with contextlib.suppress(OSError):  # a kernel without huge pages
-            memory.madvise(mmap.MADV_HUGEPAGE)
-    return memory
+            slab.madvise(mmap.MADV_HUGEPAGE)
+    return slab

@@ -8,7 +8,7 @@ from typing import Any
 
 from ..runtime.export import FILES
 
-KEPT = ("trace.jsonl", "snapshots/*", "model.pt", *FILES)
+KEPT = ("trace.jsonl", "frozen/*.bin", "snapshots/*", "model.pt", *FILES)
 """Files that a run resumes from, and its results. The trace is first, because snapshots refer to positions in it."""
 
 

@@ -12,12 +12,13 @@ from torch import Tensor
 
 from ..core.method import Message, RuleMethod
 from ..core.periodic import PeriodicMethod
+from ..core.tree import unused
 
 
 class AllReduceState(NamedTuple):
     x: Tensor  # parameters, the same at all peers [d]
     rule: Any  # the rule's own state, the same at all peers
-    g: Tensor  # this peer's own gradient [d]
+    g: Tensor  # this peer's own gradient, until it is averaged [d]
 
 
 @dataclass(frozen=True)
@@ -34,7 +35,7 @@ class AllReduce(RuleMethod, PeriodicMethod):
     """
 
     def init(self, start: Tensor) -> AllReduceState:
-        return AllReduceState(start, self.rule.init(start), start)
+        return AllReduceState(start, self.rule.init(start), unused(start))
 
     def local(self, w: AllReduceState, g: Tensor) -> AllReduceState:
         return w._replace(g=g)
@@ -47,4 +48,4 @@ class AllReduce(RuleMethod, PeriodicMethod):
 
     def absorb(self, w: AllReduceState, mean: Message | None) -> AllReduceState:
         rule, x = self.rule.step(w.rule, w.x, cast(Tensor, mean))
-        return AllReduceState(x, rule, w.g)
+        return AllReduceState(x, rule, unused(x))

@@ -54,8 +54,8 @@ def _lengths(x: Tensor, offers: Offers) -> Tensor:
 
 def _spread(values: Tensor, offers: Offers) -> Tensor:
     """One value for each tensor [T], repeated for each of its numbers. [d / P]"""
-    x = offers.sum
-    return values.to(x.dtype).repeat_interleave(offers.sizes.long(), output_size=len(x))
+    parts = torch.split(offers.sum, offers.sizes.long().tolist())
+    return torch.cat([torch.full_like(part, value) for part, value in zip(parts, values.tolist(), strict=True)])
 
 
 class RevisableFragment(NamedTuple):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from typing import TYPE_CHECKING
 
 from ..core.method import Method
+from ..log import WORKER
 from ..names import launched_method
 from ..runtime.rendezvous import Address, Rendezvous
 from .exit import was_done
@@ -68,3 +70,12 @@ def choose_method(method: Method | None, default: Method | None, rendezvous: Ren
         )
     method = launched if method is None else method
     return default if method is None and (not rendezvous.servers or ranks > 1) else method
+
+
+def warn_of_early_copy() -> None:
+    """Say that ``OFFBEAT_EARLY_COPY`` has no effect, if it is set. Raises ``ValueError`` unless it is 0 or 1."""
+    text = os.environ.get("OFFBEAT_EARLY_COPY", "")
+    if text not in ("", "0", "1"):
+        raise ValueError(f"OFFBEAT_EARLY_COPY = {text!r}: must be 0 or 1")
+    if text == "1":
+        WORKER.warning("OFFBEAT_EARLY_COPY has no effect: gradients leave the device in chunks, while they are sent")

@@ -2,19 +2,25 @@
 
 The model holds one of two things: the worker's own parameters, at which it takes the next gradient, or those that the
 run would ship now, to evaluate or save them. What the script itself writes into the model is passed on to the method.
+
+Where the method allows it, a model in blocks *is* the field of the worker's state that has the parameters: there is no
+copy, and a step between two exchanges costs what the optimizer costs.
 """
 
 from __future__ import annotations
 
 import torch
-from torch import Tensor
 
-from ..core.method import GradientServer
+from ..core.gossip import PairGossipMethod, PushGossipMethod
+from ..core.method import only_sends_gradients
+from ..core.periodic import PeriodicMethod
+from ..core.tree import leaves
+from ..kernels import pages
 from ..log import WORKER
 from ..runtime.driver import Driver
 from ..runtime.rank_group import RankGroup
+from .block_parameters import BlockParameters
 from .buffer_policy import BufferPolicy
-from .early_copy import VARIABLE, EarlyCopy
 from .edits import cannot_follow
 from .exit import ExitGuard
 from .optimizer import OptimizerBinding
@@ -32,48 +38,60 @@ class ModelSync:
         binding: OptimizerBinding,
         buffers: BufferPolicy,
         ranks: RankGroup,
-        copy_early: bool,
     ) -> None:
-        """``copy_early``: use an `EarlyCopy`, if it has an effect."""
         self.flat, self.worker, self.guard = flat, worker, guard
         self.binding, self.buffers, self.ranks = binding, buffers, ranks
         self.shipped = False
         """Whether the model holds the shipped parameters."""
         self.stepped = False
         """Whether the worker has taken a step."""
-        self.gradient: Tensor | None = None
-        """Memory for the gradient [d]; None if `step` keeps the gradient, so that each needs memory of its own."""
         self._joins = 0  # the worker's `joins` when its parameters were last written into the model
-        self.early: EarlyCopy | None = None
-        self._aimed = 0  # the worker's `joins` when `early` last got its memory
-        if copy_early and (not _only_sends_gradients(worker) or flat.held.is_cpu or ranks.size > 1):
-            WORKER.warning(
-                f"{VARIABLE} has no effect: it is for a worker with one GPU that sends plain gradients to a server"
-            )
-        elif copy_early:
-            self.early = EarlyCopy(flat)
         self.load()
-
-    def outgoing(self, g: Tensor) -> Tensor:
-        """The gradient ``g`` [d], in main memory if it was copied there during the backward pass."""
-        return g if self.early is None else self.early.finish(g)
+        pages.trim()
 
     def load(self, keep_gradients: bool = False) -> None:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
-        worker = self.worker
-        if self._joins != worker.joins and not worker.keeps_gradients:
-            buffer = worker.gradient_buffer() if worker.x.is_cpu else None
-            self.gradient = torch.empty_like(worker.x) if buffer is None else buffer
-        # before the first step, loaded weights may be sent from the same memory
-        if self.early is not None and self.early.hooks and self.stepped and self._aimed != worker.joins:
-            self.early.aim(worker.gradient_buffer())
-            self._aimed = worker.joins
+        worker, flat = self.worker, self.flat
+        if isinstance(flat, BlockParameters):
+            with worker.exclusive():
+                self._load_blocks(flat)
+                if not keep_gradients:
+                    flat.zero_grad()
+        else:
+            flat.hold(worker.x)
+            if not keep_gradients:
+                flat.zero_grad()
         if self.binding.rule is not None:
             self.binding.rule.follow(worker.node.state)
-        self.flat.hold(worker.x)
-        if not keep_gradients:
-            self.flat.zero_grad()
         self.shipped, self._joins = False, worker.joins
+
+    def _load_blocks(self, flat: BlockParameters) -> None:
+        """Write the parameters and compute the rest of the state, both block by block."""
+        worker = self.worker
+        if self._may_move_in(flat) and worker.replace_point(flat.alias(worker.x)):
+            rest = [t for t in leaves(worker.node.state) if t is not worker.x]
+            flat.move_in(worker.x, rest, watch=self.binding.direct is None)  # else edits are a part of the next step
+        else:
+            flat.write(worker.x, worker.node.state)
+
+    def _may_move_in(self, flat: BlockParameters) -> bool:
+        """Whether the worker needs no parameters but those in the model, until its next step."""
+        method, rule = self.worker.terms.method, self.binding.rule
+        if only_sends_gradients(method):
+            return True
+        if not self.stepped or isinstance(method, PushGossipMethod | PairGossipMethod):
+            return False  # the script may still load other weights; other peers change the state at any time
+        if rule is None:
+            return flat.is_exact
+        # a block begins at the last average, which a newcomer gets after the optimizer has stepped
+        return rule.in_place and not (rule.direct and isinstance(method, PeriodicMethod) and self.worker.free)
+
+    def begin_step(self) -> None:
+        """Record that the worker takes a step. The script's edits have been passed on."""
+        if not self.stepped:
+            self.stepped = True
+            if isinstance(self.flat, BlockParameters) and self.binding.direct is None:
+                self.load(keep_gradients=True)
 
     def show_own(self) -> None:
         """Make sure that the model holds the worker's current parameters.
@@ -84,13 +102,19 @@ class ModelSync:
             self.pass_edits()
         if self.shipped or self._joins != self.worker.joins:
             self.load(keep_gradients=self._joins == self.worker.joins)
+            pages.trim()
 
     def show_shipped(self) -> None:
         """Write the parameters that would be shipped now into the model, and apply the policy for its buffers."""
         self.pass_edits()
         x = self.worker.master()
         moved = self.ranks.any(not torch.equal(x, self.worker.x))
-        self.flat.write(x)
+        if not isinstance(self.flat, BlockParameters):
+            self.flat.write(x)
+        elif x is not self.flat.held:
+            with self.worker.exclusive():
+                x = self.flat.alias(x)
+                self.flat.move_in(x)
         self.shipped = True
         self.buffers.apply(self.worker.terms.worker, moved)
 
@@ -104,6 +128,8 @@ class ModelSync:
             if not accepted:
                 self.flat.held = held  # so that the next step raises again
                 raise RuntimeError(cannot_follow(names, self.worker.terms.method))
+            if isinstance(self.flat, BlockParameters):  # the state has only borrowed the new parameters
+                self.load(keep_gradients=True)
 
     def offer_initial(self) -> None:
         """Let the run begin at weights that the script has loaded before the worker's first step, if no gradient was
@@ -122,10 +148,3 @@ class ModelSync:
                     "run has begun, and has its own"
                 )
             self.load()
-
-
-def _only_sends_gradients(worker: Driver) -> bool:
-    """Whether the worker computes nothing with a gradient, which may then be on another device than its state."""
-    kind = type(worker.terms.method)
-    unchanged = all(getattr(kind, name, None) is getattr(GradientServer, name) for name in ("local", "push", "pull"))
-    return unchanged and not worker.keeps_gradients

@@ -4,45 +4,58 @@ from __future__ import annotations
 
 import ctypes
 import os
+from collections.abc import Sequence
+from functools import reduce
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
-from torch.autograd.graph import increment_version
 
 from ..tasks.flat import check, local
 
 if os.name == "posix":
     _memcmp = ctypes.CDLL(None).memcmp
     _memcmp.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
-    # memcmp takes a third of the time of torch.equal. For some hundred numbers, memmove takes a fifth of that of copy_.
-SMALL = 1 << 18
-"""Bytes of a model up to which it is written by memmove. Larger ones are copied faster by torch, in several threads."""
+    # memcmp takes a third of the time of torch.equal
 
 
 class Parameters:
     """The trainable parameters of ``module`` in the order of ``module.parameters()``, each row-major, once each.
 
     The tensors stay the module's own. Which ones are trainable is decided here, once. For `DTensor`s, such as
-    ``fully_shard`` makes, the vector consists of this rank's shards. Raises ``ValueError`` as `Flat` does.
+    ``fully_shard`` makes, the vector consists of this rank's shards. Raises ``ValueError`` for parameters that cannot
+    be one vector.
+
+    This class copies them, which is fastest for a small model of one dtype on the CPU. `BlockParameters` takes any.
     """
 
+    held: Tensor
+    """The vector that was read or written last, ``Tensor[d]``; must not be changed in place."""
+
     def __init__(self, module: nn.Module) -> None:
+        self._describe(module)
+        self._bytes = [size * self.dtype.itemsize for size in self._sizes]
+        self._mapped = os.name == "posix" and self.whole
+        self.read()
+
+    def _describe(self, module: nn.Module) -> None:
         named = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
         check(module, named)
         self.names = [name for name, _ in named]
         self.tensors: list[Tensor] = [p for _, p in named]
         self.whole = not any(hasattr(p, "to_local") for p in self.tensors)
         """Whether this process has all of each parameter."""
-        first = local(self.tensors[0])
-        self._dtype, self._device = first.dtype, first.device
-        self._shapes = [local(p).shape for p in self.tensors]
+        self.dtype = reduce(torch.promote_types, {p.dtype for p in self.tensors}, torch.float32)
+        """The dtype of the vector."""
+        self._places = [(part.dtype, part.device) for part in self._local()]
+        self._shapes = [part.shape for part in self._local()]
         self._sizes = [shape.numel() for shape in self._shapes]
-        self._bytes = [size * first.element_size() for size in self._sizes]
-        self._mapped = os.name == "posix" and self.whole and first.is_cpu
-        self._small = self._mapped and sum(self._bytes) <= SMALL
-        self.held = self.read()
-        """The vector that was read or written last, ``Tensor[d]``; must not be changed in place."""
+
+    @property
+    def source(self) -> Any:
+        """The parameters as `runtime.entry.enter` takes them."""
+        return self.held
 
     def read(self) -> Tensor:
         """The parameters, in new memory. [d]"""
@@ -52,20 +65,16 @@ class Parameters:
 
     def write(self, x: Tensor) -> None:
         """Write ``x`` [d] into the parameters."""
-        if self._small and all(map(self._plain, self.tensors, self._bytes)) and self._like(x):
-            at = x.data_ptr()
-            for p, size in zip(self.tensors, self._bytes, strict=True):
-                ctypes.memmove(p.data_ptr(), at, size)
-                at += size
-            increment_version(self.tensors)  # autograd checks versions to detect changes in place
-        else:
-            with torch.no_grad():
-                parts = self._local()
-                torch._foreach_copy_(parts, _unflatten_dense_tensors(x, parts))  # type: ignore[no-untyped-call]
+        with torch.no_grad():
+            parts = self._local()
+            torch._foreach_copy_(parts, _unflatten_dense_tensors(x, parts))  # type: ignore[no-untyped-call]
         self.held = x
 
     def parts(self, x: Tensor) -> list[Tensor]:
-        """``x`` [d] as views, each of the shape of its parameter."""
+        """``x`` [d] as new tensors like the parameters."""
+        return [part.clone() for part in self._views(x)]
+
+    def _views(self, x: Tensor) -> list[Tensor]:
         return [t.view(shape) for t, shape in zip(torch.split(x, self._sizes), self._shapes, strict=True)]
 
     def hold(self, x: Tensor) -> None:
@@ -73,12 +82,15 @@ class Parameters:
         if x is not self.held:
             self.write(x)
 
+    def release(self, x: Tensor, overwrite: bool) -> None:
+        """Prepare a step of an optimizer from ``x`` [d]. ``overwrite``: ``x`` and the last `gradient` may change."""
+        self.hold(x)
+
     def touched(self) -> list[str]:
         """The names of the parameters that have changed since they were read or written last.
 
         Compares the numbers, as ``p.data.clamp_()`` and ``p.data = t`` change no version. Without a change this takes
-        one pass over the memory on the CPU, and one kernel and one synchronisation on a GPU. Raises ``RuntimeError`` if
-        a parameter was moved, cast or resized.
+        one pass over the memory. Raises ``RuntimeError`` if a parameter was moved, cast or resized.
         """
         x = self.held
         if self._mapped and self._like(x):
@@ -93,31 +105,43 @@ class Parameters:
 
     @torch.no_grad()
     def _touched(self, x: Tensor) -> list[str]:
+        self._check_places()
         parts = self._local()
-        for name, part, shape in zip(self.names, parts, self._shapes, strict=True):
-            if part.dtype is not self._dtype or part.device != self._device or part.shape != shape:
-                raise RuntimeError(
-                    f"parameter {name} is {part.dtype} on {part.device} of shape {tuple(part.shape)}, and was "
-                    f"{self._dtype} on {self._device} of shape {tuple(shape)} when its Replica was made: move, cast or "
-                    "resize the module first, then make the Replica"
-                )
         if not self._mapped and torch.equal(_flat(parts), x):
             return []
         old = torch.split(x, self._sizes)
         return [name for name, a, b in zip(self.names, parts, old, strict=True) if not _same(a.reshape(-1), b)]
 
-    def gradient(self, out: Tensor | None = None) -> Tensor:
-        """The gradients after ``backward()``, 0 for a parameter without one, in ``out`` or in new memory. [d]"""
+    def _check_places(self) -> None:
+        """Raise ``RuntimeError`` if a parameter was moved, cast or resized."""
+        rows = zip(self.names, self._local(), self._places, self._shapes, strict=True)
+        for name, part, (dtype, device), shape in rows:
+            if part.dtype is not dtype or part.device != device or part.shape != shape:
+                raise RuntimeError(
+                    f"parameter {name} is {part.dtype} on {part.device} of shape {tuple(part.shape)}, and was "
+                    f"{dtype} on {device} of shape {tuple(shape)} when its Replica was made: move, cast or "
+                    "resize the module first, then make the Replica"
+                )
+
+    def gradient(self) -> Tensor:
+        """The gradients after ``backward()``, 0 for a parameter without one. [d]"""
+        pairs = zip(self._dense_gradients(), self._sizes, strict=True)
+        return _flat([torch.zeros(size, dtype=self.dtype) if g is None else g for g, size in pairs])
+
+    def _dense_gradients(self) -> list[Tensor | None]:
+        """This process's part of each gradient; None for a parameter without one."""
         parts = []
         for p in self.tensors:
-            g = p.grad
-            if g is None:
-                g = torch.zeros_like(local(p))
-            elif not self.whole:
-                g = local(g)
-            g = g.detach() if g.requires_grad else g  # after `backward(create_graph=True)`
-            parts.append(g if g.layout is torch.strided else g.to_dense())
-        return _flat(parts) if out is None else torch.cat([part.flatten() for part in parts], out=out)
+            if (g := p.grad) is not None:
+                g = g if self.whole else local(g)
+                g = g.detach() if g.requires_grad else g  # after `backward(create_graph=True)`
+                g = g if g.layout is torch.strided else g.to_dense()
+            parts.append(g)
+        return parts
+
+    def joined(self, tensors: Sequence[Tensor]) -> Tensor:
+        """The numbers of ``tensors`` as one vector of this model's kind. It is valid until they change."""
+        return torch.cat([t.reshape(-1).to(self.dtype) for t in tensors])
 
     def scale_gradients(self, scale: Tensor) -> None:
         """Divide the gradients in place by ``scale``, 0-dim."""
@@ -129,7 +153,7 @@ class Parameters:
     @torch.no_grad()
     def put_gradient(self, g: Tensor) -> None:
         """Set the gradients to ``g`` [d], copied and dense; None for a parameter that was frozen since."""
-        for p, part in zip(self.tensors, self.parts(g.clone()), strict=True):
+        for p, part in zip(self.tensors, self._views(g.clone()), strict=True):
             if not p.requires_grad:
                 p.grad = None
             elif self.whole:
@@ -152,11 +176,11 @@ class Parameters:
 
     def _plain(self, p: Tensor, size: int) -> bool:
         """Whether a parameter is contiguous, on the CPU, and of the dtype and size that it had at first."""
-        return p.is_contiguous() and p.nbytes == size and p.dtype is self._dtype and p.is_cpu
+        return p.is_contiguous() and p.nbytes == size and p.dtype is self.dtype and p.is_cpu
 
     def _like(self, x: Tensor) -> bool:
         """Whether a vector has the memory layout of the parameters on the CPU."""
-        return x.is_cpu and x.is_contiguous() and x.dtype is self._dtype
+        return x.is_cpu and x.is_contiguous() and x.dtype is self.dtype
 
 
 def _flat(parts: list[Tensor]) -> Tensor:

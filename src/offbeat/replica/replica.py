@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, SupportsFloat, TypeVar, cast, overload
 
 import torch
@@ -24,16 +25,15 @@ from ..runtime.rank_group import RankGroup
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.shared_state import SharedState
 from ..runtime.streams import seed_streams
-from . import early_copy
+from .block_parameters import parameters_of
 from .buffer_policy import BufferPolicy, Policy
 from .combined import CombinedOptimizer
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard, failed, interrupted
-from .joining import choose_method, membership, refuse_second, register
+from .joining import choose_method, membership, refuse_second, register, warn_of_early_copy
 from .model_sync import ModelSync
 from .models import Model, one_module
 from .optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
-from .parameters import Parameters
 from .passes import Passes
 from .schedulers import RunScheduler, StepsDue, refuse_metric
 from .shard import Shard
@@ -60,8 +60,8 @@ class Replica(Optimizer):
     Joins the run that ``offbeat launch`` (or ``OFFBEAT_SERVER``) describes. A script that is started by itself is a run
     of one worker. From then on ``model`` holds the parameters at which this worker takes its next gradient.
 
-    **Model.** ``model`` is a module whose trainable parameters have one dtype and device, or a dictionary or list of
-    modules that are trained as one, such as the two of a GAN. Move and cast it first. Its frozen parameters and its
+    **Model.** ``model`` is a module, or a dictionary or list of modules that are trained as one, such as the two of a
+    GAN. Move and cast it first; each parameter keeps its dtype and device. Its frozen parameters and its
     buffers are set to those of the first worker.
 
     **Optimizer.** A replica is a ``torch.optim.Optimizer``. Gradients are those of ``model.parameters()`` until `step`,
@@ -125,13 +125,13 @@ class Replica(Optimizer):
         if buffers not in ("fresh", *RULES, "own"):
             raise ValueError(f'buffers = {buffers!r}: must be "fresh", "average", "first" or "own"')
         rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
-        self.model, self.flat = module, Parameters(module)
+        self.model, self.flat = module, parameters_of(module)
         self.ranks = RankGroup(group, self.flat.whole)
         if group is None and not self.ranks.whole:
             raise ValueError("the model is sharded: name the process group of its ranks, as in group=dist.group.WORLD")
         method = choose_method(method, default, rendezvous, self.ranks.size)
         refuse_second(rendezvous)
-        copy_early = early_copy.wanted()
+        warn_of_early_copy()
 
         monitor = StepMonitor(self.flat.tensors)
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
@@ -146,7 +146,7 @@ class Replica(Optimizer):
             host(rendezvous, failed, interrupted)
             self.worker = enter(
                 rendezvous,
-                self.flat.held,
+                self.flat.source,
                 method,
                 hello,
                 read,
@@ -161,9 +161,7 @@ class Replica(Optimizer):
                 shared.joined(self.ranks)
                 terms = self.worker.terms
                 seed_streams(terms.seed, terms.worker, terms.step, self.ranks.rank)
-            self._sync = ModelSync(
-                self.flat, self.worker, self._guard, self._binding, self._buffers, self.ranks, copy_early
-            )
+            self._sync = ModelSync(self.flat, self.worker, self._guard, self._binding, self._buffers, self.ranks)
         except BaseException:
             self._guard.leave(done=False)
             raise
@@ -229,8 +227,11 @@ class Replica(Optimizer):
         state = {}
         for key, value in self.model.state_dict(keep_vars=True).items():
             name = key if key.endswith("_extra_state") else plain_name(self.model, key)
-            state[name] = parts.get(id(value), value)
-        return {n: v.detach().clone() if isinstance(v, Tensor) else v for n, v in state.items()}
+            if id(value) in parts:
+                state[name] = parts[id(value)]
+            else:
+                state[name] = value.detach().clone() if isinstance(value, Tensor) else value
+        return state
 
     def step(  # type: ignore[override]
         self, loss: Loss | Closure | None = None, *, closure: Closure | None = None
@@ -262,19 +263,19 @@ class Replica(Optimizer):
             if not skip:
                 result = rule.take(closure)
                 loss = loss if closure is None else result
-            g = IN_PLACE
+            self._advance(None, loss)
         else:
             if closure is not None:
                 with torch.enable_grad():
                     loss = closure()
             self._sync.pass_edits()
-            g = self.flat.gradient(out=self._sync.gradient)
-            if skip:
-                g.zero_()
-            elif scale is not None:
-                g.div_(scale.to(g))
-        self._advance(g, loss)
+            self._advance(partial(self._gradient, skip, scale), loss)
         return None if closure is None else loss
+
+    def _gradient(self, skip: bool, scale: Tensor | None) -> Tensor:
+        """The gradient [d] of the model, divided by ``scale``; 0 if the step is to be skipped."""
+        g = self.flat.gradient()
+        return torch.zeros_like(g) if skip else g if scale is None else g / scale.to(g.device, g.dtype)
 
     def count(self, tokens: float | Tensor) -> None:
         """Add ``tokens`` to the size of the next step's minibatch: a number of tokens or examples, at least 0.
@@ -303,15 +304,15 @@ class Replica(Optimizer):
         self._check()
         if self._binding.direct is None:
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
-        self._advance(IN_PLACE, loss)
+        self._advance(None, loss)
 
-    def _advance(self, g: Tensor, loss: Loss | None) -> None:
-        """Give the worker the gradient ``g`` [d], and load its next parameters."""
+    def _advance(self, gradient: Callable[[], Tensor] | None, loss: Loss | None) -> None:
+        """Give the worker the result [d] of ``gradient``, and load its next parameters. None: the model has stepped."""
         number = float("nan") if loss is None else float(torch.as_tensor(loss).detach())
         sync, passes = self._sync, self.passes
-        sync.stepped = True
         with self._guard.driving():
-            self.worker.step(sync.outgoing(g), number)
+            sync.begin_step()
+            self.worker.step(IN_PLACE if gradient is None else gradient(), number)
             self._guard.stepped()
             ended, passes.ended = passes.ended, False
             sync.load()
@@ -440,8 +441,6 @@ class Replica(Optimizer):
                     )
         self._guard.leave(done)
         self._buffers.close()
-        if self._sync.early is not None:
-            self._sync.early.close()
 
     def __enter__(self) -> Self:
         return self

@@ -15,8 +15,10 @@ from torch import Tensor
 
 from ..core.descent import Rule, count
 from ..core.method import GradientServer, Method, ServerMethod
+from ..core.periodic import OuterMethod, PeriodicMethod
 from ..core.server import ParameterServer
-from ..core.tree import leaves
+from ..core.tree import finite, leaves, rebuild
+from ..kernels.vector import dense
 from ..tasks.flat import local
 from .combined import CombinedOptimizer
 from .edits import StepMonitor
@@ -44,7 +46,7 @@ class RuleCache:
     """The learning rate of the last step."""
     increments: tuple[Tensor, ...] = ()
     """What a step at that rate adds to ``step`` and ``rates``, both 0-dim."""
-    names: dict[str, torch.dtype] | None = None
+    names: list[str] | None = None
     """`UserRule._names`, once it was called."""
 
 
@@ -72,6 +74,8 @@ class UserRule(Rule):
     direct: bool = False
     """Whether the method passes gradients to its rule unchanged and uses them for nothing else. They then stay in the
     model, as ``backward()`` has made them, and the method gets an empty tensor instead."""
+    in_place: bool = False
+    """Whether the method uses neither the old parameters nor the gradient after a step, so that both may change."""
     needs_closure: bool = False
     """Whether the optimizer computes the loss itself, as LBFGS does."""
     cache: RuleCache = field(default_factory=RuleCache)
@@ -94,12 +98,10 @@ class UserRule(Rule):
         if self.direct:
             before = flat.held
             moved = flat.read()
-            if x is not before and not torch.equal(
-                x, before
-            ):  # the state was changed meanwhile, for example by a visit
+            if x is not before and not torch.equal(x, before):  # a visit has changed the state meanwhile
                 moved = x + (moved - before)
         else:
-            flat.hold(x)
+            flat.release(x, self.in_place)
             flat.put_gradient(g)
             self.take()
             moved = flat.read()
@@ -123,8 +125,7 @@ class UserRule(Rule):
     def buffers(self, state: UserRuleState) -> tuple[Tensor, ...]:
         """A vector [d] for each of `_names`, the same at all workers; 0 for parameters without such an entry."""
         return state.loaded or tuple(
-            torch.cat([self._entry(p, name, dtype) for p in self._parameters()])
-            for name, dtype in self._names().items()
+            self.flat.joined([self._entry(p, name) for p in self._parameters()]) for name in self._names()
         )
 
     def with_buffers(self, state: UserRuleState, buffers: tuple[Tensor, ...]) -> UserRuleState:
@@ -142,11 +143,9 @@ class UserRule(Rule):
         """The entry ``name`` of a parameter's state in the optimizer, or None."""
         return dict(_shaped_entries(p, self.optimizer.state.get(p, {}))).get(name)
 
-    def _entry(self, p: Tensor, name: str, dtype: torch.dtype) -> Tensor:
+    def _entry(self, p: Tensor, name: str) -> Tensor:
         value = self._value(p, name)
-        if value is None:
-            return torch.zeros(local(p).numel(), dtype=dtype, device=local(p).device)
-        return local(value).reshape(-1).to(dtype)
+        return torch.zeros(()).expand(local(p).numel()) if value is None else local(value)
 
     def _load(self, buffers: tuple[Tensor, ...]) -> None:
         """Copy averaged buffers into the entries that the optimizer's state has."""
@@ -156,9 +155,9 @@ class UserRule(Rule):
             for p, part in zip(parameters, torch.split(whole, sizes), strict=True):
                 value = self._value(p, name)
                 if value is not None:
-                    local(value).copy_(part.view(local(value).shape))
+                    local(value).copy_(dense(part).view(local(value).shape))
 
-    def _names(self) -> dict[str, torch.dtype]:
+    def _names(self) -> list[str]:
         """The entries with the shape of their parameter that any parameter has in the optimizer's state, sorted by
         name.
 
@@ -166,16 +165,15 @@ class UserRule(Rule):
         depend on the optimizer only, not on which minibatches a worker has seen, and workers agree on them.
         """
         if self.cache.names is None:
-            found: dict[str, torch.dtype] = {}
+            found: set[str] = set()
             ours = set(self.flat.tensors)
             combined = isinstance(self.optimizer, CombinedOptimizer)
             for optimizer in self.optimizer.optimizers if combined else (self.optimizer,):
                 for group in optimizer.param_groups:
                     for p in filter(ours.__contains__, group["params"]):
                         state = optimizer.state.get(p) or _first_state(optimizer, group, p)
-                        for name, value in _shaped_entries(p, state):
-                            found.setdefault(name, value.dtype)
-            self.cache.names = dict(sorted(found.items()))
+                        found.update(name for name, _ in _shaped_entries(p, state))
+            self.cache.names = sorted(found)
         return self.cache.names
 
 
@@ -265,6 +263,7 @@ def with_user_optimizer(
         flat=flat,
         monitor=monitor,
         direct=_passes_gradient(method),
+        in_place=_steps_in_place(method),
         needs_closure=_needs_closure(optimizer),
     )
     if rule.needs_closure and not rule.direct:
@@ -289,12 +288,39 @@ class _Probe(UserRule):
         return state, x
 
 
+@dataclass(frozen=True, eq=False)
+class _Spoiler(UserRule):
+    """Takes a step into new memory, and then spoils the old parameters and the gradient."""
+
+    def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
+        moved = x - g
+        x.fill_(math.nan)
+        g.fill_(math.nan)
+        return state, moved
+
+
+def _probed(method: Method, rule: UserRule) -> tuple[Method, Any]:
+    """``method`` with ``rule``, and its first state for a model of one number."""
+    probed, x = with_rule(method, rule), torch.zeros(1)
+    assert probed is not None
+    start = ParameterServer.start(probed.for_probe(1), x).join(0) if isinstance(probed, ServerMethod) else x
+    return probed, probed.init(start)
+
+
 def _passes_gradient(method: Method) -> bool:
     """Whether ``local`` passes the gradient to the rule unchanged and does not keep it. Tried on one number."""
-    probe, x = _Probe(), torch.zeros(1)
-    probed = with_rule(method, probe)
-    assert probed is not None
-    g = torch.ones(1)
-    start = ParameterServer.start(probed.for_probe(1), x).join(0) if isinstance(probed, ServerMethod) else x
-    w = probed.local(probed.init(start), g)
+    probe, g = _Probe(), torch.ones(1)
+    probed, w = _probed(method, probe)
+    w = probed.local(w, g)
     return [given is g for given in probe.gradients] == [True] and not any(t is g for t in leaves(w))
+
+
+def _steps_in_place(method: Method) -> bool:
+    """Whether the state after a step is intact if the rule spoils its arguments. Tried on one number."""
+    while isinstance(method, OuterMethod):
+        method = method.inner
+    probed, w = _probed(method, _Spoiler())
+    w = probed.local(rebuild(w, [t.clone() for t in leaves(w)]), torch.ones(1))
+    if isinstance(probed, PeriodicMethod):
+        w = probed.absorb(w, probed.contribute(w))
+    return finite(w)

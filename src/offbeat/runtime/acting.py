@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterable
 from typing import Any
 
+from ..kernels.vector import settle
 from .io.network import ProcessNetwork
 from .protocol.events import (
     Close,
@@ -19,6 +20,7 @@ from .protocol.events import (
     Opened,
     Received,
     ShareMemory,
+    Store,
     Transmit,
 )
 from .protocol.frames import Corrupt, Frame
@@ -33,6 +35,7 @@ class Actor:
 
     def __init__(self, network: ProcessNetwork, log: logging.Logger) -> None:
         self.network, self.log = network, log
+        network.show_progress = log.info
 
     @property
     def deadline(self) -> float:
@@ -63,6 +66,8 @@ class Actor:
                         link.create_shared_memory(sizes, places)
                     except OSError as error:
                         self.log.warning(f"{error}: payloads of {link.name} go over its socket")
+                case Store(states):
+                    settle(states)
                 case Close(link):
                     link.close()
                 case Connect(key, address, name):

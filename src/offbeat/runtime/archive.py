@@ -56,14 +56,25 @@ class Archive:
             self.trace.add(header)
         return lost
 
-    def save(self, content: dict[str, Any], model: Callable[[], dict[str, Any]], state: ModelState) -> bool:
+    def save(
+        self,
+        content: dict[str, Any],
+        model: Callable[[], dict[str, Any]],
+        state: ModelState,
+        released: Callable[[], None] = lambda: None,
+    ) -> bool:
         """Write a snapshot of ``content`` and the entries of ``model()``, which belong to the present end of the trace
-        file. Returns whether it is written; logs errors. The caller holds `writing`."""
-        content |= model() | {"trace": self.trace.size}
-        try:
+        file. Returns whether it is written; logs errors. The caller holds `writing`. ``released`` is called as soon
+        as the memory of the model is no longer needed."""
+
+        def before_publishing() -> None:
+            released()
             self._write_state(state)
             self.trace.sync()  # otherwise a power cut could leave a trace that is too short for the snapshot
-            snapshot.write(self.snapshots, self.number + 1, content)
+
+        content |= model() | {"trace": self.trace.size}
+        try:
+            snapshot.write(self.snapshots, self.number + 1, content, written=before_publishing)
         except OSError as error:
             self.reporter.failed(error)
             return False

@@ -8,6 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -16,7 +17,7 @@ from torch import Tensor
 from ..core.method import Message, Method
 from ..core.problem import Problem
 from ..core.protocol import Begin, Gradient, Node
-from ..core.tree import finite
+from ..core.tree import finite, leaves, rebuild
 from ..failure import Diverged
 from ..simulator.faults import Fault
 from ..simulator.speed import Speed
@@ -55,8 +56,6 @@ class Driver(ABC):
     terms: Terms
     node: Node
     request: Gradient | Begin
-    keeps_gradients = True
-    """Whether the driver may refer to a gradient after `step` has returned. If not, the caller may reuse its memory."""
 
     def __init__(self, log: logging.Logger) -> None:
         self.log = log
@@ -85,11 +84,22 @@ class Driver(ABC):
         """The point at which to take the next gradient. [d]"""
         return self.request.x
 
-    def gradient_buffer(self) -> Tensor | None:
-        """Main memory from which the next gradient is sent without a copy, ``Tensor[d]``; None if there is none.
+    def exclusive(self) -> AbstractContextManager[None]:
+        """Inside of ``with``, no other thread reads or changes the worker's state and messages."""
+        return nullcontext()
 
-        It is the same during one incarnation, and free again when `step` returns."""
-        return None
+    def replace_point(self, x: Tensor) -> bool:
+        """Put ``x`` [d], which equals the point of the next gradient, in its place in the worker's state.
+
+        Other fields of the state that refer to the same vector stay. Returns False if the point is no field.
+        """
+        method, state = self.node.method, self.node.state
+        tensors = leaves(state)
+        for k, t in enumerate(tensors):
+            if t is self.x and method.params(changed := rebuild(state, [*tensors[:k], x, *tensors[k + 1 :]])) is x:
+                self.node.state, self.request = changed, self.request._replace(x=x)
+                return True
+        return False
 
     @property
     def may_pause(self) -> bool:

@@ -14,8 +14,10 @@ from torch import Tensor
 from ..core.gossip import GossipMethod
 from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod
+from ..kernels.home import Home
 from .driver import Driver
 from .io.network import ProcessNetwork
+from .own_model import OwnModel
 from .peer import Peer
 from .protocol.admission import OtherKind
 from .rank_group import RankGroup, ShardedExchange
@@ -28,7 +30,7 @@ from .worker import StandaloneServer, Worker
 
 def enter(
     run: Rendezvous,
-    x0: Tensor,
+    x0: Tensor | Home,
     method: Method | None,
     hello: dict[str, Any],
     parse: Callable[[str], Any],
@@ -41,7 +43,7 @@ def enter(
 ) -> Driver:
     """Join the run that ``run`` describes, or run alone if it names no server. Returns the worker's driver.
 
-    - ``x0``: the model's parameters [d].
+    - ``x0``: the model's parameters: a vector [d], or their `Home`, for which the worker's state is in blocks.
     - ``method``: the run's method; None if the host is to name it.
     - ``hello``: fields of the `frames.Hello` that describe the model and the task.
     - ``parse``: makes a method from its ``repr``.
@@ -54,7 +56,8 @@ def enter(
     Raises ``ValueError`` if the method, the ranks and the servers do not fit together, and the exceptions of
     `joining.join_with_retries`.
     """
-    shapes, d = dict(hello.get("layout", ())), len(x0)
+    model = OwnModel(x0)
+    shapes, d = dict(hello.get("layout", ())), model.size
 
     @cache
     def warn_once(text: str) -> None:
@@ -69,8 +72,8 @@ def enter(
         if method is None:
             raise ValueError("method = None: give one, or start the script with `offbeat launch --method NAME`")
         if not isinstance(method, ServerMethod):
-            return StandalonePeer(fitted(method), x0, log)
-        return Worker(StandaloneServer(method, x0, shapes), log, fitted)
+            return StandalonePeer(fitted(method), model.read(), log)
+        return Worker(StandaloneServer(method, model.read(), shapes), log, fitted)
     ranks = ranks or RankGroup()
     if ranks.size > 1:
         if len(run.servers) != ranks.size:
@@ -100,9 +103,10 @@ def enter(
         if method is not None:
             fitted(method)  # raises an error before any connection is made
         shard = (ranks.rank, ranks.size) if ranks.size > 1 else None
-        remote = RemoteServer(run, x0[ranks.part(len(x0))], hello, parse, shard, rank_shared, stopped, log, network)
+        part = OwnModel(x0, ranks.part(d)) if ranks.size > 1 and ranks.whole else model
+        remote = RemoteServer(run, part, hello, parse, shard, rank_shared, stopped, log, network)
         if ranks.size > 1:
-            return Worker(ShardedExchange(remote, ranks, len(x0)), log, fitted)
+            return Worker(ShardedExchange(remote, ranks, d), log, fitted)
         with contextlib.suppress(OtherKind):  # the host has named a method without a server
             return Worker(remote, log, fitted)
-    return Peer(run, x0, hello, parse, log, fitted, stopped, ranks, rank_shared, network)
+    return Peer(run, model, hello, parse, log, fitted, stopped, ranks, rank_shared, network)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -25,6 +27,7 @@ class Evaluator:
         self.every = max(1, total // evaluations) if total and evaluations else 0  # minibatches; 0: never
         self.due = self.every  # number of minibatches at which the next evaluation begins
         self.failed = False
+        self._due_since = math.inf  # while the evaluation waits for the models of peers
         self._problem: Problem | None = None
         self._thread: threading.Thread | None = None
 
@@ -37,8 +40,10 @@ class Evaluator:
         """Begin an evaluation if one is due and none is running."""
         done = self.host.machine.leases.used
         if self.every and done >= self.due and not self.busy:
-            self.due = (done // self.every + 1) * self.every
-            self.begin()
+            self._due_since = min(self._due_since, time.monotonic())
+            if self.host.has_model_since(self._due_since):
+                self.due, self._due_since = (done // self.every + 1) * self.every, math.inf
+                self.begin()
 
     def begin(self) -> None:
         """Begin an evaluation, if the run has a task and this host has the whole model."""

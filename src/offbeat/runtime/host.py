@@ -11,23 +11,22 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from ..core.gossip import GossipMethod
-from ..core.method import Method, ServerMethod
+from ..core.method import Method
 from ..core.periodic import PeriodicMethod
 from ..core.problem import Problem
 from ..core.protocol import messages
-from ..core.server import Handler, transaction
-from ..core.tree import leaves, rebuild
 from ..exposure import require_secret
-from ..kernels.handlers import ALIGNED, Visits
+from ..kernels import pages
+from ..kernels.vector import dense
 from ..provenance import versions
 from ..trace import Evaluation
 from . import snapshot
@@ -37,10 +36,10 @@ from .evaluation import Evaluator
 from .io.network import ProcessNetwork
 from .meter import Meter
 from .parts import model_content, write_model
-from .protocol.admission import Refusal
 from .protocol.config import RunConfig
 from .protocol.coordinator import CoordinatorMachine
-from .protocol.events import Event, Record, Save
+from .protocol.events import Event, Received, Record, Save
+from .protocol.frames import Hello
 from .protocol.host import HostMachine
 from .protocol.server import ServerMachine
 from .shutdown import SAME_SIGNAL, SIGNAL_SKEW
@@ -53,8 +52,14 @@ PATIENCE, STOP_PATIENCE = 120.0, 60.0
 """Seconds for which failed writes of the last files are retried: at the end of the run, and after `Host.stop`."""
 EVALUATION_PATIENCE = 600.0
 """Seconds for which the host waits for the last evaluation."""
-LARGE = 500_000
-"""Number of parameters from which compiling the handler saves more time than the compilation takes."""
+INTERVAL, COST_FACTOR = 30.0, 20.0
+"""Unless `RunConfig.every` is given, snapshots are so many seconds apart, or so many times as long as one takes."""
+COPY_RATE = 5e8
+"""Bytes per second at which a snapshot is expected to enter the file system's cache: see `Host.save`."""
+MODEL_PATIENCE = 2.0
+"""Seconds for which a coordinator that is asked to stop waits for the models of its peers, or its grace if longer."""
+MIN_STAGING = 1 << 26
+"""Bytes of large payloads that may always be under way at once."""
 
 
 class Host(Actor):
@@ -81,7 +86,6 @@ class Host(Actor):
         super().__init__(ProcessNetwork(token, config.timeout, local=config.transport != "tcp", encrypted=tls), log)
         self.config, self.folder, self.parse = config, folder, parse
         self.archive = Archive(folder, log)
-        self.visits: Visits  # the method's compiled handler
         self._create_machine(config)
         self.stopping = threading.Event()  # ends the thread that serves connections
         self.attention = threading.Event()  # wakes the thread that calls `run`
@@ -102,49 +106,12 @@ class Host(Actor):
         self.config = config
         epoch = time.time_ns() // 1_000_000
         self.machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch, resumed)
-        if isinstance(self.machine, ServerMachine):
-            self.machine.handler = self._make_handler
-            self.machine.payload_buffer = lambda link, length: link.payload_buffer(length)
+        self.machine.vault = self.archive.vault
 
     @property
     def lock(self) -> threading.RLock:
         """The lock that protects the state of the run."""
         return self.network.lock
-
-    # messages to a server
-
-    def _make_handler(self, method: ServerMethod) -> Handler:
-        """The function that handles the messages of ``method``: see `ParameterServer.handler`."""
-        admission, (part, of) = self.machine.admission, self.config.shard
-        assert isinstance(self.machine, ServerMachine)
-        if not method.plain or self.machine.device.type != "cpu":
-            serve = transaction(method)
-            return lambda s, own, msg: serve(s, own, rebuild(msg, [t.clone() for t in leaves(msg)]))
-        self.visits = visits = Visits(method, torch.empty(admission.parameters, dtype=admission.dtype))
-        if visits.sums and of > 1:
-            raise Refusal(
-                f"{method!r} needs sums over the whole model, and this server has part {part} of {of}: run one "
-                "server, with workers of one rank"
-            )
-        if admission.parameters >= LARGE:
-            self.spawn("the search for the fastest handler", self._find_fastest_handler)
-        return lambda s, own, msg: visits.transaction(s, own, msg, self._reply_vectors() if visits.tuned else ())
-
-    def _reply_vectors(self) -> Sequence[Tensor]:
-        """The connection's memory for the reply to the current message, if it is aligned for compiled handlers."""
-        assert isinstance(self.machine, ServerMachine)
-        places = self.machine.reply_buffers()
-        return () if any(t.data_ptr() % ALIGNED for t in places) else places
-
-    def _find_fastest_handler(self) -> None:
-        """Compile and measure the handler for a large model, while training goes on."""
-        try:
-            seconds = self.visits.tune()
-        except Exception as error:  # a compiler may raise anything; the handler works without it, only more slowly
-            self.log.info(f"the handler is not compiled: no kernel could be made ({str(error).splitlines()[0][:200]})")
-        else:
-            times = ", ".join(f"{1e3 * s:.1f} ms {way}" for way, s in seconds.items())
-            self.log.info(f"a visit takes {times}")
 
     # the course of the run
 
@@ -171,7 +138,7 @@ class Host(Actor):
 
     def _main_loop(self, watch: Callable[[], None], evaluator: Evaluator) -> None:
         """Write the trace and snapshots, and start evaluations, until the run is over or this process must end."""
-        snapshot_due, meter = time.monotonic() + self.config.every, Meter()
+        snapshot_due, meter = time.monotonic() + (self.config.every or INTERVAL), Meter()
         while not self.must_end:
             self.attention.wait(0.2 if not self.stop_requested else 0.02)
             self.attention.clear()
@@ -186,13 +153,46 @@ class Host(Actor):
                 if self.machine.running and (load := meter.read(self.machine.gradients)):
                     self.archive.trace.add(load._replace(seconds=self.seconds, worker=-1))
             self.flush()
-            if self.snapshot_requested or time.monotonic() >= snapshot_due:
+            if self.snapshot_requested or (time.monotonic() >= snapshot_due and self.has_model_since(snapshot_due)):
                 self.snapshot_requested = False
-                pause = self.config.every if self.save() else min(self.config.every, RETRY_PAUSE)
-                snapshot_due = time.monotonic() + pause
+                snapshot_due = self._save_regularly()
+        self._await_models(watch)
+
+    def _save_regularly(self) -> float:
+        """Write a snapshot. Returns when the next one is due."""
+        uploads = self.machine.upload_seconds if isinstance(self.machine, CoordinatorMachine) else 0.0
+        began = time.monotonic()
+        saved, now = self.save(), time.monotonic()
+        pause = self.config.every or max(INTERVAL, COST_FACTOR * (now - began + uploads))
+        return now + (pause if saved else min(pause, RETRY_PAUSE))
+
+    def has_model_since(self, moment: float) -> bool:
+        """Whether the model of the host is as new as ``moment``, on the monotonic clock, or cannot become so in time.
+
+        A coordinator asks its peers for their models if it is not.
+        """
+        with self.lock:
+            if not isinstance(self.machine, CoordinatorMachine):
+                return True
+            if self.machine.models_requested_at < moment:
+                self.machine.request_models(time.monotonic())
+            overdue = time.monotonic() - moment > (self.config.every or INTERVAL) and not self.network.staging.receiving
+            return not self.machine.is_collecting or overdue
+
+    def _await_models(self, watch: Callable[[], None]) -> None:
+        """Before the last snapshot of a run that is stopped, get the models of peers that still train."""
+        began = time.monotonic()
+        while not (self.failure or self.stop_repeated or self.has_model_since(began)):
+            if time.monotonic() - began > max(MODEL_PATIENCE, self.grace) and not self.network.staging.receiving:
+                self.log.warning("no peer has begun a block in time: the last snapshot has an earlier model of theirs")
+                return
+            watch()
+            time.sleep(0.02)
 
     def handle(self, event: Event) -> None:
         super().handle(event)
+        if isinstance(event, Received) and isinstance(event.frame, Hello):
+            self.network.staging.limit = max(MIN_STAGING, self.machine.staging_bytes)
         # the first worker's method needs the other kind of `HostMachine`; the worker will join again
         if self.machine.other_method is not None:
             self.perform(self.machine.disconnect_all())
@@ -301,6 +301,7 @@ class Host(Actor):
         if omission := self.machine.model_state.omission:
             self.log.warning(omission)
         self.ending = "writing the model"
+        pages.trim()
         began = time.monotonic()
         while True:
             saved = saved or self.save()
@@ -352,15 +353,24 @@ class Host(Actor):
         return model_content(self.x(), self.machine.admission, self.machine.model_state)
 
     def save(self) -> bool:
-        """Write a snapshot while the run goes on: states are never changed in place. Returns whether it is written."""
-        archive = self.archive
+        """Write a snapshot while the run goes on. Returns whether it is written.
+
+        The snapshot keeps the blocks of the state until it has written them. A visit meanwhile would need new ones. So
+        large messages wait, but only for as long as a copy into the file system's cache takes, and never for a disk.
+        """
+        archive, staging = self.archive, self.network.staging
         with archive.writing:
             with self.lock:
                 if not self.machine.running:
                     return False
                 self.machine.now = self.network.now()
                 content, model, entries = self.machine.snapshot(), self.machine.content(), len(archive.trace.pending)
-            return archive.trace.flush(entries) and archive.save(content, model, self.machine.model_state)
+                staging.hold(self.machine.state_bytes / COPY_RATE)
+            try:
+                release = partial(staging.hold, 0.0)
+                return archive.trace.flush(entries) and archive.save(content, model, self.machine.model_state, release)
+            finally:
+                staging.hold(0.0)
 
     def resume(self, restarted: bool = False) -> bool:
         """Resume the run from the newest intact snapshot in the folder. Returns False if there is none.
@@ -396,7 +406,7 @@ class Host(Actor):
         with self.lock:
             x, gradients = self.machine.x(), self.machine.gradients
             seconds = self.seconds if self.machine.sessions else self.machine.last_gradient_at
-        figures = {name: float(value) for name, value in problem.evaluate(x).items()}
+        figures = {name: float(value) for name, value in problem.evaluate(dense(x)).items()}
         with self.lock:
             self.archive.trace.add(Evaluation(seconds, gradients, figures))
 

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, TypeVar
 
-from torch import Tensor
-
 from ..formats import OtherVersion
 from .errors import LinkLost, MessageRejected, NumberTaken
 from .io.network import TLS, ProcessNetwork
@@ -21,6 +19,7 @@ from .protocol.admission import OtherKind
 from .protocol.digests import offsets, part_size
 from .protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
 from .protocol.model import StateAccount
+from .protocol.parcel import Payload
 from .rendezvous import Address, Rendezvous, resolve
 from .shared_state import SharedState
 from .state_sending import lend, receive_entries, send_entries
@@ -49,7 +48,7 @@ class HostLink:
         self.network, self.name = network, f"{name} at {address}"
         self.address, self.title = address, name
         self.link: Any = None
-        self.frames: deque[tuple[f.Frame, Tensor]] = deque()
+        self.frames: deque[tuple[f.Frame, Any]] = deque()
         self.lost: Closed | None = None
         self.beat, self.timeout = math.inf, network.timeout
         self.deadline, self.last_received = math.inf, network.now()
@@ -77,7 +76,7 @@ class HostLink:
                 if isinstance(frame, f.AskState):
                     self.lend(frame)
                 elif not isinstance(frame, f.Heartbeat):
-                    self.frames.append((frame, payload.clone() if isinstance(frame, f.StateTensor) else payload))
+                    self.frames.append((frame, payload))
             case PartReceived():
                 self.last_received = now
             case Closed():
@@ -139,7 +138,7 @@ class HostLink:
         if self.frames:
             self._next("")
 
-    def send(self, frame: f.Frame, payload: Tensor | None = None) -> None:
+    def send(self, frame: f.Frame, payload: Payload | None = None) -> None:
         """Send a frame."""
         with self.network.locked():
             self.link.send(frame, payload)
@@ -153,7 +152,7 @@ class HostLink:
         """Whether `receive` would return or raise at once."""
         return bool(self.frames) or self.lost is not None
 
-    def receive(self, kind: type[F], what: str, length: int = 0) -> tuple[F, Tensor]:
+    def receive(self, kind: type[F], what: str, length: int = 0) -> tuple[F, Any]:
         """Wait for the next frame, which must be a ``kind`` with ``length`` bytes of payload. Returns the frame and the
         payload.
 
@@ -171,7 +170,7 @@ class HostLink:
         while not isinstance(self._next("; it may not know that this worker is done")[0], f.MayLeave):
             pass
 
-    def _next(self, detail: str) -> tuple[f.Frame, Tensor]:
+    def _next(self, detail: str) -> tuple[f.Frame, Payload]:
         """Wait for the next frame, and return it with its payload. Raises `LinkLost` if the connection is lost, with a
         message that ends with ``detail``, and the exception that `refusal` returns if the host refuses."""
         self.network.wait(self.readable)

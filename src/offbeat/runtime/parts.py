@@ -18,6 +18,7 @@ from torch import Tensor
 
 from ..core.fragments import Fragments
 from ..log import LAUNCH
+from ..plain import dumps
 from . import snapshot
 from .export import export
 from .protocol.admission import Admission
@@ -83,7 +84,7 @@ def write_model(folder: Path, x: Tensor, admission: Admission, state: ModelState
         export(folder, content, description, log)
     else:
         with whole_file(folder / DESCRIPTION) as file:
-            file.write(json.dumps(description.content()).encode())
+            file.write(dumps(description.content()).encode())
 
 
 def unite_parts(parts: Sequence[dict[str, Any]], spool: Path | None = None) -> dict[str, Tensor]:

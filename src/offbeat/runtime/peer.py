@@ -8,9 +8,11 @@ import secrets
 import sys
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from ..core.gossip import PairGossipMethod
@@ -18,16 +20,20 @@ from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod
 from ..exposure import require_secret
 from ..failure import Diverged
+from ..kernels.home import Home
 from ..trace import Trace
 from .acting import Actor
 from .driver import Driver, Terms
 from .errors import LinkLost
 from .io.network import TLS, ProcessNetwork
 from .joining import HostLink, agree_on_terms, join_with_retries
+from .own_model import OwnModel
 from .protocol import frames as f
+from .protocol.form import Form
 from .protocol.leases import Grant, LeaseRequest, remedy
-from .protocol.peer import PeerMachine, PeerState
-from .protocol.wire import DTYPES, Form
+from .protocol.parcel import digests
+from .protocol.peer import PeerMachine, PeerState, spent
+from .protocol.wire import DTYPES
 from .rank_group import RankGroup
 from .rendezvous import Rendezvous, resolve
 from .shared_state import SharedState
@@ -43,7 +49,7 @@ class Peer(Driver):
     def __init__(
         self,
         run: Rendezvous,
-        x0: Tensor,
+        x0: Tensor | Home | OwnModel,
         hello: dict[str, Any],
         parse: Callable[[str], Any],
         log: logging.Logger,
@@ -55,7 +61,7 @@ class Peer(Driver):
     ) -> None:
         """The arguments are those of `entry.enter`."""
         super().__init__(log)
-        self.run, self.x0, self.hello, self.parse, self.adapt = run, x0, hello, parse, adapt
+        self.run, self.model, self.hello, self.parse, self.adapt = run, OwnModel.of(x0), hello, parse, adapt
         self.stopped, self.ranks, self.shared = stopped, ranks or RankGroup(), shared
         self.worker, self.named = run.worker, run.worker is not None
         self.process = secrets.token_hex(8)
@@ -123,6 +129,7 @@ class Peer(Driver):
         """Agree with the coordinator on the terms of the run, and make the machine of this incarnation."""
         host = HostLink(self.network, self.run.servers[0], "the coordinator")
         try:
+            x0 = self.model.read()
             address = self.run.host or host.link.address  # at which other peers reach this one
             own_address = address
             if self.run.host:  # it may be a router's address, so this peer listens at all of its own
@@ -131,25 +138,29 @@ class Peer(Driver):
             self.listener = self.network.listen(own_address, 0, self.actor)
             endpoint = None
             if self.run.backend:
-                self.actor.collectives = self.network.collectives(self.run.backend, self.x0.device, address, self.actor)
+                self.actor.collectives = self.network.collectives(
+                    self.run.backend, self.model.device, address, self.actor
+                )
                 endpoint = self.actor.collectives.endpoint
             bracketed = f"[{address}]" if ":" in address else address
             hello = f.Hello(
-                self.process, self.x0.numel(), DTYPES.index(self.x0.dtype), self.worker,
+                self.process, len(x0), DTYPES.index(x0.dtype), self.worker,
                 self.named or self.ranks.rank > 0, (self.ranks.rank, self.ranks.size), **self.hello,
-                address=f"{self.scheme}{bracketed}:{self.listener.port}", endpoint=endpoint,
+                address=f"{self.scheme}{bracketed}:{self.listener.port}", endpoint=endpoint, blocks=digests(x0),
             )  # fmt: skip
-            host.max_payload = self.x0.nbytes + 8
+            host.max_payload = x0.nbytes + 8
             welcome = agree_on_terms(host, hello, self.parse, self.shared)
             method = self.parse(welcome.method)
             if not isinstance(method, Method) or isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} hosts {welcome.method[:100]}, which has no peers")
             method = self.adapt(method)
             if welcome.first:
-                host.send(f.Model(), Form.of(self.x0).pack(self.x0).clone())
+                host.send(f.Model(), Form.of(x0).pack(x0))
             cut = self.ranks.cut if self.ranks.size > 1 else None
             with self.network.locked():
-                self.actor.machine = PeerMachine(host.link, welcome, method, self.x0, self.network.now(), cut)
+                self.actor.machine = PeerMachine(host.link, welcome, method, x0, self.network.now(), cut)
+                self.machine.reducer.backend_device = self.model.device
+                self.machine.reducer.narrow = str(torch.bfloat16) in hello.description.dtypes
                 host.hand_over(self.actor)
         except BaseException:
             host.close()
@@ -186,7 +197,7 @@ class Peer(Driver):
             if machine.average_part is None:
                 self.request = machine.request
                 return
-            message = self.ranks.join(machine.average_part, self.x0.numel())
+            message = self.ranks.join(machine.average_part, self.model.size)
             self._perform(lambda now: machine.continue_with_average(message, now))  # noqa: B023
 
     def _disconnect(self) -> None:
@@ -209,7 +220,7 @@ class Peer(Driver):
         self.block_minibatches += len(self.begun_leases)
         self.step_leases, self.begun_leases = self.begun_leases, []
         g = self._finite_or_zero(g)
-        machine = self.machine
+        machine, self.request = self.machine, spent(self.request)
         try:
             with self.ranks:
                 with self.network.locked():
@@ -252,6 +263,15 @@ class Peer(Driver):
             if accepted:
                 self.machine.replace_request(self.request)
             return accepted
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        return self.network.locked()
+
+    def replace_point(self, x: Tensor) -> bool:
+        replaced = super().replace_point(x)
+        if self.actor.machine is not None:
+            self.machine.request = self.request
+        return replaced
 
     def _skip_gradient(self, problem: str, step: int) -> None:
         if self.nonfinite >= self.max_nonfinite:

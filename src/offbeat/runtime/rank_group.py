@@ -9,7 +9,7 @@ again together.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from itertools import pairwise
 from typing import TypeVar
 
@@ -150,6 +150,9 @@ class ShardedExchange(Exchange):
 
     def would_wait(self) -> bool:
         return self.ranks.any(self.server.would_wait())
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        return self.server.exclusive()
 
     def request_leases(self, request: LeaseRequest) -> Grant:
         with self.ranks:

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,17 +14,21 @@ import torch
 from torch import Tensor
 
 from ..core.fragments import Fragments
-from ..core.method import GradientServer, Message, ServerMethod
+from ..core.method import Message, ServerMethod, only_sends_gradients
 from ..core.tree import leaves, rebuild
+from ..kernels.home import Home
 from ..log import WORKER
 from .driver import Terms
 from .errors import LinkLost, MessageRejected
 from .io.network import ProcessNetwork
 from .joining import HostLink, agree_on_terms, join_with_retries
+from .own_model import OwnModel
 from .protocol import frames as f
+from .protocol.form import Form
 from .protocol.leases import Grant, LeaseRequest
+from .protocol.parcel import digests
 from .protocol.server import VisitForms, forms
-from .protocol.wire import DTYPES, Form
+from .protocol.wire import DTYPES
 from .rendezvous import Rendezvous
 from .shared_state import SharedState
 from .worker import Exchange
@@ -49,7 +54,7 @@ class RemoteServer(Exchange):
     def __init__(
         self,
         run: Rendezvous,
-        x0: Tensor,
+        x0: Tensor | Home | OwnModel,
         hello: dict[str, Any],
         parse: Callable[[str], Any],
         shard: tuple[int, int] | None = None,
@@ -62,16 +67,15 @@ class RemoteServer(Exchange):
 
         The other arguments are those of `entry.enter`. Only the first server compares ``shared``.
         """
-        if x0.dtype not in DTYPES:
-            raise ValueError(f"the model has the dtype {x0.dtype}: a real run takes {', '.join(map(str, DTYPES))}")
-        self.run, self.x0, self.hello, self.parse, self.shard, self.shared = run, x0, hello, parse, shard, shared
+        self.run, self.hello, self.parse, self.shard, self.shared = run, hello, parse, shard, shared
+        self.model = OwnModel.of(x0)
         self.stopped, self.log = stopped, log
         self.worker, self.named = run.worker, run.worker is not None
         self.process = secrets.token_hex(8)
         self.network = network or ProcessNetwork(run.token, run.timeout)
         self.shards: list[_Shard] = []
         self.pushed, self.fragment = 0, 0  # the number of gradients in the last message, and its fragment
-        self.reads_in_place = False  # whether replies stay in the connection's memory until the next one
+        self.network.show_progress = log.info
 
     def join(self) -> Terms:
         """Connect to all servers, agree on the terms with each, and receive its first reply."""
@@ -81,35 +85,36 @@ class RemoteServer(Exchange):
 
     def _join(self) -> Terms:
         self._disconnect()  # of the previous incarnation
-        d, k = self.x0.numel(), len(self.run.servers)
+        x0, k = self.model.read(), len(self.run.servers)
         replies = []
         for i, address in enumerate(self.run.servers):
             host = HostLink(self.network, address, "the server")
-            host.max_payload = 8 * max(64, self.x0.nbytes)
-            welcome, method = self._agree_on_terms(host, i, k)
+            host.max_payload = 8 * max(64, x0.nbytes)
+            share = x0 if k == 1 else self.fragments.share(x0, i, k) if i else None  # the method says how it is cut
+            welcome, method = self._agree_on_terms(host, i, k, [] if share is None else digests(share))
             if i == 0:
                 terms, self.worker = welcome, welcome.worker  # the first server assigns the number
-                self.method, self.fragments = method, method.divide(d, dict(self.hello.get("layout", ())))
-                self.reads_in_place = isinstance(method, GradientServer)
+                self.method, self.fragments = method, method.divide(len(x0), dict(self.hello.get("layout", ())))
                 self.network.urgent = method.late > 0  # replies arrive during the script's own computation
-            x0 = self.fragments.share(self.x0, i, k) if k > 1 else self.x0
-            visit = forms(method, self.fragments.of_share(i, k), x0.dtype)
-            shard = _Shard(host, self.fragments.slices(i, k), Form.of(x0), visit)
+            share = self.fragments.share(x0, i, k) if share is None else share
+            weights = self.hello["description"].dtypes if "description" in self.hello else ()
+            visit = forms(method, self.fragments.of_share(i, k), x0.dtype, weights)
+            shard = _Shard(host, self.fragments.slices(i, k), Form.of(share), visit)
             self.shards.append(shard)
             if welcome.first:
-                host.send(f.Model(), shard.model.pack(x0).clone())
+                host.send(f.Model(), shard.model.pack(share))
             frame, payload = host.receive(f.Reply, "its first reply", shard.forms.first_reply.bytes)
             shard.step = frame.step
-            replies.append(self._unpacked(shard.forms.first_reply, payload))
+            replies.append(shard.forms.first_reply.unpack(payload, self.model.state_device, share))
         first = self._combined(replies, self._united)
         return Terms(terms.worker, method, terms.seed, terms.workers, self.shards[0].step, first)
 
-    def _agree_on_terms(self, host: HostLink, i: int, k: int) -> tuple[f.Welcome, ServerMethod]:
-        """Agree on the terms of the run with server ``i`` of ``k``."""
+    def _agree_on_terms(self, host: HostLink, i: int, k: int, blocks: list[int]) -> tuple[f.Welcome, ServerMethod]:
+        """Agree on the terms of the run with server ``i`` of ``k``. ``blocks``: see `Hello`."""
         part = self.shard or (i, k)
         hello = f.Hello(
-            self.process, self.x0.numel(), DTYPES.index(self.x0.dtype), self.worker,
-            self.named or part[0] > 0, part, k > 1, **self.hello,
+            self.process, self.model.size, DTYPES.index(self.model.dtype), self.worker,
+            self.named or part[0] > 0, part, k > 1, **self.hello, blocks=blocks,
         )  # fmt: skip
         try:
             welcome = agree_on_terms(host, hello, self.parse, None if i else self.shared)
@@ -134,11 +139,18 @@ class RemoteServer(Exchange):
                 part = rebuild(msg, [t[shard.parts[self.fragment]] if t.dim() else t for t in leaves(msg)])
             leases = request if request is None or not k else LeaseRequest()
             with self._translated_errors(), self.network.locked():
-                payload = form.pack(part, link.payload_buffer(form.bytes))
                 link.send(report)
-                link.send(f.Push(shard.step, self.pushed, leases, self.fragment), payload)
-        for shard in self.shards:
-            shard.host.flush()  # so that the caller may reuse the message's memory
+                link.send(f.Push(shard.step, self.pushed, leases, self.fragment), form.pack(part))
+                if request is not None and (home := self._reply_home()) is not None:
+                    link.sinks[f.Reply] = shard.forms.reply[0].sink(home.replace)
+
+    def _reply_home(self) -> Home | None:
+        """The script's parameters, if the chunks of a reply go straight into them.
+
+        A reply that breaks off leaves a mixture there. The worker then joins again, and gets a whole model.
+        """
+        direct = len(self.shards) == 1 and self.shards[0].forms.reply[0].is_large and only_sends_gradients(self.method)
+        return self.model.home if direct else None
 
     def reply(self) -> tuple[Message, Grant]:
         replies, grants = [], []
@@ -147,7 +159,8 @@ class RemoteServer(Exchange):
                 form = shard.forms.reply[self.fragment]
                 frame, payload = shard.host.receive(f.Reply, "its reply", form.bytes)
                 shard.step += self.pushed
-                replies.append(self._unpacked(form, payload))
+                own = self.model.read() if shard.host.link.sinks.pop(f.Reply, None) else None
+                replies.append(form.unpack(payload, self.model.state_device, own))
                 grants.append(frame.leases)
             return self._combined(replies), grants[0]
 
@@ -166,7 +179,7 @@ class RemoteServer(Exchange):
             for shard in self.shards:
                 shard.host.send(f.AskModel())
                 payload = shard.host.receive(f.Model, "the model", shard.model.bytes)[1]
-                shares.append(shard.model.unpack(payload, self.x0.device))
+                shares.append(shard.model.unpack(payload, self.model.state_device))
         return self._united(shares)
 
     def offer_initial(self, x: Tensor) -> Message | None:
@@ -176,16 +189,10 @@ class RemoteServer(Exchange):
         with self._translated_errors():
             shard.host.send(f.Model(), shard.model.pack(x))
             first = shard.forms.first_reply
-            return self._unpacked(first, shard.host.receive(f.Reply, "the first reply", first.bytes)[1])
+            return first.unpack(shard.host.receive(f.Reply, "the first reply", first.bytes)[1], self.model.state_device)
 
-    def gradient_buffer(self) -> Tensor | None:
-        shard, *others = self.shards
-        push = shard.forms.push[0]
-        like, buffer = push.like, shard.host.link.payload_buffer(push.bytes)
-        if others or buffer is None or not isinstance(like, Tensor):
-            return None
-        fits = (like.shape, like.dtype) == (self.x0.shape, self.x0.dtype)
-        return push.unpack(buffer) if fits else None
+    def exclusive(self) -> AbstractContextManager[None]:
+        return self.network.locked()
 
     def leave(self, done: bool, report: f.Progress) -> None:
         for k, shard in enumerate(self.shards):
@@ -214,13 +221,9 @@ class RemoteServer(Exchange):
         except MessageRejected as refused:
             raise MessageRejected(str(refused), self.shards[0].step) from None
 
-    def _unpacked(self, form: Form, payload: Tensor) -> Message:
-        """The message in ``payload``, copied unless `reads_in_place`."""
-        return form.unpack(payload if self.reads_in_place else payload.clone(), self.x0.device)
-
     def _united(self, shares: list[Tensor]) -> Tensor:
-        """The model [d] that consists of these shares, in new memory."""
-        return self.fragments.join_shares(shares) if len(shares) > 1 else shares[0].clone()
+        """The model [d] that consists of these shares."""
+        return self.fragments.join_shares(shares) if len(shares) > 1 else shares[0]
 
     def _combined(self, replies: list[Message], join: Callable[[list[Tensor]], Tensor] = torch.cat) -> Message:
         """One reply made of those of all servers: ``join`` unites vectors, and 0-dim tensors are the first server's."""

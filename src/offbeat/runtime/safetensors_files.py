@@ -14,8 +14,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from ..plain import dumps
 from .protocol.model_state import as_bytes
-from .protocol.wire import view
+from .protocol.parcel import view
 from .whole_file import whole_file
 
 SHARD = 5 * 10**9
@@ -62,7 +63,7 @@ def write_tensors(folder: Path, stem: str, tensors: Mapping[str, Tensor], sharde
     places = {key: name for name, shard in zip(names, shards, strict=True) for key in shard}
     content = {"metadata": {"total_size": sum(t.nbytes for t in tensors.values())}, "weight_map": places}
     with whole_file(index) as file:
-        file.write(json.dumps(content, indent=2).encode() + b"\n")
+        file.write(dumps(content, indent=2).encode() + b"\n")
     return index
 
 
@@ -107,7 +108,7 @@ def _write_file(path: Path, tensors: Mapping[str, Tensor]) -> None:
     for name, t in ordered:
         header[name] = {"dtype": CODES[t.dtype], "shape": list(t.shape), "data_offsets": [offset, offset + t.nbytes]}
         offset += t.nbytes
-    text = json.dumps(header, separators=(",", ":")).encode()
+    text = dumps(header, compact=True).encode()
     text += b" " * (-len(text) % 8)
     with whole_file(path) as file:
         file.write(len(text).to_bytes(8, "little") + text)

@@ -1,20 +1,35 @@
-"""Snapshots: files that are written completely or not at all, and are read only if their hash is right."""
+"""Snapshots: files that are written completely or not at all, and are read only if their hash is right.
+
+A snapshot has a line with the name of its format, and a line with the SHA-256 of the rest. In format 3 the rest is the
+length of a description in 8 bytes, the description, and the bytes of the large vectors. The description is the content
+as ``torch.save`` writes it, with a tensor on the meta device in the place of each large vector. In format 2 the rest is
+the whole content as ``torch.save`` writes it.
+"""
 
 from __future__ import annotations
 
 import hashlib
+import io
 import logging
 import os
 import pickle
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from .. import formats
+from ..kernels import blocks, pages
+from ..kernels.blocks import Block
+from ..kernels.vector import Vector, is_large
+from .protocol.parcel import as_bytes, view
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
+MAGIC_2 = b"offbeat snapshot 2\n"
 HEAD = len(MAGIC) + 65
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
 
@@ -23,54 +38,82 @@ class Damaged(ValueError):
     """A file is not a snapshot, or is incomplete or changed."""
 
 
-class _HashingFile:
-    """Hashes what is written to a file, so that the content need not be in memory a second time."""
+class _WatchedFile:
+    """Remembers the error of a write, of which torch would make another exception."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self.file, self.hash = file, hashlib.sha256()
+        self.file = file
         self.error: OSError | None = None
 
     def write(self, data: Any) -> int:
         try:
-            self.file.write(data)
+            return self.file.write(data)
         except OSError as error:
             self.error = error
             raise
-        self.hash.update(data)
-        return memoryview(data).nbytes
 
     def flush(self) -> None:
         self.file.flush()
 
 
-def write(folder: Path, number: int, content: dict[str, Any], keep: int = 3) -> Path:
+def write(
+    folder: Path, number: int, content: dict[str, Any], keep: int = 3, written: Callable[[], None] = lambda: None
+) -> Path:
     """Write ``content`` (tensors, numbers, text, and lists and dicts of them) as the snapshot ``number`` of ``folder``.
 
-    The file gets its name only when it is complete and synced to the disk, so a kill at any moment leaves no damaged
-    snapshot. The newest ``keep`` snapshots are kept. Raises ``OSError``, and leaves nothing behind, if writing fails.
+    Each `Vector` in it gives up its blocks as they are written, and cannot be used afterwards. ``written`` is called
+    then, before anything waits for the disk. The file gets its name only when it is complete and synced to the disk, so
+    a kill at any moment leaves no damaged snapshot. The newest ``keep`` snapshots are kept. Raises ``OSError``, and
+    leaves nothing behind, if writing fails.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{number:012d}.snapshot"
-    write_whole(path, content, hashed=True)
+    path, large = folder / f"{number:012d}.snapshot", list[list[Block]]()
+
+    def described(t: Tensor) -> Tensor:
+        if not (isinstance(t, Vector) or (t.dim() == 1 and is_large(len(t)))):
+            return t
+        vector = Vector.of(t)
+        large.append(vector.blocks[::-1])
+        vector.rebind([])
+        return torch.empty(len(vector), dtype=vector.dtype, device="meta")
+
+    torch.save(tree_map_only(Tensor, described, content), description := io.BytesIO())
+    with _published(path) as file:
+        file.write(bytes(HEAD) + description.tell().to_bytes(8, "little"))
+        file.write(description.getbuffer())
+        for rest in large:
+            while rest:
+                file.write(view(as_bytes(rest.pop().export())))
+        written()
+        file.seek(HEAD)
+        digest = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
+        file.seek(0)
+        file.write(MAGIC + digest.encode() + b"\n")
     for old in list_snapshots(folder)[keep:]:
         old.unlink(missing_ok=True)
     return path
 
 
-def write_whole(path: Path, content: dict[str, Any], hashed: bool = False) -> None:
+def write_whole(path: Path, content: dict[str, Any]) -> None:
     """Write ``content`` to the file ``path``, for ``torch.load``. The file is never left incomplete. Raises
-    ``OSError``.
+    ``OSError``."""
+    with _published(path) as file:
+        watched = _WatchedFile(file)
+        try:
+            torch.save(content, watched)  # type: ignore[arg-type]
+        except Exception:
+            if watched.error is not None:
+                raise watched.error from None
+            raise
 
-    ``hashed``: write the head of a snapshot before the content.
-    """
+
+@contextmanager
+def _published(path: Path) -> Iterator[BinaryIO]:
+    """A new file, which is synced to the disk and gets the name ``path`` at the end of ``with``."""
     part = path.with_suffix(".part")
     try:
-        with open(part, "wb") as file:
-            file.write(bytes(HEAD) if hashed else b"")
-            _save(content, writer := _HashingFile(file))
-            if hashed:
-                file.seek(0)
-                file.write(MAGIC + writer.hash.hexdigest().encode() + b"\n")
+        with open(part, "w+b") as file:
+            yield file
             file.flush()
             os.fsync(file.fileno())
         os.replace(part, path)
@@ -80,17 +123,6 @@ def write_whole(path: Path, content: dict[str, Any], hashed: bool = False) -> No
     _sync_folder(path.parent)
 
 
-def _save(content: dict[str, Any], file: _HashingFile) -> None:
-    """Save ``content`` with torch. Raises the file's own ``OSError``, in place of the exception that torch makes of
-    it."""
-    try:
-        torch.save(content, file)  # type: ignore[arg-type]
-    except Exception:
-        if file.error is not None:
-            raise file.error from None
-        raise
-
-
 def read(path: Path) -> dict[str, Any]:
     """The content of a snapshot. This never runs code that the file may contain.
 
@@ -98,18 +130,38 @@ def read(path: Path) -> dict[str, Any]:
     """
     with open(path, "rb") as file:
         head = file.read(HEAD)
-        formats.check(head.partition(b"\n")[0].decode("latin-1"), formats.SNAPSHOT, str(path))
-        if head[: len(MAGIC)] != MAGIC or not file.read(1):
+        if not head.startswith(MAGIC_2):
+            formats.check(head.partition(b"\n")[0].decode("latin-1"), formats.SNAPSHOT, str(path))
+        if not head.startswith((MAGIC, MAGIC_2)) or not file.read(1):
             raise Damaged(f"{path} is not a snapshot")
         file.seek(HEAD)
         if hashlib.file_digest(file, "sha256").hexdigest().encode() != head[len(MAGIC) : -1]:
             raise Damaged(f"{path} does not match its hash: it was cut short or changed")
         file.seek(HEAD)
         try:
-            content: dict[str, Any] = torch.load(file, weights_only=True)
-        except (pickle.UnpicklingError, RuntimeError) as error:
+            content: dict[str, Any] = torch.load(file, weights_only=True) if head.startswith(MAGIC_2) else _load(file)
+        except (pickle.UnpicklingError, RuntimeError, EOFError) as error:
             raise Damaged(f"{path} cannot be read ({str(error).splitlines()[0]})") from None
     return content
+
+
+def _load(file: io.BufferedReader) -> Any:
+    """The content in a file of format 3, from its description on."""
+
+    def block(size: int, dtype: torch.dtype) -> Tensor:
+        values = pages.empty(size, dtype)
+        if file.readinto(view(values.view(torch.uint8))) != values.nbytes:
+            raise EOFError("it ends inside of a vector")
+        return values
+
+    def filled(t: Tensor) -> Tensor:
+        if not t.is_meta:
+            return t
+        sizes = (min(blocks.BLOCK, len(t) - start) for start in range(0, len(t), blocks.BLOCK))
+        return Vector.stored((block(size, t.dtype) for size in sizes), t.dtype)
+
+    length = min(int.from_bytes(file.read(8), "little"), os.fstat(file.fileno()).st_size)
+    return tree_map_only(Tensor, filled, torch.load(io.BytesIO(file.read(length)), weights_only=True))
 
 
 def vector(path: Path) -> Tensor:

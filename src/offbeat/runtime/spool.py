@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from .protocol.model_state import as_bytes
-from .protocol.wire import view
+from .protocol.parcel import view
 
 BLOCK = 1 << 20
 """Elements that are read and converted at once."""

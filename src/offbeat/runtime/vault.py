@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from .protocol.wire import view
+from .protocol.parcel import view
 
 
 class FileVault:

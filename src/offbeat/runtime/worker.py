@@ -7,6 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from torch import Tensor
@@ -16,6 +17,8 @@ from ..core.problem import Shapes
 from ..core.protocol import Collect, Gradient, Loop, Node, Post, loop
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import finite
+from ..kernels.vector import settle
+from ..kernels.visits import transaction
 from .driver import Driver, Terms
 from .errors import LinkLost, MessageRejected
 from .protocol.frames import Progress
@@ -62,9 +65,9 @@ class Exchange(Protocol):
         """
         return None
 
-    def gradient_buffer(self) -> Tensor | None:
-        """Memory from which a gradient is sent without a copy: see `Driver.gradient_buffer`."""
-        return None
+    def exclusive(self) -> AbstractContextManager[None]:
+        """See `Driver.exclusive`."""
+        return contextlib.nullcontext()
 
     def leave(self, done: bool, report: Progress) -> None:
         """Leave the run in good order. Raises `LinkLost` if a worker that is ``done`` cannot report this."""
@@ -80,7 +83,7 @@ class StandaloneServer(Exchange):
 
     def __init__(self, method: ServerMethod, x0: Tensor, shapes: Shapes) -> None:
         self.method, self.shapes, self.leases = method, shapes, Leases()
-        self.server = ParameterServer.start(method, x0, shapes=shapes)
+        self._begin_run(x0)
         self.last_reply: Message = ()
         self.last_grant = Grant()
 
@@ -91,8 +94,12 @@ class StandaloneServer(Exchange):
         return Terms(0, self.method, 0, 1, self.server.version, self.server.join(0))
 
     def offer_initial(self, x: Tensor) -> Message:
-        self.server = ParameterServer.start(self.method, x, shapes=self.shapes)
+        self._begin_run(x)
         return self.server.join(0)
+
+    def _begin_run(self, x: Tensor) -> None:
+        self.server = ParameterServer.start(self.method, x, transaction, self.shapes)
+        settle(self.server.state)
 
     def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
         version = self.server.version
@@ -103,12 +110,14 @@ class StandaloneServer(Exchange):
             self.leases.fail(0, report.used)
             problem = "is finite, but the model would not be" if finite(msg) else "is not finite"
             raise MessageRejected(f"visit {version}: the gradient {problem}; {remedy(report.used)}", version) from None
+        settle((self.server.state, self.server.own))
         self.leases.use(0, report.used)
         self.leases.fail(0, report.failed)
         self.last_grant = Grant() if request is None else self.leases.handle(0, request)
 
     def reply(self) -> tuple[Message, Grant]:
-        return self.last_reply, self.last_grant
+        reply, self.last_reply = self.last_reply, ()
+        return reply, self.last_grant
 
     def request_leases(self, request: LeaseRequest) -> Grant:
         return self.leases.handle(0, request)
@@ -140,11 +149,10 @@ class Worker(Driver):
     def _begin_incarnation(self, terms: Terms) -> None:
         """Start the loop at the first reply, which is in ``terms``."""
         self.joins += 1
-        self.terms = terms
+        self.terms = terms._replace(reply=None)
         method = self.adapt(terms.method)
         assert isinstance(method, ServerMethod)
         self.method = method
-        self.keeps_gradients = not isinstance(method, GradientServer) or isinstance(self.exchange, StandaloneServer)
         self._start_loop(terms.reply)
         self._drop_leases()
         self._unanswered = 0
@@ -185,8 +193,8 @@ class Worker(Driver):
 
         return self._retry(call)
 
-    def gradient_buffer(self) -> Tensor | None:
-        return None if self.keeps_gradients else self.exchange.gradient_buffer()
+    def exclusive(self) -> AbstractContextManager[None]:
+        return self.exchange.exclusive()
 
     def _await_reply(self) -> None:
         """Wait for the reply to the last message, if the worker has continued without it."""
@@ -226,7 +234,8 @@ class Worker(Driver):
                 self.report.overdue.append(len(self.report.losses) - 1)
                 return None
             self._await_reply()
-            return self._early_reply
+            reply, self._early_reply = self._early_reply, None
+            return reply
         self._push(request.msg)
         return None if isinstance(request, Post) else self._take_reply()
 
@@ -253,7 +262,6 @@ class Worker(Driver):
     def master(self) -> Tensor:
         def call() -> Tensor:
             self._await_reply()
-            self.request = self.request._replace(x=self.request.x.clone())  # the answer may overwrite its memory
             return self.exchange.master()
 
         return self._retry(call)

@@ -16,8 +16,7 @@ from ..core.gossip import GossipMethod
 from ..core.membership import Membership, membership
 from ..core.method import Message, Method, ServerMethod
 from ..core.protocol import SERVER, Node
-from ..core.server import Handler, ParameterServer
-from ..kernels.handlers import LARGE, Visits
+from ..core.server import ParameterServer
 from .gap import GapTracker
 
 
@@ -77,12 +76,7 @@ class ServerPopulation(Population):
 
     def __init__(self, method: ServerMethod, x0: Tensor) -> None:
         super().__init__(method, x0)
-
-        def handler(method: ServerMethod) -> Handler:
-            # Small models gain nothing from blocks.
-            return Visits(method, x0).exact if len(x0) >= LARGE and method.plain else method.serve
-
-        self.server = ParameterServer.start(method, x0, handler)
+        self.server = ParameterServer.start(method, x0, lambda method: method.serve)
 
     def x(self) -> Tensor:
         return self.server.x()

@@ -31,6 +31,7 @@ class Flat:
 
     def __init__(self, module: nn.Module) -> None:
         named = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
+        _check_alike(module, named)
         check(module, named)
         first = named[0][1]
         sizes = [p.numel() for _, p in named]
@@ -75,12 +76,6 @@ def check(module: nn.Module, named: list[tuple[str, nn.Parameter]]) -> None:
             f"{kind} has complex parameters ({', '.join(complex_)}): messages and rules are of real numbers. Keep a "
             "real parameter, torch.view_as_real of it, and take torch.view_as_complex in forward"
         )
-    first_name, first = named[0]
-    if odd := [f"{name} is {p.dtype} on {p.device}" for name, p in named if _place(p) != _place(first)]:
-        raise ValueError(
-            f"{kind} mixes dtypes or devices: {first_name} is {first.dtype} on {first.device}, but {', '.join(odd)}. "
-            "Bring the trainable parameters together with module.to(device, dtype), or freeze the others"
-        )
     seen: dict[int, str] = {}
     for name, p in named:
         if local(p).numel() and (other := seen.setdefault(local(p).data_ptr(), name)) != name:
@@ -88,6 +83,19 @@ def check(module: nn.Module, named: list[tuple[str, nn.Parameter]]) -> None:
                 f"{kind}.{name} and {kind}.{other} are two parameters in the same memory: "
                 "tie them by assigning one Parameter to both"
             )
+
+
+def _check_alike(module: nn.Module, named: list[tuple[str, nn.Parameter]]) -> None:
+    """Raise ``ValueError`` for trainable parameters that cannot be views of one tensor."""
+    kind = type(module).__name__
+    if not named or any(is_lazy(p) or p.is_complex() for _, p in named):
+        return  # `check` has a better message
+    first_name, first = named[0]
+    if odd := [f"{name} is {p.dtype} on {p.device}" for name, p in named if _place(p) != _place(first)]:
+        raise ValueError(
+            f"{kind} mixes dtypes or devices: {first_name} is {first.dtype} on {first.device}, but {', '.join(odd)}. "
+            "Bring the trainable parameters together with module.to(device, dtype), or freeze the others"
+        )
 
 
 def _place(p: Tensor) -> tuple[torch.dtype, torch.device]:

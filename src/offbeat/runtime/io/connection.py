@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import secrets
 import selectors
@@ -12,18 +13,21 @@ import socket
 import time
 from array import array
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from functools import partial
 from typing import Any
 
 from torch import Tensor
 
 from ...formats import OtherVersion
 from ..protocol.events import Closed, Opened, PartReceived, Received
-from ..protocol.frames import Corrupt, Frame, Refused, SharedMemory
+from ..protocol.frames import Corrupt, FirstState, Frame, Model, Refused, SharedMemory
 from ..protocol.handshake import ENCRYPTED, NONCE, Handshake
-from ..protocol.wire import AT_ONCE, Decoder, Place, checksum, encode, view
-from .memory import Memory, receive_buffer
-from .reactor import Owner, Reactor
+from ..protocol.parcel import Chunk, Parcel, Payload, max_whole, view
+from ..protocol.progress import Transfer
+from ..protocol.wire import AT_ONCE, Decoder, Place, Sink, checksum, encode, encode_chunk
+from .memory import Memory
+from .reactor import SIGN_INTERVAL, Owner, Reactor
 from .tls import TlsSocket
 
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
@@ -31,10 +35,12 @@ PROOF_TIMEOUT = 10.0
 """Seconds within which a process that has dialled must prove that it knows the token."""
 CLOSE_TIMEOUT = 5.0
 """Seconds for which a closing connection waits for a sign that the other end takes its last frames."""
-PART_INTERVAL = 0.2
-"""Seconds without a complete frame after which the owner gets `PartReceived` if a part of one has arrived."""
-READ_BUDGET = 1 << 22
-"""Bytes that are read from one connection before the others are served."""
+BUDGET = 1 << 22
+"""Bytes that one connection reads or sends before the others are served."""
+RETRY_PAUSE = 0.01
+"""Seconds after which a connection that has to wait for memory asks again."""
+LOCAL_BUFFER = 1 << 22
+"""Bytes that a local socket is asked to buffer, so that its ends need not take turns several times for each chunk."""
 
 
 class Connection:
@@ -65,17 +71,24 @@ class Connection:
         self.closed, self.open, self.dials = False, False, dials
         self.dialled_host = ""  # of a local socket: the host of the address that was dialled
         self.last_event = time.monotonic()  # when the owner last got `Received` or `PartReceived`
-        self.sent_bytes = 0
+        self.sent_bytes = 0  # of payloads
+        self.timeout = timeout
         self.is_local = sock.family == getattr(socket, "AF_UNIX", None)
         self.memory: Memory | None = None
         self._descriptors = array("i")  # received file descriptors that are not mapped yet
         self._payloads_taken = 0  # payloads taken from shared memory so far, modulo 2**32
-        self._decoder = Decoder(self._admit, self._shared_payload, receive_buffer)
+        staging = reactor.staging
+        self._decoder = Decoder(
+            self._admit, self._shared_payload, partial(staging.admit, self), partial(staging.hand_over, self)
+        )
+        self.sinks: dict[type[Frame], Sink] = self._decoder.sinks
         self._handshake: Handshake | None = Handshake(token, secrets.token_bytes(NONCE), dials, name)
         self._tls_pending = encrypted  # whether the TLS key exchange is not complete
         self._handshake_data = b""  # the received part of the next handshake message
-        self._outgoing: deque[bytes | memoryview] = deque()
-        self._payloads: deque[Tensor] = deque()  # keeps the memory alive that `_outgoing` refers to
+        self._outgoing: deque[bytes | memoryview | Iterator[Chunk]] = deque()
+        self._last_sent = time.monotonic()
+        self._receiving = Transfer("", 0, math.inf)  # of the last large payload
+        self._busy_since: float | None = None  # since when the other end says that it does not read
         self._flush_scheduled = self._closing = False
         sock.setblocking(False)
         prepare(sock, timeout)
@@ -86,6 +99,7 @@ class Connection:
             patience, lambda: self._disconnect(f"{name} did not answer within {patience:g} s")
         )
         reactor.selector.register(sock, self._events, self)
+        reactor.links.add(self)
 
     @property
     def address(self) -> str:
@@ -94,29 +108,46 @@ class Connection:
 
     # sending
 
-    def send(self, frame: Frame, payload: Tensor | None = None) -> None:
-        """Send a frame, if the connection is open. ``payload``, ``uint8 Tensor[n]``, must not change while `pending` is
-        True."""
+    def send(self, frame: Frame, payload: Payload | None = None) -> None:
+        """Send a frame, if the connection is open. ``payload`` must not change while `pending` is True."""
         if self.closed or self._closing:
             return
         length = 0 if payload is None else payload.numel()
         if payload is None or not length:
             self._outgoing.append(encode(frame, taken=self._payloads_taken))
+        elif isinstance(payload, Parcel):
+            sending = self.reactor.staging.sending
+            sending[self] = sending.get(self, 0) + length
+            self._outgoing.append(encode(frame, Place.CHUNKS, length, taken=self._payloads_taken))
+            self._outgoing.append(self._tracked(frame, length, payload.take()))
         elif self.memory is not None and (shared_checksum := self.memory.put(payload)) is not None:
             self._outgoing.append(encode(frame, Place.SHARED, length, shared_checksum, self._payloads_taken))
         else:
             self._outgoing.append(encode(frame, Place.INLINE, length, checksum(payload), self._payloads_taken))
             self._outgoing.append(view(payload))
-            self._payloads.append(payload)
         self.sent_bytes += length
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self.reactor.flush_later(self._flush)
 
-    def payload_buffer(self, length: int) -> Tensor | None:
-        """Free shared memory, ``uint8 Tensor[length]``; None if there is none. `send` does not copy a payload that was
-        created there."""
-        return None if self.memory is None else self.memory.payload_buffer(length)
+    def keep_alive(self) -> None:
+        """While this process does not read, send what is queued, or else a sign of life. No event follows."""
+        if not self.open or self.closed:
+            return
+        if not (self._outgoing or self._closing) and time.monotonic() - self._last_sent > SIGN_INTERVAL:
+            self._outgoing.append(encode(None, Place.BUSY))
+        if self._outgoing:
+            with contextlib.suppress(OSError):  # it is raised again when the reactor sends the rest
+                self._send_some()
+            if not self._flush_scheduled:
+                self._flush_scheduled = True
+                self.reactor.flush_later(self._flush)
+
+    def show_life(self) -> None:
+        """Tell the owner that the other end is alive, although no frame has arrived."""
+        if self.open and not self._closing:
+            self.last_event = time.monotonic()
+            self.owner.handle(PartReceived(self))
 
     def create_shared_memory(self, sizes: tuple[int, int], places: int) -> None:
         """Create shared memory for payloads, if the other end is on this machine. The accepting end calls this before
@@ -142,7 +173,9 @@ class Connection:
     def close(self) -> None:
         """Send the queued frames, then close the connection. The owner gets no `Closed`."""
         if not self.closed and not self._closing:
-            self._closing = True
+            self._closing, self._decoder.blocked = True, False
+            self._decoder.close()
+            self.reactor.staging.forget(self)
             self.reactor.closing.add(self)
             self._restart_close_timer()
             if not self._flush_scheduled:
@@ -177,11 +210,15 @@ class Connection:
             return
         if events & WRITE:
             self._flush()
-        if events & READ and not self.closed:
-            try:
-                self._read()
-            except (Corrupt, PermissionError, OtherVersion) as error:
-                self._refuse(error)
+        if events & READ and not self.closed and not self._decoder.blocked:
+            self._refusing(self._read)
+
+    def _refusing(self, read: Callable[[], object]) -> None:
+        """Call ``read``, and end the connection if the other end has broken the protocol."""
+        try:
+            read()
+        except (Corrupt, PermissionError, OtherVersion) as error:
+            self._refuse(error)
 
     def _begin_handshake(self) -> None:
         assert self._handshake is not None
@@ -225,8 +262,8 @@ class Connection:
         if self._handshake is not None:
             self._continue_handshake()
             return
-        budget = READ_BUDGET
-        while budget > 0:
+        budget = BUDGET
+        while budget > 0 or (isinstance(self.sock, TlsSocket) and self.sock.pending()):
             space = self._decoder.free_space()
             try:
                 count = self._receive(space)
@@ -236,23 +273,51 @@ class Connection:
             if not count:
                 self._disconnect(f"{self.name} has closed the connection")
                 return
-            now = time.monotonic()
-            for arrived in self._decoder.received(count):
-                self.last_event = now
-                if self.memory is not None:
-                    self.memory.acknowledge(arrived.header.taken)
-                if isinstance(arrived.frame, SharedMemory):
-                    self._map_memory(arrived.frame)
-                else:
-                    self.owner.handle(Received(self, arrived.frame, arrived.payload))
-                if self.closed or self._closing:
-                    return
-            if now - self.last_event > PART_INTERVAL:
-                self.last_event = now
-                self.owner.handle(PartReceived(self))
+            if not self._decode(count):
+                return
             if count < len(space) and not isinstance(self.sock, TlsSocket):  # it may hold more decrypted data
                 return
             budget -= count
+
+    def _decode(self, count: int) -> bool:
+        """Decode ``count`` more bytes, and pass complete frames on. Returns whether more may be read."""
+        decoder, now = self._decoder, time.monotonic()
+        for arrived in decoder.received(count):
+            self.last_event = now
+            if self.memory is not None:
+                self.memory.acknowledge(arrived.header.taken)
+            if isinstance(arrived.frame, SharedMemory):
+                self._map_memory(arrived.frame)
+            else:
+                self.owner.handle(Received(self, arrived.frame, arrived.payload))
+            if self.closed or self._closing:
+                return False
+        if decoder.sender_is_busy or self._busy_since is not None:
+            self._allow_for_busy(now)
+        if now - self.last_event > SIGN_INTERVAL:
+            self.show_life()
+            if decoder.due:
+                self._show_progress(self._receiving, decoder.header.length - decoder.due)
+        if decoder.blocked and not self.closed:
+            self._watch(self._events)
+            self.reactor.call_later(RETRY_PAUSE, self._try_again)
+        return not (decoder.blocked or self.closed or self._closing)
+
+    def _try_again(self) -> None:
+        """Continue to read a large payload, if there is memory for it by now."""
+        if self.closed or self._closing:
+            return
+        self.keep_alive()
+        self._refusing(partial(self._decode, 0))
+        if self.open and not self._decoder.blocked:
+            self._watch(self._events | READ)
+            self.ready(READ)
+
+    def _allow_for_busy(self, now: float) -> None:
+        """Keep the kernel from closing a connection whose other end takes no data, but is alive."""
+        since = self._busy_since = (self._busy_since or now) if self._decoder.sender_is_busy else None
+        if not self.is_local:
+            limit_silence(self.sock, self.timeout + now - (since or now))
 
     def _receive(self, space: memoryview) -> int:
         """Read bytes into ``space``, and also the descriptor of shared memory if the accepting end may still send
@@ -292,6 +357,8 @@ class Connection:
     def _admit(self, frame: Frame, length: int) -> None:
         if not isinstance(frame, SharedMemory):
             self.owner.admit(self, frame, length)
+        if length > max_whole():
+            self._receiving = Transfer(f"receiving {_subject(frame)} from {self.name}", length, time.monotonic())
 
     def _shared_payload(self, length: int) -> tuple[Tensor, int]:
         """The next payload in shared memory, and its checksum."""
@@ -326,31 +393,73 @@ class Connection:
         if self.closed or self._connecting:
             return
         try:
-            while self._outgoing:
-                chunks = [self._outgoing[k] for k in range(min(len(self._outgoing), 16))]
-                sent = self.sock.sendmsg(chunks) if len(chunks) > 1 else self.sock.send(chunks[0])
-                while self._outgoing and sent >= len(self._outgoing[0]):
-                    done = self._outgoing.popleft()
-                    sent -= len(done)
-                    if isinstance(done, memoryview) and self._payloads:
-                        self._payloads.popleft()
-                if sent:
-                    self._outgoing[0] = self._outgoing[0][sent:]
-        except BlockingIOError:
-            self._watch(READ | WRITE)
-            if self._closing:
-                self._restart_close_timer()
-            return
+            self._send_some()
         except OSError as error:
             self._outgoing.clear()
             if not self._closing and self._handshake is None:
                 self.ready(READ)  # a `Refused` with the reason may have arrived
             self._disconnect(f"{self.name} is disconnected ({error.strerror or error})")
             return
-        if self._closing:
+        if self._outgoing:
+            self._watch(READ | WRITE)
+            if self._closing:
+                self._restart_close_timer()
+        elif self._closing:
             self._end_sending()
         else:
             self._watch(READ)
+
+    def _send_some(self) -> None:
+        """Send queued data until the socket takes no more, or `BUDGET` is used up. Raises ``OSError``."""
+        outgoing, budget = self._outgoing, BUDGET
+        while outgoing and budget > 0:
+            if isinstance(outgoing[0], Iterator):
+                budget -= self._queue_chunk(outgoing[0])
+                continue
+            pieces: list[bytes | memoryview] = []
+            for piece in outgoing:
+                if len(pieces) == 16 or isinstance(piece, Iterator):
+                    break
+                pieces.append(piece)
+            try:
+                sent = self.sock.sendmsg(pieces) if len(pieces) > 1 else self.sock.send(pieces[0])
+            except BlockingIOError:
+                return
+            budget, self._last_sent = budget - sent, time.monotonic()
+            for piece in pieces:
+                if sent < len(piece):
+                    outgoing[0] = piece[sent:]
+                    break
+                outgoing.popleft()
+                sent -= len(piece)
+
+    def _queue_chunk(self, chunks: Iterator[Chunk]) -> int:
+        """Put the next of ``chunks``, which are first in the queue, before them. Returns the bytes that it leaves
+        out."""
+        chunk = next(chunks, None)
+        if chunk is None:
+            self._outgoing.popleft()
+            return 0
+        self._outgoing.extendleft(reversed(encode_chunk(chunk)))
+        left_out = chunk if isinstance(chunk, int) else 0
+        self.sent_bytes -= left_out
+        return left_out
+
+    def _tracked(self, frame: Frame, length: int, chunks: Iterator[Chunk]) -> Iterator[Chunk]:
+        """``chunks``, while the staging and the log learn how far they are sent."""
+        sending, done = self.reactor.staging.sending, 0
+        transfer = Transfer(f"sending {_subject(frame)} to {self.name}", length, time.monotonic())
+        for chunk in chunks:
+            self._show_progress(transfer, done)
+            yield chunk
+            size = chunk if isinstance(chunk, int) else chunk.numel()
+            done += size
+            if (rest := sending.pop(self, 0) - size) > 0:
+                sending[self] = rest
+
+    def _show_progress(self, transfer: Transfer, done: int) -> None:
+        if line := transfer.line(done, time.monotonic()):
+            self.reactor.show_progress(line)
 
     def _end_sending(self) -> None:
         """Close the connection after its last frame.
@@ -367,9 +476,15 @@ class Connection:
         self.release()
 
     def _watch(self, events: int) -> None:
-        if events != self._events:
-            self._events = events
-            self.reactor.selector.modify(self.sock, events, self)
+        """Have the reactor report these ``events``, but not READ while the decoder is blocked."""
+        events, selector = events & ~READ if self._decoder.blocked else events, self.reactor.selector
+        if events and not self._events:
+            selector.register(self.sock, events, self)
+        elif self._events and not events:
+            selector.unregister(self.sock)
+        elif events != self._events:
+            selector.modify(self.sock, events, self)
+        self._events = events
 
     # closing
 
@@ -400,6 +515,8 @@ class Connection:
             return
         self.closed, self.open = True, False
         self.reactor.closing.discard(self)
+        self.reactor.links.discard(self)
+        self.reactor.staging.forget(self)
         self._cancel_timer()
         with contextlib.suppress(KeyError, ValueError):
             self.reactor.selector.unregister(self.sock)
@@ -408,22 +525,32 @@ class Connection:
         self.sock.close()
         self._close_descriptors()
         self._outgoing.clear()
-        self._payloads.clear()
         self._decoder.close()
         if self.memory is not None:
-            self.memory.close()
+            self.memory.close_descriptor()
             self.memory = None
+
+
+def _subject(frame: Frame) -> str:
+    """What the payload of a frame is, for the log."""
+    return "the model" if isinstance(frame, Model | FirstState) else "parameters"
 
 
 def prepare(sock: socket.socket, timeout: float) -> None:
     """Send small frames without delay, and have the kernel notice a dead machine or a cut wire within ``timeout``
     seconds."""
     if sock.family == getattr(socket, "AF_UNIX", None):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOCAL_BUFFER)
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (("TCP_KEEPIDLE", timeout / 2), ("TCP_KEEPINTVL", timeout / 8), ("TCP_KEEPCNT", 4)):
         if hasattr(socket, option):
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), max(1, int(value)))
+    limit_silence(sock, timeout)
+
+
+def limit_silence(sock: socket.socket, seconds: float) -> None:
+    """Have the kernel close a connection whose other end has taken no data for so many ``seconds``."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * timeout))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * seconds))

@@ -7,7 +7,6 @@ fail.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 from typing import Self
@@ -15,9 +14,11 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from ...kernels.pages import has_own_pages, own_pages
+from ...kernels.blocks import copied
+from ..protocol.form import rounded_up
 from ..protocol.frames import Corrupt
-from ..protocol.wire import WORD_MASK, rounded_up, view
+from ..protocol.parcel import view
+from ..protocol.wire import WORD_MASK
 
 try:
     import fcntl
@@ -71,7 +72,6 @@ class Memory:
         parts = (memory[:out], memory[out : out + into]) if created else (memory[into : into + out], memory[:into])
         self.out, self.into = ([_Slot(p) for p in part.chunk(places)] if len(part) else [] for part in parts)
         self.sent = self.freed = self.received = 0  # payloads; the other end has taken the `freed` first ones of `sent`
-        self.pinned = _pin(memory)
 
     @classmethod
     def make(cls, sizes: tuple[int, int], places: int) -> Self:
@@ -104,30 +104,22 @@ class Memory:
         finally:
             os.close(fd)
 
-    def payload_buffer(self, length: int) -> Tensor | None:
-        """Memory for the next payload, ``uint8 Tensor[length]``; None if no slot is free, or for a payload that is too
-        large."""
-        slot = self._free_slot(length)
-        return None if slot is None else slot.part(length)[0]
-
     def put(self, data: Tensor) -> int | None:
         """Place a payload in the next slot. Returns its checksum, or None if it does not fit or no slot is free."""
         slot = self._free_slot(length := data.numel())
         if slot is None:
             return None
-        part = slot.part(length)[0]
-        if data.data_ptr() != part.data_ptr():
-            part.copy_(data)
+        slot.part(length)[0].copy_(data)
         self.sent += 1
         return slot.checksum(length)
 
     def take(self, length: int) -> tuple[Tensor, int]:
-        """Take the next payload from its slot. Returns it and its checksum."""
+        """Copy the next payload out of its slot. Returns it and its checksum."""
         if not self.into or length > self.into[0].size:
             raise Corrupt(f"a payload of {length:,} bytes, which is too large for the shared memory")
         slot = self.into[self.received % len(self.into)]
         self.received += 1
-        return slot.part(length)[0], slot.checksum(length)
+        return copied(slot.part(length)[0]), slot.checksum(length)
 
     def acknowledge(self, taken: int) -> None:
         """Free the slots of payloads that the other end has taken: ``taken`` in all, modulo 2**32."""
@@ -139,33 +131,10 @@ class Memory:
         if fd >= 0:
             os.close(fd)
 
-    def close(self) -> None:
-        """Unpin the memory and close its descriptor. It stays mapped while a tensor refers to it."""
-        if self.pinned:
-            torch.cuda.cudart().cudaHostUnregister(self.pinned)  # type: ignore[no-untyped-call]
-            self.pinned = 0
-        self.close_descriptor()
-
     def _free_slot(self, length: int) -> _Slot | None:
         if not self.out or self.sent - self.freed >= len(self.out) or length > self.out[0].size:
             return None
         return self.out[self.sent % len(self.out)]
-
-
-def receive_buffer(length: int) -> Tensor:
-    """New memory for payloads that come through a socket, ``uint8 Tensor[length]``.
-
-    With a GPU it is pinned, for faster copies. Otherwise a large buffer has pages of its own, which a socket fills up
-    to three times as fast as memory from torch's allocator.
-    """
-    if _on_gpu() or not has_own_pages(length):
-        return torch.empty(length, dtype=torch.uint8, pin_memory=_on_gpu())
-    return torch.frombuffer(own_pages(length), dtype=torch.uint8)
-
-
-def _on_gpu() -> bool:
-    """Whether this process uses a GPU."""
-    return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
 
 
 def _available_bytes() -> int:
@@ -180,17 +149,3 @@ def _aligned(size: int) -> int:
 
 def _seal_bits() -> int:
     return sum(getattr(fcntl, name) for name in SEALS)
-
-
-def _pin(memory: Tensor) -> int:
-    """Pin ``memory``, if this process uses a GPU, so that the GPU reads and writes it directly.
-
-    Returns its address, or 0 if it is not pinned. Memory that cannot be pinned works too, but slower.
-    """
-    if not _on_gpu():
-        return 0
-    if not int(torch.cuda.cudart().cudaHostRegister(memory.data_ptr(), memory.nbytes, 0)):  # type: ignore[no-untyped-call]
-        return memory.data_ptr()
-    with contextlib.suppress(RuntimeError):
-        torch.zeros(1, device="cuda")  # CUDA reports the failure again at the next launch, so make one here
-    return 0

@@ -2,7 +2,8 @@
 
 A thread that waits for an answer runs the loop itself (`Reactor.wait`), so no answer is handed over between threads.
 While no thread waits, for example while the user's script computes a gradient, a background thread runs the loop.
-`Reactor.lock` is the only lock. It is held while an event is handled, and never during a wait.
+`Reactor.lock` is the only lock. It is held while an event is handled, and never during a wait. Long work
+under the lock proceeds block by block. Between two blocks the connections send, but no event is handled.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ import select
 import selectors
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import count
-from typing import Protocol
+from typing import Any, Protocol
 
+from ...kernels.blocks import pulse
 from ..protocol.events import DeadlinePassed, Event, Link
 from ..protocol.frames import Frame
+from .staging import Staging
 
 SPIN = 3e-4
 """Seconds of busy-waiting before a thread blocks. For imminent answers this is faster than being woken."""
@@ -31,6 +35,8 @@ BACKGROUND_INTERVAL = 0.02
 GRACE = 2e-3
 """Seconds after a waiting thread's check for events during which the background thread leaves new ones to that thread.
 After a short gradient it checks again, and two threads that compete for the interpreter's lock would take longer."""
+SIGN_INTERVAL = 0.2
+"""Seconds between two signs of life, to the other end and to the owner of a connection, while frames cannot pass."""
 
 
 class Owner(Protocol):
@@ -57,6 +63,10 @@ class Reactor:
         self.selector = selectors.DefaultSelector()
         self.owners: list[Owner] = []
         self.closing: set[object] = set()  # connections that still send their last frames
+        self.links: set[Any] = set()  # all connections
+        self.staging = Staging()
+        self.show_progress: Callable[[str], None] = lambda line: None
+        """Is called with a line about each long transfer from time to time."""
         self.error: BaseException | None = None
         self.closed = False
         self._flushes: list[Callable[[], None]] = []
@@ -65,6 +75,8 @@ class Reactor:
         self._serial = count()
         self._waiting = 0  # threads in `wait`, which run the loop
         self._last_check = -math.inf  # when a thread in `wait` last checked for events
+        self._last_select = time.monotonic()  # when any thread last did
+        self._beat = partial(_beat, weakref.ref(self))
         self._thread: threading.Thread | None = None
         self._locked = _Locked(self)
         self._idle = _Idle(self.selector)
@@ -78,6 +90,7 @@ class Reactor:
         ``spin``: it will probably be true soon, so busy-wait for `SPIN` seconds first. Raises exceptions of event
         handlers, also those that the background thread has caught. Only one thread at a time may wait.
         """
+        pulse.beat = self._beat
         with self.lock:
             self._waiting += 1
             self._idle.arm(False)
@@ -111,7 +124,7 @@ class Reactor:
                 self._flush()
                 self._waiting -= 1
                 if not self._waiting:
-                    self._idle.arm(self.urgent)
+                    self._arm()
 
     def locked(self) -> AbstractContextManager[None]:
         """A context manager that holds the lock, so that no event is handled inside. Frames that are sent inside go out
@@ -120,14 +133,22 @@ class Reactor:
 
     def poll(self, seconds: float) -> None:
         """Wait at most ``seconds`` for events, and handle them."""
-        ready = self._select(seconds)
+        ready, pulse.beat = self._select(seconds), self._beat
         with self.lock:
             self._on_ready(ready)
             self._run_timers(time.monotonic())
             self._flush()
+            if not self._waiting and not self.closed:
+                self._arm()
+
+    def _arm(self) -> None:
+        """Let events wake the background thread, if they are urgent or a large payload is under way."""
+        self._idle.arm(self.urgent or self.staging.active)
 
     def _select(self, seconds: float) -> list[tuple[selectors.SelectorKey, int]]:
-        return self.selector.select(max(0.0, min(seconds, 60.0)))
+        ready = self.selector.select(max(0.0, min(seconds, 60.0)))
+        self._last_select = time.monotonic()
+        return ready
 
     def _is_met(self, condition: Callable[[], bool]) -> bool:
         """Whether ``condition()`` is true. Raises the error that `fail` has stored."""
@@ -143,6 +164,10 @@ class Reactor:
 
     def _run_timers(self, now: float) -> None:
         """Call the timers that have expired, and send `DeadlinePassed` to owners whose deadline has passed."""
+        if now - self._last_select > SIGN_INTERVAL:  # this process was busy: data that wait for it are no silence
+            for key, events in self._select(0.0):
+                if events & selectors.EVENT_READ and key.data in self.links:
+                    self.guarded(key.data.show_life)
         while self._timers and self._timers[0][0] <= now:
             for call in heapq.heappop(self._timers)[2]:
                 self.guarded(call)
@@ -177,8 +202,8 @@ class Reactor:
             self._wake_pipe.wake()
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join()
-        for key in list(self.selector.get_map().values()):
-            key.data.release()
+        for source in [*self.links, *(key.data for key in self.selector.get_map().values())]:
+            source.release()
         self.selector.close()
         self._idle.close()
 
@@ -239,6 +264,18 @@ class Reactor:
             time.sleep(seconds)
 
 
+def _beat(reference: weakref.ref[Reactor]) -> None:
+    """Between two blocks of long work, let the connections of a reactor send. If another thread has its lock, that one
+    does so."""
+    reactor = reference()
+    if reactor is not None and reactor.lock.acquire(blocking=False):
+        try:
+            for link in list(reactor.links):
+                link.keep_alive()
+        finally:
+            reactor.lock.release()
+
+
 class _Locked:
     """The context manager of `Reactor.locked`."""
 
@@ -246,11 +283,14 @@ class _Locked:
         self.reactor = reactor
 
     def __enter__(self) -> None:
+        pulse.beat = self.reactor._beat
         self.reactor.lock.acquire()
 
     def __exit__(self, *error: object) -> None:
         try:
             self.reactor._flush()
+            if self.reactor.staging.active and not self.reactor._waiting:
+                self.reactor._arm()
         finally:
             self.reactor.lock.release()
 

@@ -208,7 +208,8 @@ class Admission:
             raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
         self.method, self.problem, self.default = method, content["problem"], content["default"]
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"]]
-        self.parameters, self.whole, self.dtype = content["parameters"], content["whole"], DTYPES[content["dtype"]]
+        self.parameters, self.whole = content["parameters"], content["whole"]
+        self.dtype = torch.promote_types(DTYPES[content["dtype"]], torch.float32)  # format 2 may have half precision
         # Earlier releases stored no description, and had one dtype. The next worker to join tells the rest.
         earlier = ModelDescription([str(DTYPES[content["dtype"]])] * len(self.layout))
         self.description = ModelDescription.restored(content.get("description") or earlier.content())

@@ -29,8 +29,8 @@ class RunConfig:
     """Seconds without a frame after which a connection times out."""
     beat: float = 1.0
     """Seconds between two heartbeats."""
-    every: float = 30.0
-    """Seconds between two snapshots."""
+    every: float | None = None
+    """Seconds between two snapshots; None: 30, or more if they would take over a twentieth of the time."""
     shard: tuple[int, int] = (0, 1)
     """The number of this host's part of the model, from 0 on, and the number of parts."""
     device: str = "cpu"
@@ -44,7 +44,7 @@ class RunConfig:
         require_count(self, "workers")
         require(self, "transport", self.transport in TRANSPORTS, f"choose one of {', '.join(TRANSPORTS)}")
         require(self, "linger", self.linger >= 0, "must be 0 seconds or more")
-        for name in ("timeout", "every"):
+        for name in ("timeout",) if self.every is None else ("timeout", "every"):
             require(self, name, 0 < getattr(self, name) < math.inf, "must be finite and above 0 seconds")
         require(
             self, "beat", 0 < self.beat < self.timeout, f"must be above 0 and below the timeout, {self.timeout:g} s"

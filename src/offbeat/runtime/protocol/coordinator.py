@@ -27,12 +27,15 @@ from ...core.membership import Membership, RoundMembership, membership
 from ...core.method import Method
 from ...core.periodic import PeriodicMethod
 from ...core.tree import finite
+from ...kernels.vector import Vector, in_blocks, vectors
 from ...trace import Operations
 from . import frames as f
 from .admission import Refusal
 from .averages import Averages, Member
-from .events import Link, Save
+from .events import Link, Save, Store
 from .host import HostMachine, NotFiniteRefusal
+from .parcel import Payload
+from .peer_models import PeerModels
 from .sessions import PeerSession, State
 
 MAX_ROUNDS_AHEAD = 10_000
@@ -51,28 +54,45 @@ class CoordinatorMachine(HostMachine):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.start_model: Tensor | None = None  # the model [d] with which founders begin
+        self.models: PeerModels | None = None  # None until the run has a model
         self.last_round = 0  # the highest round that a peer has begun; founders begin with it
         self.reached = 0  # the highest round that a peer may have reached without asking
-        self.models: dict[int, Tensor] = {}  # the last model that each peer has sent
         self.founders: list[PeerSession] = []  # peers that wait for the first round, because no peer takes part yet
         self.founding_deadline = math.inf
-        self.models_requested_at = self.now  # when the peers were last asked for their models
+        self.models_requested_at = -math.inf  # when `request_models` was called last
+        self.upload_seconds = 0.0  # from then on, how long peers that were asked have taken to send their models
+        self._wanted: set[int] = set()  # peers whose next `Proceed` is to request their model
+        self._asked: dict[int, float] = {}  # peers whose model is due, and since when
+        self._parting: dict[int, Tensor] = {}  # the model of a peer whose `Leaving` follows
 
     @property
     def running(self) -> bool:
-        return self.start_model is not None
+        return self.models is not None
 
     def x(self) -> Tensor:
-        """The mean [d] of the models that peers have sent last, or `start_model` if there are none."""
-        if not self.models:
-            assert self.start_model is not None
-            return self.start_model
-        first, *others = self.models.values()
-        total = first.to(torch.promote_types(first.dtype, torch.float32), copy=True)
-        for x in others:  # one by one, because a stack of all would need as much memory again
-            total += x
-        return total.div_(len(self.models)).to(first.dtype)
+        """The mean [d] of the models that peers have sent last, or the model that they have begun with."""
+        assert self.models is not None
+        return self.models.mean()
+
+    @property
+    def state_bytes(self) -> int:
+        return 0 if self.models is None else sum(t.nbytes for t in self.models.sums)
+
+    @property
+    def staging_bytes(self) -> int:
+        return self.model_form.bytes
+
+    def request_models(self, now: float) -> None:
+        """Ask the peers for their models when they begin their next blocks. After an average of all, one is asked."""
+        self.models_requested_at, self.upload_seconds = now, 0.0
+        if self.models is not None:
+            self._wanted = self.membership.participants.keys() - self._asked.keys()
+            self.models.begin_collection()
+
+    @property
+    def is_collecting(self) -> bool:
+        """Whether a model that `request_models` asks for has yet to arrive."""
+        return bool(self._wanted or self._asked)
 
     @property
     def deadline(self) -> float:
@@ -82,16 +102,18 @@ class CoordinatorMachine(HostMachine):
     def _begin_run(self, x: Tensor) -> None:
         method = self.admission.method
         assert method is not None
-        self.start_model, self.membership = x, membership(method)
+        self.models, self.membership = PeerModels(in_blocks(x)), membership(method)
+        self._one_model = _averages_all(method)
         self.averages = Averages(self.membership)
         self.has_rounds = isinstance(self.membership, RoundMembership)
 
     def content(self) -> Callable[[], dict[str, Any]]:
-        content = {"version": 0, "x": self.x(), "round": self.last_round}
+        x = self.x()
+        content = {"version": 0, "x": x.alias() if isinstance(x, Vector) else x, "round": self.last_round}
         return lambda: content
 
     def restore(self, method: Method, content: dict[str, Any]) -> list[int]:
-        self._begin_run(content["x"])
+        self._begin_run(content["x"].to(self.admission.dtype))
         self.last_round = content["round"]
         return []
 
@@ -104,6 +126,8 @@ class CoordinatorMachine(HostMachine):
             self._begin_with_founders()
         self._send_groups()
         self._log_long_waits()
+        if self.models is not None and (due := [v for v in vectors(self.models.sums) if v.depth]):
+            self._effects.append(Store(due))
 
     # joining and leaving
 
@@ -134,9 +158,9 @@ class CoordinatorMachine(HostMachine):
 
     def _on_leave(self, session: PeerSession, orderly: bool) -> None:
         if not session.done:
-            if self.models.keys() == {session.worker}:
-                self.start_model = self.x()  # the only model that the coordinator has is kept
-            self.models.pop(session.worker, None)
+            if (x := self._parting.pop(session.worker, None)) is not None and self.models is not None:
+                self.models.begin_collection()
+                self.models.add(x)
             self._remove(session)
         else:
             self.averages.remove(session.worker)
@@ -174,15 +198,20 @@ class CoordinatorMachine(HostMachine):
         founders, self.founders = self.founders, []
         start, step = self.x(), max(self.last_round, *(peer.requested_round for peer in founders))
         step = self.membership.begin_run([peer.member for peer in founders], step)
-        self.start_model, self.models = start, {}
+        assert self.models is not None
+        is_new_run = not any(peer.state == State.DONE and not peer.may_leave_sent for peer in self.sessions.values())
+        self.models.restart(start, is_new_run)
         self._send_peer_list()
         for peer in founders:
             self._begin_waiting(peer, State.STARTING)
-            self._send(peer, f.Model(step), self.model_form.pack(start))
+            assert peer.hello is not None
+            self._send(peer, f.Model(step), self.model_form.pack(start, peer.hello.blocks))
 
     def _on_loop_end(self, peer: PeerSession) -> None:
         """The peer stays connected, because other peers may still need it."""
         super()._on_loop_end(peer)
+        if (x := self._parting.pop(peer.worker, None)) is not None and self.models is not None:
+            self.models.add_final(x)
         self.averages.advance(peer.worker, ((peer.step or 0) + 1, 0))
         peer.state, peer.wait_times, peer.done = State.DONE, (0.0, math.inf), True
         self.leases.leave(peer.worker)
@@ -201,8 +230,8 @@ class CoordinatorMachine(HostMachine):
             self.founding_deadline = self.founding_deadline if self.founders else math.inf
         newcomers = self.membership.leave(peer.worker)
         self.averages.remove(peer.worker, peer.member if peer.done else None)
-        if not self.membership.participants and self.models:
-            self.start_model = self.x()
+        self._wanted.discard(peer.worker)
+        self._asked.pop(peer.worker, None)
         for member in newcomers:
             self._enter(self.sessions[member.id])
         if not self.membership.participants and not self.founders:
@@ -224,7 +253,7 @@ class CoordinatorMachine(HostMachine):
     def _payload_size(self, session: PeerSession, frame: f.Frame) -> int:
         return 0
 
-    def _on_worker_frame(self, peer: PeerSession, frame: f.Frame, payload: Tensor) -> None:
+    def _on_worker_frame(self, peer: PeerSession, frame: f.Frame, payload: Payload) -> None:
         match frame:
             case f.Enter(round):
                 first = max(self.last_round, self.membership.first_open_round())
@@ -250,10 +279,7 @@ class CoordinatorMachine(HostMachine):
             case f.Averaged(round, index):
                 self.averages.advance(peer.worker, (round, index + 1))
             case f.Model(step):
-                x = self.model_form.unpack(payload)
-                if not finite(x):
-                    raise NotFiniteRefusal(self._record_divergence(peer, step, "its model is not finite", []))
-                self.models[peer.worker] = x.clone()
+                self._on_model(peer, step, self.model_form.unpack(payload, None))
             case f.Leaving(diverged=problem, step=step) if problem:
                 self._warn(self._record_divergence(peer, step, problem[:200], []))
                 self._end_session(peer, False)
@@ -262,6 +288,17 @@ class CoordinatorMachine(HostMachine):
                     self._end_session(peer, True)
                 else:
                     self._on_loop_end(peer)
+
+    def _on_model(self, peer: PeerSession, step: int, x: Tensor) -> None:
+        """Handle a peer's model ``x`` [d], which was requested, or comes before its `Leaving`."""
+        assert self.models is not None
+        if not finite(x):
+            raise NotFiniteRefusal(self._record_divergence(peer, step, "its model is not finite", []))
+        if (asked_at := self._asked.pop(peer.worker, None)) is None:
+            self._parting[peer.worker] = x
+        else:
+            self.upload_seconds = max(self.upload_seconds, self.now - asked_at)
+            self.models.add(x)
 
     def _on_begin_round(self, peer: PeerSession, begin: f.BeginRound) -> None:
         """Let a peer go on for a block of rounds, with the minibatches that it requests."""
@@ -296,11 +333,9 @@ class CoordinatorMachine(HostMachine):
             self._assign_donor(newcomers, member)
         elif is_new:
             self._send_peer_list()
-        if self.now - self.models_requested_at > min(1.0, self.config.every / 4):
-            self.models_requested_at = self.now
-            for other in self.sessions.values():
-                other.send_model = True
-        send_model, peer.send_model = peer.send_model, False
+        if send_model := peer.worker in self._wanted:
+            self._asked[peer.worker] = self.now
+            self._wanted = set() if self._one_model else self._wanted - {peer.worker}
         members = self.membership.members_of(peer.end - 1)  # from now on no newcomer can begin within this block
         self._send(peer, f.Proceed(peer.end, list(members), leases, _identities(newcomers), send_model))
 
@@ -395,6 +430,13 @@ class CoordinatorMachine(HostMachine):
             peers = ", ".join(map(str, sorted(self.membership.participants)))
             return f"the first of workers {peers} to begin round {peer.member.first_round} sends it one"
         return "the first model was sent to it, and it has not begun"
+
+
+def _averages_all(method: Method) -> bool:
+    """Whether each block of ``method`` ends with an average of all peers."""
+    if not isinstance(method, PeriodicMethod) or type(method).group is not PeriodicMethod.group:
+        return False
+    return method.contribute(method.init(torch.zeros(1))) is not None
 
 
 def _identities(members: list[Member]) -> list[tuple[int, int]]:

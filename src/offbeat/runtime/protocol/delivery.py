@@ -14,10 +14,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from torch import Tensor
-
 from . import frames as f
 from .events import Close, Connect, Effect, Link, Log, ShareMemory, Transmit
+from .parcel import Payload
 
 RETRY_DELAY = 0.05
 """Seconds until a peer that could not be reached is dialled again."""
@@ -28,7 +27,7 @@ class PendingFrame:
     """A numbered frame that its receiver has not answered yet."""
 
     frame: Any
-    payload: Tensor
+    payload: Payload
     message: Any  # what returns to the sender's state if the frame is not taken; None: nothing
 
 
@@ -42,10 +41,10 @@ class RemotePeer:
     retry_at: float = -math.inf  # when it may be dialled again
     unreachable_since: float = math.inf
     pending: dict[int, PendingFrame] = field(default_factory=dict)  # by number, in order
-    unnumbered: list[tuple[f.Frame, Tensor | None]] = field(default_factory=list)  # wait for the next connection
+    unnumbered: list[tuple[f.Frame, Payload | None]] = field(default_factory=list)  # wait for the next connection
     last_received: int = 0  # the highest number of its frames
     declined: deque[int] = field(default_factory=lambda: deque(maxlen=256))  # numbers of its frames, the latest 256
-    answer: tuple[int, Tensor] | None = None  # the number of its last visit, and the answer
+    answer: tuple[int, Payload] | None = None  # the number of its last visit, and the answer
 
     @property
     def identity(self) -> tuple[int, int]:
@@ -123,7 +122,7 @@ class Delivery:
 
     # sending
 
-    def send(self, to: int, frame: Any, payload: Tensor, message: Any = None) -> None:
+    def send(self, to: int, frame: Any, payload: Payload, message: Any = None) -> None:
         """Send a frame with the number `number` to a listed peer. ``message``: see `PendingFrame`."""
         remote = self.alive[to]
         remote.pending[frame.number] = PendingFrame(frame, payload, message)
@@ -133,7 +132,7 @@ class Delivery:
         else:
             self._dial(remote)
 
-    def send_unnumbered(self, to: int, frame: f.Frame, payload: Tensor | None = None) -> None:
+    def send_unnumbered(self, to: int, frame: f.Frame, payload: Payload | None = None) -> None:
         """Send a frame without a number to a listed peer. It is lost if the connection breaks."""
         remote = self.alive[to]
         self.sent += 0 if payload is None else payload.numel()

@@ -10,7 +10,8 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from .wire import WORD_MASK, view
+from .parcel import view
+from .wire import WORD_MASK
 
 PART = 1 << 20
 """The most bytes of a frozen parameter or a buffer that are copied, hashed or sent at once."""

@@ -15,6 +15,7 @@ from torch import Tensor
 from ...trace import Event as Gradient
 from ...trace import Note
 from .frames import Frame
+from .parcel import Payload
 
 INFO, WARNING = 20, 30
 """Levels of a `Log`, as in `logging`."""
@@ -39,8 +40,7 @@ class Received(Struct, frozen=True):
 
     link: Link
     frame: Frame
-    payload: Tensor
-    """``uint8 Tensor[n]``. A later payload on this connection may overwrite it: see `wire.Arrived`."""
+    payload: Payload
 
 
 class PartReceived(Struct, frozen=True):
@@ -95,11 +95,11 @@ class ShareMemory(Struct, frozen=True):
 
 
 class Transmit(Struct, frozen=True):
-    """Send a frame. Its ``payload``, ``uint8 Tensor[n]``, must not be modified afterwards."""
+    """Send a frame. Its ``payload`` must not be modified afterwards."""
 
     link: Link
     frame: Frame
-    payload: Tensor | None = None
+    payload: Payload | None = None
 
 
 class Close(Struct, frozen=True):
@@ -125,6 +125,12 @@ class Save(Struct, frozen=True):
     """Write a snapshot."""
 
 
+class Store(Struct, frozen=True):
+    """Compute the vectors of ``states``, block by block, in the memory of what they replace. This changes no value."""
+
+    states: Any
+
+
 class GroupSum(Struct, frozen=True):
     """Replace ``data`` [n] by its sum over a process group. A `GroupSummed` follows within ``timeout`` seconds."""
 
@@ -143,4 +149,4 @@ class KeepGroups(Struct, frozen=True):
     groups: frozenset[int]
 
 
-Effect = Connect | ShareMemory | Transmit | Close | Log | Record | Save | GroupSum | KeepGroups
+Effect = Connect | ShareMemory | Transmit | Close | Log | Record | Save | Store | GroupSum | KeepGroups

@@ -38,10 +38,11 @@ from .events import (
     Save,
     Transmit,
 )
+from .form import Form
 from .model_state import ModelState
+from .parcel import Payload
 from .sessions import DUE, Session, State
 from .state_transfers import StateTransfers
-from .wire import Form
 
 Parse = Callable[[str], Any]
 
@@ -87,6 +88,16 @@ class HostMachine(StateTransfers, ABC):
     def x(self) -> Tensor:
         """The model [d] that would be shipped now. It must not be changed in place."""
 
+    @property
+    @abstractmethod
+    def state_bytes(self) -> int:
+        """Bytes of the vectors that the host keeps at present."""
+
+    @property
+    @abstractmethod
+    def staging_bytes(self) -> int:
+        """Bytes of large payloads that may be under way at once."""
+
     @abstractmethod
     def _begin_run(self, x: Tensor) -> None:
         """Begin the run with the model ``x`` [d]."""
@@ -108,7 +119,7 @@ class HostMachine(StateTransfers, ABC):
         """Handle a worker that has left, or has crashed unless ``orderly``."""
 
     @abstractmethod
-    def _on_worker_frame(self, session: Any, frame: f.Frame, payload: Tensor) -> None:
+    def _on_worker_frame(self, session: Any, frame: f.Frame, payload: Payload) -> None:
         """Handle a frame of a worker that has joined. `admit` has accepted it."""
 
     def _on_progress(self, session: Any, report: f.Progress) -> None:
@@ -186,7 +197,8 @@ class HostMachine(StateTransfers, ABC):
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()
         self._after_event()
-        return self._effects
+        effects, self._effects = self._effects, []  # they may refer to whole models
+        return effects
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
         """Raise `Corrupt` unless ``frame`` is due on this connection, with a payload of ``length`` bytes."""
@@ -246,7 +258,7 @@ class HostMachine(StateTransfers, ABC):
             self._log_refusal(f"{session.name}: {error!r}\n{traceback.format_exc()}")
             self._dismiss(session, f"the host failed ({error!r}): see its log", "lost")
 
-    def _on_frame(self, session: Session, frame: f.Frame, payload: Tensor) -> None:
+    def _on_frame(self, session: Session, frame: f.Frame, payload: Payload) -> None:
         match frame:
             case f.Heartbeat():
                 session.computing = frame.computing
@@ -259,13 +271,14 @@ class HostMachine(StateTransfers, ABC):
                 session.hello = frame
                 self._on_hello(session, frame)
             case f.StateTensor():
+                assert isinstance(payload, Tensor)
                 self._on_state_tensor(session, frame, payload)
             case f.StateTaken():
                 self._on_state_taken(session)
             case f.OfferState():
                 self._on_offer(session, frame)
             case f.Model() if session.state == State.JOINING:
-                self._on_first_model(self.model_form.unpack(payload).clone())
+                self._on_first_model(self.model_form.unpack(payload, None))
                 session.first = False
                 self._complete_joining(session)
             case f.Progress():
@@ -412,7 +425,7 @@ class HostMachine(StateTransfers, ABC):
 
     # effects
 
-    def _send(self, session: Session, frame: f.Frame, payload: Tensor | None = None) -> None:
+    def _send(self, session: Session, frame: f.Frame, payload: Payload | None = None) -> None:
         self._effects.append(Transmit(session.link, frame, payload))
 
     def _send_refusal(self, link: Link, reason: str, code: str) -> None:

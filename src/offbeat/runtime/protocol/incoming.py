@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from ...core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
 from ...core.method import Message, Method
 from ...core.periodic import OuterMethod, PeriodicMethod
 from ...core.protocol import take_back
-from ...core.tree import finite, unshared
+from ...core.tree import finite
+from ...kernels.vector import Vector, is_large
 from . import frames as f
 from .delivery import Delivery, PendingFrame
 from .events import Effect, Link, Received, Transmit
+from .form import Form
+from .parcel import Payload, max_whole
 from .reduce import Reducer
-from .wire import Form
 
 MAX_INBOX = 4
 """Pushed messages of one peer that may wait to be used. Further ones are declined and return to their sender."""
@@ -35,6 +38,7 @@ class Forms(NamedTuple):
     @classmethod
     def of(cls, method: Method, x: Tensor) -> Forms:
         """The forms for a method and a model like ``x`` [d]."""
+        x = Vector.full(len(x), 0.0, x.dtype) if is_large(len(x)) else torch.zeros(len(x), dtype=x.dtype)
         inner, state = method, method.init(x)
         w, average = state, 0
         while isinstance(inner, PeriodicMethod):
@@ -69,13 +73,14 @@ class IncomingMessages:
     reducer: Reducer
 
     def __init__(self, welcome: f.Welcome, method: Method, x0: Tensor) -> None:
-        self.worker, self.incarnation, self.method, self.device = welcome.worker, welcome.incarnation, method, x0.device
-        self.forms = Forms.of(method, x0.cpu())
+        self.worker, self.incarnation, self.method = welcome.worker, welcome.incarnation, method
+        self.device = None if isinstance(x0, Vector) else x0.device  # of the state; None: it is in blocks
+        self.forms = Forms.of(method, x0)
         self.has_rounds = not isinstance(method, PushGossipMethod | PairGossipMethod)
         self.closing = False  # whether it is leaving, and so declines further messages
         self._effects: list[Effect] = []
         memory = max(self.forms.message.bytes, self.forms.answer.bytes, self.forms.state.bytes, 8)
-        memory = 0 if welcome.transport == "tcp" else memory
+        memory = 0 if welcome.transport == "tcp" else min(memory, max_whole())
         self.delivery = Delivery(self.worker, self.incarnation, self._effects.append, memory, welcome.timeout)
         self.node: Any = None
         self.first_state: tuple[Any, int] | None = None  # its first state, and the round in which it begins
@@ -85,7 +90,7 @@ class IncomingMessages:
         self.early: list[Received] = []  # frames that arrived before the `PeerList` or `Donor` that they depend on
         self.report = f.Progress()
         self.operations: list[list[Any]] = []
-        self._visit_answer: Any = None  # to its own visit: the number, and the payload; None: declined
+        self._visit_answer: Any = None  # to its own visit: the number, and the answer; None: declined
         self._inherited: Any = None  # whether another peer has accepted its state; None: not answered yet
 
     def _payload_size(self, frame: f.Frame, length: int) -> int:
@@ -107,7 +112,7 @@ class IncomingMessages:
                 return self.forms.state.bytes
             case f.AveragePart() | f.Mean():
                 return min(length, self.forms.average)
-            case f.Accepted() | f.Declined() | f.AskMean() | f.PartsLost():
+            case f.Accepted() | f.Declined() | f.AskMean() | f.PartsLost() | f.Settled():
                 return 0
         return -1
 
@@ -129,13 +134,14 @@ class IncomingMessages:
         if not ready:
             if sum(other.link is link for other in self.early) >= MAX_EARLY:
                 raise f.Corrupt(f"worker {sender[0]} sends too much before the coordinator has listed it")
-            self.early.append(Received(link, frame, payload.clone()))
+            self.early.append(received)
             return
         assert remote is not None
         if remote.identity != sender:
             return  # from an incarnation that has ended
         match frame:
             case f.AveragePart():
+                assert isinstance(payload, Tensor)
                 self.reducer.on_part(sender[0], frame, payload)
             case f.PartsLost():
                 self.reducer.dissolve(sender[0])
@@ -150,15 +156,24 @@ class IncomingMessages:
                 if pending is not None:
                     self._take_back(pending, frame)
             case f.Answer(number):
-                if self.delivery.pop_pending(sender, number) is not None:
-                    self._visit_answer = number, payload.clone()
+                if number in remote.pending:
+                    self._visit_answer = number, self.forms.answer.unpack(payload, self.device)
+                    del remote.pending[number]
+                if self.forms.answer.is_large:
+                    self._effects.append(Transmit(link, f.Settled(number)))
+            case f.Settled(number):
+                if remote.answer is not None and remote.answer[0] == number:
+                    remote.answer = None
             case f.Mean(number):
-                if self.delivery.pop_pending(sender, number) is not None:
-                    self.reducer.holder_answer = frame, payload.clone()
+                if number in remote.pending:
+                    self.reducer.on_mean(frame, payload)
+                    del remote.pending[number]
             case _:
                 self._on_numbered_frame(link, sender, remote, frame, payload)
 
-    def _on_numbered_frame(self, link: Link, sender: tuple[int, int], remote: Any, frame: Any, payload: Tensor) -> None:
+    def _on_numbered_frame(
+        self, link: Link, sender: tuple[int, int], remote: Any, frame: Any, payload: Payload
+    ) -> None:
         """Accept, decline or answer a frame. If it was sent again, only repeat the answer."""
         number = frame.number
         key = (*sender, number)
@@ -170,8 +185,7 @@ class IncomingMessages:
                 self._effects.append(Transmit(link, answer))
             return
         form = self.forms.state if isinstance(frame, f.FirstState | f.Inherit) else self.forms.message
-        data = payload if isinstance(frame, f.PeerVisit) else payload.clone()
-        message = form.unpack(data, self.device)
+        message = form.unpack(payload, self.device)
         if not finite(message):
             raise f.Corrupt(f"worker {sender[0]} sent numbers that are not finite")
         answer = f.Accepted(number)
@@ -190,9 +204,9 @@ class IncomingMessages:
                 self.inbox.append(InboxEntry(key, round, message))
             case f.PeerVisit() if self.node is not None and not self.closing:
                 assert isinstance(self.method, PairGossipMethod)
-                self.node.state, reply = unshared(self.method.meet(self.node.state, message), message)
+                self.node.state, reply = self.method.meet(self.node.state, message)
                 self._log_operation("met", key)
-                remote.last_received, remote.answer = number, (number, self.forms.answer.pack(reply))
+                remote.last_received, remote.answer = number, (number, self.forms.answer.pack(reply, reusable=True))
                 self.delivery.sent += self.forms.answer.bytes
                 self._effects.append(Transmit(link, f.Answer(number), remote.answer[1]))
                 return
@@ -247,7 +261,8 @@ class IncomingMessages:
 
         If the frame is not taken, ``returnable`` returns to this peer's state; for a `PeerMessage`, ``msg`` does.
         """
-        self.delivery.send(to, frame, form.pack(msg), msg if isinstance(frame, f.PeerMessage) else returnable)
+        payload = form.pack(msg, reusable=True)
+        self.delivery.send(to, frame, payload, msg if isinstance(frame, f.PeerMessage) else returnable)
 
     def _log_operation(self, *operation: Any) -> None:
         """Record an operation for a replay: see `simulator.replay`."""

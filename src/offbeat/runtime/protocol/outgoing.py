@@ -96,8 +96,8 @@ class OutgoingMessages(IncomingMessages):
             if self.delivery.find(identity) is None:
                 return None
             yield
-        payload = self._visit_answer[1]
-        return None if payload is None else self.forms.answer.unpack(payload, self.device)
+        answer, self._visit_answer = self._visit_answer[1], None
+        return answer
 
     def _receive(self, sources: tuple[int, ...], round: int | None) -> Steps:
         """Wait for a message of ``round`` from each source that can still send one. Returns the messages by source."""

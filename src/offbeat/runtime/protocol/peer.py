@@ -24,13 +24,28 @@ from torch import Tensor
 
 from ...core.gossip import GossipMethod
 from ...core.method import Message, Method
-from ...core.protocol import Begin, Gradient, Node, loop, take_back
+from ...core.protocol import Begin, Gradient, Node, Request, loop, take_back
+from ...kernels.vector import Vector
 from . import frames as f
-from .events import Close, Closed, Effect, Event, GroupSummed, Link, Log, Opened, PartReceived, Received, Transmit
+from .events import (
+    Close,
+    Closed,
+    DeadlinePassed,
+    Effect,
+    Event,
+    GroupSummed,
+    Link,
+    Log,
+    Opened,
+    PartReceived,
+    Received,
+    Transmit,
+)
+from .form import Form
 from .leases import Grant, Lease, LeaseRequest
 from .outgoing import OutgoingMessages, PeerDiverged, Steps
+from .parcel import Payload
 from .reduce import IncarnationLost, Reducer
-from .wire import Form
 
 MAX_OPERATIONS = 10_000
 """The most operations in one `Progress` frame. A peer that is visited while it computes may have more to report."""
@@ -50,7 +65,7 @@ class PeerState(Enum):
 class PeerMachine(OutgoingMessages):
     """One incarnation of a peer. ``link`` is its connection to the coordinator, which has sent ``welcome``.
 
-    ``method`` is the run's method with this worker's own optimizer. ``x0`` [d] has the form of the model.
+    ``method`` is the run's method with this worker's own optimizer. ``x0`` [d] is the model that it has joined with.
 
     If the worker has several ranks, each rank has a machine. ``cut`` then returns this rank's part of a message that
     all ranks have, and this rank's part of an average waits in `average_part` until `continue_with_average` is called.
@@ -68,6 +83,7 @@ class PeerMachine(OutgoingMessages):
         super().__init__(welcome, method, x0, cut)
         self.link, self.welcome, self.now = link, welcome, now
         self.model_form = Form.of(x0)
+        self._own_model: Tensor | None = x0  # has the blocks that the coordinator leaves out of the first model
         self.state = PeerState.ENTERING
         self.end_reason, self.diverged = "", ""  # why it has ended early; which of its values are not finite
         self.failure: BaseException | None = None  # raised by the method
@@ -102,6 +118,7 @@ class PeerMachine(OutgoingMessages):
 
         def act() -> None:
             self._gradient, self.state = g, PeerState.EXCHANGING
+            self.request = spent(self.request)
 
         return self._perform(now, act)
 
@@ -174,7 +191,9 @@ class PeerMachine(OutgoingMessages):
     @property
     def deadline(self) -> float:
         """When `handle` is to be called with `DeadlinePassed`, if no other event arrives first."""
-        return min(self._next_heartbeat, self.delivery.deadline) if self.state != PeerState.GONE else math.inf
+        if self.state == PeerState.GONE:
+            return math.inf
+        return min(self._next_heartbeat, self.delivery.deadline, self._last_received + self.welcome.timeout)
 
     # events
 
@@ -211,8 +230,6 @@ class PeerMachine(OutgoingMessages):
         if self.now >= self._next_heartbeat:
             self._next_heartbeat = self.now + self.welcome.beat
             self._transmit(f.Heartbeat(self.state == PeerState.COMPUTING))
-            if self.now - self._last_received > self.welcome.timeout:
-                raise IncarnationLost(f"the coordinator was silent for {self.now - self._last_received:.0f} s")
         overdue = bool(self.report.losses) and self.now - self._last_report > 1.0  # in the middle of a long block
         if self.state == PeerState.COMPUTING and (overdue or len(self.operations) > MAX_OPERATIONS):
             self._send_report()
@@ -242,17 +259,8 @@ class PeerMachine(OutgoingMessages):
         self.state = PeerState.STARTING
         while self.first_state is None:
             yield
-        state, step = self.first_state
-        welcome = self.welcome
-        self.node = Node(self.worker, self.method, state, step, first_round=step, seed=welcome.seed, view=self._view)
-        early = [entry for entry in self.inbox if entry.round is not None and entry.round < step]
-        if early:  # messages of rounds in which it does not take part
-            self._absorb(early)
-        self.loop = loop(self.method, self.node)
-        request = next(self.loop)
-        self._retry_early()
+        self.request = yield from self._run_to_gradient(self._start_loop())
         while True:
-            self.request = yield from self._run_to_gradient(request)
             if self.request.free and self.node.step >= self.next_begin:
                 self._begin_due, self.begin_round_count = True, self.begin_round_count + 1
             self.state = PeerState.COMPUTING
@@ -264,7 +272,26 @@ class PeerMachine(OutgoingMessages):
                 return
             yield from self._begin_block()
             self._log_operation("step", self.node.step)
-            request, self._gradient = self.loop.send(self._gradient), None
+            self.request = yield from self._run_to_gradient(self._pass_gradient())
+
+    def _start_loop(self) -> Request:
+        """Start the method's loop at the first state. Returns its first request."""
+        assert self.first_state is not None
+        (state, step), self._own_model = self.first_state, None
+        self.first_state = None, step  # the state is the node's from now on
+        self.node = Node(self.worker, self.method, state, step, step, self.welcome.seed, self._view)
+        early = [entry for entry in self.inbox if entry.round is not None and entry.round < step]
+        if early:  # messages of rounds in which it does not take part
+            self._absorb(early)
+        self.loop = loop(self.method, self.node)
+        request = next(self.loop)
+        self._retry_early()
+        return request
+
+    def _pass_gradient(self) -> Request:
+        """Give the loop its gradient. Returns its next request."""
+        g, self._gradient = self._gradient, None
+        return self.loop.send(g)
 
     def _await_driver(self) -> Steps:
         """Wait for `step` or `leave`."""
@@ -320,14 +347,13 @@ class PeerMachine(OutgoingMessages):
         while self.delivery.pending_count:
             yield
         self.reducer.groups = {}
+        if not done:
+            yield from self._hand_over()
+        self._send_model()  # it declines all that would change its state
         if done:
-            self._send_model()
             self._send_report(f.Leaving(True))
             while not self.may_leave:
                 yield
-        else:
-            yield from self._hand_over()
-        self._send_model()
         self._send_report(f.Leaving(done))
 
     def _hand_over(self) -> Steps:
@@ -358,6 +384,9 @@ class PeerMachine(OutgoingMessages):
         match event:
             case Opened(link, key, is_local):
                 self.delivery.on_opened(link, key, is_local)
+            case DeadlinePassed() if self.now >= self._last_received + self.welcome.timeout:
+                # frames that arrived during a pause of this process are handled before this event
+                raise IncarnationLost(f"the coordinator was silent for {self.now - self._last_received:.0f} s")
             case GroupSummed():
                 self.reducer.summed = event
             case PartReceived(link):
@@ -417,7 +446,7 @@ class PeerMachine(OutgoingMessages):
                 f"this frame is not accepted here, or only with {due:,} bytes"
             )
 
-    def _on_coordinator_frame(self, frame: f.Frame, payload: Tensor) -> None:
+    def _on_coordinator_frame(self, frame: f.Frame, payload: Payload) -> None:
         match frame:
             case f.Entered(round):
                 self.first_round = round
@@ -433,7 +462,11 @@ class PeerMachine(OutgoingMessages):
                 self._retry_early()
             case f.Model(step):
                 if self.first_state is None:
-                    self.first_state = self.method.init(self.model_form.unpack(payload.clone(), self.device)), step
+                    try:
+                        x = self.model_form.unpack(payload, self.device, self._own_model)
+                    except f.Corrupt as corrupt:
+                        raise IncarnationLost(f"the coordinator has sent {corrupt}") from None
+                    self.first_state = self.method.init(x), step
                     self._log_operation("begin", step)
             case f.Newcomers(newcomers):
                 self.newcomers += newcomers
@@ -482,8 +515,13 @@ class PeerMachine(OutgoingMessages):
         if frame is not None:
             self._transmit(frame)
 
-    def _transmit(self, frame: f.Frame, payload: Tensor | None = None) -> None:
+    def _transmit(self, frame: f.Frame, payload: Payload | None = None) -> None:
         self._effects.append(Transmit(self.link, frame, payload))
+
+
+def spent(request: Gradient | Begin) -> Gradient | Begin:
+    """A request whose gradient is computed. It no longer refers to a point in blocks, whose memory may be needed."""
+    return request._replace(x=request.x[:0]) if isinstance(request.x, Vector) else request
 
 
 FROM_COORDINATOR = (

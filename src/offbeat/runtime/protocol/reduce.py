@@ -4,12 +4,15 @@ A group lasts until its membership changes or a connection between its members b
 frame to the coordinator. A member without a group asks the coordinator. It then takes the average in a new group, or
 gets the result from a member that has it already. So all living members have the same mean.
 
+Large vectors are averaged block by block: some blocks travel while others are summed.
+
 If all members have an `Endpoint`, a process group sums their vectors on their devices. They vote before it, so that
 none waits in the backend for a slow member, and after it, so that all use its result or none does.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from itertools import pairwise
@@ -20,16 +23,25 @@ from torch import Tensor
 
 from ...core.method import Message
 from ...core.tree import leaves, rebuild
+from ...kernels import blocks, pages
+from ...kernels.vector import Vector, dense, is_large
 from . import frames as f
 from .delivery import Delivery
-from .events import GroupSum, GroupSummed, KeepGroups, Log
-from .wire import Form
+from .events import INFO, GroupSum, GroupSummed, KeepGroups, Log
+from .form import Form
+from .parcel import Payload, as_bytes
+from .progress import Transfer
 
 WHOLE_VECTOR_BYTES = 1 << 16
 """Bytes up to which each member sums whole vectors. Longer ones are divided: each member sums one part for all."""
+WINDOW = 6
+"""Blocks that a member sends before it waits for those of others."""
 ELSEWHERE = "at another worker, whose log has the reason"
 MAX_PROCESS_GROUPS = 4
 """Process groups that a peer keeps open, the newest ones. Each takes memory of its GPU."""
+
+Key = tuple[int, int]
+"""Identifies a turn, in which each member sends each other one a part: the group's number, and `CachedGroup.turn`."""
 
 
 @dataclass(eq=False)
@@ -63,17 +75,24 @@ class GroupBroken(Exception):
 class Reducer:
     """Takes the averages of one incarnation of a peer.
 
-    Results are on ``device``. ``ask_coordinator`` sends a frame to the coordinator.
+    Results are on ``device``; None: in blocks. ``ask_coordinator`` sends a frame to the coordinator.
     """
 
-    def __init__(self, delivery: Delivery, device: torch.device, ask_coordinator: Callable[[f.Frame], None]) -> None:
+    def __init__(
+        self, delivery: Delivery, device: torch.device | None, ask_coordinator: Callable[[f.Frame], None]
+    ) -> None:
         self.delivery, self.device, self.ask_coordinator = delivery, device, ask_coordinator
+        self.backend_device = device or blocks.CPU
+        """The device on which a process group sums."""
+        self.narrow = False
+        """Whether the model has weights in bfloat16, so that blocks of its vectors may fit into that dtype."""
+        self.form = Form(())  # of the average that is fetched from another member
         self.worker = delivery.worker
         self.groups: dict[tuple[tuple[int, ...], int], CachedGroup] = {}  # by the average's members and bytes
-        self.parts: dict[tuple[int, int], dict[int, Tensor]] = {}  # received, by (group, turn) and sender
+        self.parts: dict[Key, dict[int, Tensor]] = {}  # received, by turn and sender
         self.turn, self.members = (-1, 0), tuple[int, ...]()  # of the current average; for `turn` see `AverageResult`
         self.coordinator_answer: Any = None  # to `AskAverage`: a `frames.Group`
-        self.holder_answer: Any = None  # to `AskMean`: a `frames.Mean` and its payload, or `frames.Declined`
+        self.holder_answer: Any = None  # to `AskMean`: a `frames.Mean` and the average, or `frames.Declined`
         self.dropouts: set[int] = set()  # workers that left or were disconnected during the current average
         self.last: AverageResult | None = None  # kept for members that could not take this average
         self.info: f.PeerInfo | None = None  # this peer's own entry in the `PeerList`
@@ -144,23 +163,73 @@ class Reducer:
         if isinstance(message, Tensor) and message.dim() == 1:  # the usual message needs no packing
             return (yield from self._vector_mean(message, group, True))
         by_dtype: dict[torch.dtype, list[Tensor]] = {}  # in the same order at all members
-        for t in leaves(message):
-            by_dtype.setdefault(t.dtype, []).append(t)
+        large: dict[int, Tensor] = {}  # the means of vectors that are averaged by themselves, by index
+        for k, t in enumerate(leaves(message)):
+            if t.dim() == 1 and is_large(len(t)):
+                large[k] = yield from self._vector_mean(t, group, True)
+            else:
+                by_dtype.setdefault(t.dtype, []).append(dense(t) if isinstance(t, Vector) else t)
         means = {}
         for dtype, tensors in by_dtype.items():
             flat = torch.cat([t.flatten() for t in tensors]) if len(tensors) > 1 else tensors[0].flatten()
             flat = yield from self._vector_mean(flat, group, any(t.dim() for t in tensors))
             means[dtype] = iter(torch.split(flat, [t.numel() for t in tensors]) if len(tensors) > 1 else (flat,))
-        return rebuild(message, [next(means[t.dtype]).view(t.shape) for t in leaves(message)])
+        results = (
+            large[k] if k in large else next(means[t.dtype]).view(t.shape) for k, t in enumerate(leaves(message))
+        )
+        return rebuild(message, results)
 
     def _vector_mean(self, data: Tensor, group: CachedGroup, by_backend: bool) -> Generator[None, None, Tensor]:
         """Take the mean of ``data`` [d] over the members; ``by_backend``: in their process group, if they have one."""
         if (size := len(group.workers)) > 1:
             total = (yield from self._backend_sum(data, group)) if by_backend else None
-            if total is None:
-                total = yield from self._all_reduce(data.cpu(), group)
-            data = total.div_(size) if total.is_floating_point() else total / size
-        return data.to(self.device)
+            if total is not None:
+                data = _divided(total, size)
+            elif is_large(len(data)):
+                data = yield from self._mean_by_blocks(Vector.of(data), group)
+            else:
+                data = _divided((yield from self._all_reduce(dense(data), group)), size)
+        if self.device is not None:
+            return dense(data, self.device)
+        return data if data.is_cpu else Vector.of(data)
+
+    def _mean_by_blocks(self, data: Vector, group: CachedGroup) -> Generator[None, None, Vector]:
+        """Take the mean of ``data`` [d] in rows of one block for each member, who sums it and sends the mean to all.
+
+        Two members send each other all blocks instead, which takes the same bytes and half the turns.
+        """
+        workers, size, source = group.workers, len(group.workers), data.blocks
+        others, width = [worker for worker in workers if worker != self.worker], 1 if size == 2 else size
+        rows, ahead = -(-len(source) // width), max(1, WINDOW // width)
+        summing: deque[tuple[Key, Tensor]] = deque()  # rows that are sent, each with this member's own block
+        gathering: deque[tuple[Key, Tensor]] = deque()  # rows whose mean of that block is sent
+        means: list[Tensor] = []
+        narrowed = _narrowed if self.narrow else lambda part: part
+        transfer, nothing = Transfer("averaging", data.nbytes, self.delivery.now), torch.empty(0, dtype=data.dtype)
+        for row in range(rows + 2 * ahead):
+            if row < rows:
+                parts = [block.export() for block in source[row * width : (row + 1) * width]]
+                parts = parts * 2 if size == 2 else parts + [nothing] * (size - len(parts))
+                owned = dict(zip(workers, parts, strict=True))
+                summing.append((self._post(group, {w: narrowed(owned[w]) for w in others}), owned[self.worker]))
+            if 0 <= row - ahead < rows:
+                key, own = summing.popleft()
+                received = yield from self._collect(group, key)
+                if self.last is not None and set(self.last.workers) <= set(workers):
+                    self.last = None  # its members have all gone on, and its memory serves this average
+                mean = _divided(self._sum(own, {w: _widened(part, own) for w, part in received.items()}), size)
+                if size == 2:
+                    means.append(mean)
+                else:
+                    gathering.append((self._post(group, dict.fromkeys(others, mean)), mean))
+            if row >= 2 * ahead and gathering:
+                key, own = gathering.popleft()
+                received = yield from self._collect(group, key)
+                for worker, block in zip(workers, source[len(means) : len(means) + size], strict=False):
+                    means.append(own if worker == self.worker else _typed(received[worker], block.size, own.dtype))
+            if line := transfer.line(len(means) * blocks.BLOCK * data.element_size(), self.delivery.now):
+                self.delivery.emit(Log(line, INFO))
+        return Vector.stored(means, means[0].dtype)
 
     def _all_reduce(self, data: Tensor, group: CachedGroup) -> Generator[None, None, Tensor]:
         """Take the sum of all members' ``data`` [d]. All get the same bits."""
@@ -180,19 +249,27 @@ class Reducer:
         self, group: CachedGroup, outgoing: dict[int, Tensor], like: Tensor | None
     ) -> Generator[None, None, dict[int, Tensor]]:
         """Send each other member its part, and wait for theirs. If ``like`` is given, they must have its length."""
+        received = yield from self._collect(group, self._post(group, outgoing))
+        dtype = next(iter(outgoing.values())).dtype
+        if like is None:
+            return {worker: data.view(dtype) for worker, data in received.items()}
+        return {worker: _typed(data, len(like), dtype) for worker, data in received.items()}
+
+    def _post(self, group: CachedGroup, outgoing: dict[int, Tensor]) -> Key:
+        """Send each other member its part, in the next turn."""
         key, group.turn = (group.name, group.turn), group.turn + 1
         for worker, part in outgoing.items():
             if worker not in self.delivery.alive:
                 raise GroupBroken
-            self.delivery.send_unnumbered(worker, f.AveragePart(*key), part.contiguous().view(torch.uint8))
-        while len(self.parts.get(key, ())) < len(outgoing):
+            self.delivery.send_unnumbered(worker, f.AveragePart(*key), as_bytes(part))
+        return key
+
+    def _collect(self, group: CachedGroup, key: Key) -> Generator[None, None, dict[int, Tensor]]:
+        """Wait for the parts of all other members in a turn. Returns their bytes by worker."""
+        while len(self.parts.get(key, ())) < len(group.workers) - 1:
             self._require_whole(group)
             yield
-        dtype = next(iter(outgoing.values())).dtype
-        received = {worker: data.view(dtype) for worker, data in self.parts.pop(key).items()}
-        if like is not None and any(part.numel() != like.numel() for part in received.values()):
-            raise IncarnationLost(f"a member's part of an average has another length than {len(like)}")
-        return received
+        return self.parts.pop(key)
 
     def _require_whole(self, group: CachedGroup) -> None:
         """Raise `GroupBroken` if another member has left, or if a connection to one has broken."""
@@ -205,7 +282,7 @@ class Reducer:
     def _sum(self, own: Tensor, others: dict[int, Tensor]) -> Tensor:
         """The sum of all members' vectors, added in the order of worker numbers."""
         first, second, *rest = (part for _, part in sorted({**others, self.worker: own}.items()))
-        total = first + second
+        total = torch.add(first, second, out=pages.empty(len(own), own.dtype))
         for part in rest:
             total += part
         return total
@@ -215,7 +292,7 @@ class Reducer:
 
         Returns None if that member has left. Raises `IncarnationLost` if it no longer has the average.
         """
-        form, self.holder_answer = Form.of(message), None
+        self.form, self.holder_answer = Form.of(message), None
         self.delivery.number += 1
         if self.delivery.status(holder) not in ("in", "done"):
             return None
@@ -228,8 +305,8 @@ class Reducer:
             yield
         if isinstance(self.holder_answer, f.Declined):
             raise IncarnationLost(f"worker {holder} no longer has average {self.turn}, which this worker needs")
-        mean, payload = self.holder_answer
-        return AverageResult(mean.group, tuple(mean.workers), self.turn, form.unpack(payload, self.device))
+        (mean, average), self.holder_answer = self.holder_answer, None
+        return AverageResult(mean.group, tuple(mean.workers), self.turn, average)
 
     # process groups
 
@@ -255,7 +332,8 @@ class Reducer:
         if group.store is None:
             return None
         yield from self._vote(group, True)
-        total, size = data.clone(), len(group.workers)  # a failed all-reduce leaves partial sums
+        size = len(group.workers)
+        total = torch.empty(len(data), dtype=data.dtype, device=self.backend_device).copy_(data)  # a failure spoils it
         rank, self.summed = group.workers.index(self.worker), None
         self.delivery.emit(GroupSum(group.name, rank, size, group.store, total, self.delivery.timeout))
         self.delivery.sent += 2 * (size - 1) * data.nbytes // size
@@ -298,9 +376,15 @@ class Reducer:
 
     def on_part(self, sender: int, part: f.AveragePart, payload: Tensor) -> None:
         """Store another member's part of an average."""
-        self.parts.setdefault((part.group, part.turn), {})[sender] = payload.clone()
+        self.parts.setdefault((part.group, part.turn), {})[sender] = payload
 
-    def answer(self, request: f.AskMean) -> tuple[f.Frame, Tensor | None]:
+    def on_mean(self, mean: f.Mean, payload: Payload) -> None:
+        """Store the answer to `AskMean`. Raises `Corrupt` if it has another form than the average."""
+        if payload.numel() != self.form.bytes:
+            raise f.Corrupt(f"an average of {payload.numel():,} bytes where {self.form.bytes:,} are due")
+        self.holder_answer = mean, self.form.unpack(payload, self.device)
+
+    def answer(self, request: f.AskMean) -> tuple[f.Frame, Payload | None]:
         """The answer to a member that could not take an average, and its payload."""
         last = self.last
         if last is None or last.turn != (request.round, request.index):
@@ -319,3 +403,31 @@ class Reducer:
             for key, group in self.groups.items()
             if worker not in group.workers or members not in (None, key[0])
         }
+
+
+def _divided(total: Tensor, count: int) -> Tensor:
+    return total.div_(count) if total.is_floating_point() else total / count
+
+
+def _typed(data: Tensor, size: int, dtype: torch.dtype) -> Tensor:
+    """The numbers [size] in the bytes of a part. Raises `IncarnationLost` if it has another length."""
+    if data.numel() != size * dtype.itemsize:
+        raise IncarnationLost(f"a member's part of an average has another length than {size}")
+    return data.view(dtype) if size else torch.empty(0, dtype=dtype)
+
+
+def _narrowed(part: Tensor) -> Tensor:
+    """A block of float32 as bfloat16 if that rounds no number, as for the weights and gradients of such a model."""
+    if part.dtype is not torch.float32 or not len(part):
+        return part
+    if any(word & 0xFFFF for word in part[:: max(1, len(part) // 8)].view(torch.int32).tolist()):
+        return part
+    narrow = pages.empty(len(part), torch.bfloat16).copy_(part)
+    return narrow if torch.equal(blocks.concatenated([narrow], part.dtype), part) else part
+
+
+def _widened(data: Tensor, like: Tensor) -> Tensor:
+    """The numbers in the bytes of a part that may be `_narrowed`, with the length and dtype of ``like``."""
+    if like.dtype is torch.float32 and 0 < data.numel() == 2 * len(like):
+        return blocks.concatenated([data.view(torch.bfloat16)], like.dtype)
+    return _typed(data, len(like), like.dtype)

@@ -1,7 +1,7 @@
 """The host of a method with a server. It holds the model, and serves the messages of workers one at a time.
 
 A visit is a transaction: the method's handler makes new states, which replace the old ones only if they and the message
-are finite.
+are finite. A large model is kept in blocks. Its new states are then checked at once, and computed by the effect `Store`.
 
 A worker is COMPUTING until its message arrives, and WAITING until its reply is sent. Some methods delay replies until
 other workers have sent their messages.
@@ -19,15 +19,21 @@ from torch import Tensor
 
 from ...core.fragments import Fragments
 from ...core.method import GradientServer, Message, ServerMethod
-from ...core.server import Handler, NotFinite, ParameterServer, transaction
+from ...core.server import Handler, NotFinite, ParameterServer
 from ...core.tree import finite, leaves, rebuild, require_tensors
+from ...kernels.vector import Vector, in_blocks, is_large, sample, vectors
+from ...kernels.visits import transaction
 from . import frames as f
 from .admission import Refusal
-from .events import INFO, Link, ShareMemory
+from .events import INFO, Link, ShareMemory, Store
+from .form import Form
 from .host import HostMachine, NotFiniteRefusal
 from .leases import Grant
+from .parcel import Payload, max_whole
 from .sessions import State, WorkerSession
-from .wire import Form
+
+GAP_SAMPLE = 1 << 16
+"""Parameters of a large model at which the gap is measured."""
 
 
 class VisitForms(NamedTuple):
@@ -46,8 +52,10 @@ class VisitForms(NamedTuple):
         return self.first_reply.bytes, max(form.bytes for form in self.push)
 
 
-def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype) -> VisitForms:
-    """The forms of the messages of ``method`` for a model of these ``fragments``.
+def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype, weights: Sequence[str] = ()) -> VisitForms:
+    """The forms of the messages of ``method`` for a model of these ``fragments``, whose vector has ``dtype``.
+
+    ``weights`` are the dtypes of its tensors. If all are bfloat16, so are the vectors on the wire.
 
     Raises ``ValueError`` if a message, or a state of the server, contains anything else than tensors.
     """
@@ -61,7 +69,7 @@ def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype) -> Vis
     def scaled(message: Message, size: int) -> Form:
         """The form of ``message`` if its vectors had ``size`` elements."""
         sizes = [torch.empty(size if t.dim() else (), dtype=t.dtype, device="meta") for t in leaves(message)]
-        return Form(rebuild(message, sizes))
+        return Form(rebuild(message, sizes), narrow=set(weights) == {str(torch.bfloat16)})
 
     sizes = fragments.sizes
     pushes = [scaled(push, method.packed(size)) for size in sizes]
@@ -69,10 +77,7 @@ def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype) -> Vis
 
 
 class ServerMachine(HostMachine):
-    """The host of a method with a server.
-
-    A driver may set `handler` and `payload_buffer` for faster visits.
-    """
+    """The host of a method with a server."""
 
     kind = ServerMethod
 
@@ -82,9 +87,29 @@ class ServerMachine(HostMachine):
         self.server: ParameterServer | None = None
         self.handler: Callable[[ServerMethod], Handler] = transaction
         """Makes the function that serves messages, from the run's method: see `ParameterServer.handler`."""
-        self.payload_buffer: Callable[[Link, int], Tensor | None] = lambda link, length: None
-        """Returns memory into which the next payload for a connection may be written, which saves a copy, or None."""
-        self._visitor = -1  # the worker whose message the handler serves
+        self._replies: list[Message] = []  # that follow from the visit of this event
+
+    @property
+    def _vector_device(self) -> torch.device | None:
+        """Where the vectors of the states are; None: in main memory, and in blocks if they are large."""
+        return None if self.device.type == "cpu" else self.device
+
+    @property
+    def state_bytes(self) -> int:
+        return 0 if self.server is None else sum(t.nbytes for t in leaves((self.server.state, self.server.own)))
+
+    @property
+    def staging_bytes(self) -> int:
+        """Bytes of messages and replies that may be under way at once: two that have the whole model, or as many
+        fragments as make one model."""
+        method = self.admission.method
+        return self.model_form.bytes * (1 if isinstance(method, ServerMethod) and method.fragments > 1 else 2)
+
+    def _placed(self, tree: Any) -> Any:
+        """``tree``, with its tensors where the states are."""
+        if self._vector_device is None:
+            return in_blocks(tree)
+        return rebuild(tree, [t.to(self.device) for t in leaves(tree)])
 
     @property
     def running(self) -> bool:
@@ -98,7 +123,7 @@ class ServerMachine(HostMachine):
         method = self.admission.method
         assert isinstance(method, ServerMethod)
         method = method.with_fragments(self.admission.fragments())
-        self.server = ParameterServer.start(method, x.to(self.device), self.handler)
+        self.server = ParameterServer.start(method, self._placed(x), self.handler)
 
     def _new_session(self, link: Link, is_local: bool) -> WorkerSession:
         return WorkerSession(link, is_local, self.now)
@@ -107,21 +132,28 @@ class ServerMachine(HostMachine):
         method, admission = self.admission.method, self.admission
         assert isinstance(method, ServerMethod)
         try:
-            session.forms = forms(method, admission.fragments(), admission.dtype)
+            session.forms = forms(method, admission.fragments(), admission.dtype, hello.description.dtypes)
         except ValueError as error:
             raise Refusal(str(error)) from None
+        if (shards := self.config.shard[1]) > 1 and method.plain and _needs_sums(method):
+            raise Refusal(
+                f"{method!r} needs sums over the whole model, and this server has part {self.config.shard[0]} of "
+                f"{shards}: run one server, with workers of one rank"
+            )
         if self.config.transport != "tcp" and session.is_local:
             model = self.model_form.bytes
             down, up = session.forms.bytes
-            sizes = max(down, model), max(up, model)
+            sizes = min(max(down, model), max_whole()), min(max(up, model), max_whole())
             self._effects.append(ShareMemory(session.link, sizes, 1))
         return {}
 
     def _on_join(self, session: WorkerSession) -> None:
         assert self.server is not None
+        assert session.hello is not None
+        known, session.hello.blocks = session.hello.blocks, []  # the worker has these until it gets its first reply
         session.grant, session.reply_form = None, session.forms.first_reply
         self._send_replies(self.server.elapse(self.seconds))
-        self._send_reply(session, self.server.join(session.worker))
+        self._send_reply(session, self.server.join(session.worker), known)
 
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
         assert self.server is not None
@@ -136,18 +168,16 @@ class ServerMachine(HostMachine):
             raise f.Corrupt(f"worker {session.worker} sends fragment {frame.fragment} of a model of {len(pushes)}")
         return pushes[frame.fragment].bytes
 
-    def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Tensor) -> None:
+    def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Payload) -> None:
         match frame:
             case f.Push():
                 self._on_push(session, frame, payload)
             case f.AskLeases(request):
                 self._send(session, f.LeaseAnswer(self._grant_leases(session, request)))
             case f.AskModel():
-                if session.point is not None:
-                    session.point = session.point.clone()  # it may be in the memory that the answer overwrites
                 self._send(session, f.Model(), self.model_form.pack(self.x()))
             case f.Model():
-                self._on_loaded_weights(session, self.model_form.unpack(payload, self.device))
+                self._on_loaded_weights(session, self.model_form.unpack(payload, self._vector_device))
             case f.Leaving(done):
                 if done:
                     self._on_loop_end(session)
@@ -173,12 +203,12 @@ class ServerMachine(HostMachine):
             for other in list(self.sessions.values()):
                 if other is not session:
                     self._dismiss(other, f"worker {worker} has loaded weights: join again to begin with them", "lost")
-            self._begin_run(x.clone())
+            self._begin_run(x)
         else:
             self._on_leave(session, True)
         self._on_join(session)
 
-    def _on_push(self, session: WorkerSession, push: f.Push, payload: Tensor) -> None:
+    def _on_push(self, session: WorkerSession, push: f.Push, payload: Payload) -> None:
         """Serve a worker's message, record its gradients, and send the replies that are due."""
         server, worker, report = self.server, session.worker, session.take_report()
         assert server is not None
@@ -190,7 +220,7 @@ class ServerMachine(HostMachine):
                 f"worker {worker} sends {push.gradients} gradients from its step {push.step} on; expected: "
                 f"{length or 'some'} from step {step} on"
             )
-        message = session.forms.push[push.fragment].unpack(payload, self.device)
+        message = session.forms.push[push.fragment].unpack(payload, self._vector_device)
         if (fragment := server.method.fragment(message)) != push.fragment:
             raise f.Corrupt(f"worker {worker} announces fragment {push.fragment}, and sends fragment {fragment}")
         session.reply_form = session.forms.reply[fragment]
@@ -201,7 +231,6 @@ class ServerMachine(HostMachine):
         lag = server.lag(worker)
         gap, extra = self._measure(session, message)
         self._send_replies(server.elapse(self.seconds))
-        self._visitor = worker
         try:
             replies = server.visit(worker, message)
         except NotFinite as error:
@@ -210,6 +239,7 @@ class ServerMachine(HostMachine):
         session.visits += 1
         session.lag, session.gap = lag, gap
         first = next(iter(leaves(message)), None)
+        first = sample(first, 64) if isinstance(first, Vector) else first
         report.sent = [0] * (push.gradients - 1) + [payload.numel()]
         self._record_gradients(session, push.step, push.gradients, report, extra, first)
         if push.leases is None:  # the worker leaves, and expects no reply
@@ -217,6 +247,8 @@ class ServerMachine(HostMachine):
         else:
             session.grant, session.state = self._grant_leases(session, push.leases), State.WAITING
         self._send_replies(replies)
+        if server.method.plain:  # until it is computed, a reply refers to several vectors of the state
+            self._replies += replies.values()
 
     @property
     def deadline(self) -> float:
@@ -228,21 +260,22 @@ class ServerMachine(HostMachine):
         return math.inf if self.server is None else self.began + self.server.due
 
     def _after_event(self) -> None:
-        if self.server is not None and self._due <= self.now:
+        server, replies, self._replies = self.server, self._replies, []
+        if server is None:
+            return
+        if self._due <= self.now:
             # `seconds` may be below `due` by a rounding error
-            self._send_replies(self.server.elapse(max(self.seconds, self.server.due)))
+            self._send_replies(server.elapse(max(self.seconds, server.due)))
+        if is_large(self.admission.parameters):
+            waiting = [reply for _, reply in server.waiting.values()]
+            if due := [v for v in vectors((server.state, server.own, waiting, replies)) if v.depth]:
+                self._effects.append(Store(due))
 
     def _send_replies(self, replies: dict[int, Message]) -> None:
         """Send replies, by worker. Those for workers that have just left are dropped."""
         for worker, reply in replies.items():
             if (session := self.sessions.get(worker)) is not None:
                 self._send_reply(session, reply)
-
-    def reply_buffers(self) -> Sequence[Tensor]:
-        """For the `handler`, during a visit: memory for the vectors of the reply, inside its payload; or empty."""
-        session = self.sessions[self._visitor]
-        buffer = self.payload_buffer(session.link, session.reply_form.bytes)
-        return () if buffer is None else [t for t in leaves(session.reply_form.unpack(buffer)) if t.dim()]
 
     def _is_measured(self, session: WorkerSession) -> bool:
         """Whether the next visit is measured: each one for a small model, every tenth for a large one."""
@@ -253,20 +286,22 @@ class ServerMachine(HostMachine):
         assert self.server is not None
         if not self._is_measured(session):
             return math.nan, {}
-        gap = math.nan if session.point is None else self.server.gap(session.point)
+        gap, point = math.nan, session.point
+        if point is not None and is_large(self.admission.parameters):
+            gap = float((sample(self.server.x(), GAP_SAMPLE) - point).double().square().mean().sqrt())
+        elif point is not None:
+            gap = self.server.gap(point)
         return gap, self.server.figures(session.worker, message)
 
-    def _send_reply(self, session: WorkerSession, reply: Message) -> None:
+    def _send_reply(self, session: WorkerSession, reply: Message, known: Sequence[int] = ()) -> None:
+        """``known``: see `Form.pack`."""
         method, server = self.admission.method, self.server
         assert isinstance(method, ServerMethod)
         assert server is not None
-        payload = session.reply_form.pack(reply, self.payload_buffer(session.link, session.reply_form.bytes))
-        if isinstance(method, GradientServer):
-            measured = self._is_measured(session)
-            # taken from the payload, so that the memory of ``reply`` can be freed
-            session.point = (
-                method.params(method.init(session.reply_form.unpack(payload, self.device))) if measured else None
-            )
+        payload, session.point = session.reply_form.pack(reply, known), None
+        if isinstance(method, GradientServer) and self._is_measured(session):
+            point = method.params(method.init(reply))
+            session.point = sample(point, GAP_SAMPLE) if is_large(len(point)) else point
         if type(method).length is ServerMethod.length:
             session.length = method.period // method.fragments
         elif self.config.shard[1] == 1:  # if there are several servers, the first one's reply determines the length
@@ -278,22 +313,32 @@ class ServerMachine(HostMachine):
 
     def content(self) -> Callable[[], dict[str, Any]]:
         assert self.server is not None
-        server = copy(self.server)
-        server.own, server.seconds = dict(server.own), self.seconds
+        copies = [copy(self.server)]
+        copies[0].own, copies[0].seconds = dict(self.server.own), self.seconds
 
         def content() -> dict[str, Any]:
             """The state as if all workers had left: none is joined when the run resumes."""
-            state = [t.cpu() for t in leaves(server.state_without_workers())]
+            server = copies.pop()  # so that only the result keeps the old state alive
+            state = [t.alias() if isinstance(t, Vector) else t.cpu() for t in leaves(server.state_without_workers())]
             return {"version": server.version, "state": state, "members": list(server.own)}
 
         return content
 
     def restore(self, method: ServerMethod, content: dict[str, Any]) -> list[int]:
         structure = method.for_probe(3).init_server(torch.zeros(3, dtype=self.admission.dtype))
-        state = rebuild(structure, [t.to(self.device) for t in content["state"]])
+        # the dtypes differ only if the snapshot has a state in half precision
+        tensors = [t.to(like.dtype) for t, like in zip(content["state"], leaves(structure), strict=True)]
+        state = self._placed(rebuild(structure, tensors))
         method = method.with_fragments(self.admission.fragments())
         self.server = ParameterServer(method, state, content["version"], self.handler)
         return list(content["members"])
+
+
+def _needs_sums(method: ServerMethod) -> bool:
+    """Whether the method's ``serve`` depends on sums over all parameters."""
+    x = torch.ones(2)
+    s, own, reply = method.admit(method.init_server(x))
+    return bool(method.sums(s, own, method.push(method.local(method.init(reply), x))))
 
 
 def _one_parameter(message: Message) -> Message:

@@ -22,6 +22,7 @@ from .digests import Digest, offsets, part_size, parts
 from .events import INFO, Link, Save
 from .model import StateAccount
 from .model_state import ModelState, Vault
+from .parcel import Payload
 from .progress import Transfer
 from .recording import Recording
 from .sessions import Arrival, Session, State
@@ -59,7 +60,7 @@ class StateTransfers(Recording, ABC):
         self._hopeless_at = math.inf  # when newcomers are refused, unless a lender has joined by then
 
     @abstractmethod
-    def _send(self, session: Session, frame: f.Frame, payload: Tensor | None = None) -> None:
+    def _send(self, session: Session, frame: f.Frame, payload: Payload | None = None) -> None:
         """Send a frame."""
 
     @abstractmethod

@@ -1,0 +1,188 @@
+"""Blocks: the parts of a large vector. A block has its numbers, or a formula that computes them from other blocks.
+
+The numbers of a block never change. When a block is computed, it drops its formula, and with it the blocks that it was
+computed from. Their memory serves the next block unless something else still refers to them. So a new state replaces
+the old one in place, and an old state that is still needed, by a snapshot or by a reply under way, stays intact.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+from . import pages
+
+BLOCK = 1 << 18
+"""Elements in a block. Those of a few vectors fit into a processor's cache, and Python's share of the time is small."""
+LARGE = 1 << 20
+"""Elements of the largest model whose vectors are ordinary tensors."""
+CPU = torch.device("cpu")
+
+T = TypeVar("T")
+
+
+class Formula(NamedTuple):
+    """How the numbers of a block follow from those of ``inputs``."""
+
+    compute: Callable[..., Tensor]
+    inputs: tuple[Block, ...]
+
+
+class Block:
+    """``size`` consecutive numbers of a vector. Threads may use a block at the same time."""
+
+    __slots__ = ("__weakref__", "content", "size")
+
+    def __init__(self, content: Tensor | Formula, size: int) -> None:
+        self.content, self.size = content, size
+
+    def store(self) -> Tensor:
+        """The numbers, which the block keeps from now on. [size]"""
+        content = self.content
+        if isinstance(content, Formula):
+            content = self.content = content.compute(*[block.read() for block in content.inputs])
+        return content
+
+    def read(self) -> Tensor:
+        """The numbers, for immediate use. [size]"""
+        return self.store()
+
+    def export(self) -> Tensor:
+        """The numbers in contiguous main memory that will not change. [size]"""
+        values = self.store()
+        return values if values.is_cpu and not is_constant(values) else copied(values)
+
+    def peek(self, seen: dict[Block, Tensor]) -> Tensor:
+        """The numbers, without changing any block. ``seen`` collects those that were computed for it. [size]"""
+        content = self.content
+        if not isinstance(content, Formula):
+            return content
+        if self not in seen:
+            seen[self] = content.compute(*[block.peek(seen) for block in content.inputs])
+        return seen[self]
+
+    def same(self, other: Block) -> bool:
+        """Whether two blocks are one, or have equal formulas. Other blocks may have equal numbers too."""
+        ours, theirs = self.content, other.content
+        if ours is theirs or not (isinstance(ours, Formula) and isinstance(theirs, Formula)):
+            return ours is theirs
+        return ours.compute == theirs.compute and all(map(Block.same, ours.inputs, theirs.inputs))
+
+
+Span = tuple[Block, int, int]
+"""A part of a block: where it starts and stops in the block."""
+
+
+def regrid(spans: Iterable[Span], dtype: torch.dtype) -> list[Block]:
+    """Blocks of `BLOCK` elements, except the last, with the numbers of ``spans``. Blocks that fit are used again."""
+    blocks: list[Block] = []
+    row: list[Span] = []
+    filled = 0
+    for block, start, stop in spans:
+        while start < stop:
+            end = min(stop, start + BLOCK - filled)
+            continues = row and row[-1][0] is block and row[-1][2] == start
+            row.append((block, row.pop()[1] if continues else start, end))
+            filled, start = filled + end - start, end
+            if filled == BLOCK:
+                blocks.append(_joined(row, filled, dtype))
+                row, filled = [], 0
+    return [*blocks, _joined(row, filled, dtype)] if row else blocks
+
+
+def _joined(spans: list[Span], size: int, dtype: torch.dtype) -> Block:
+    if len(spans) == 1 and spans[0][0].size == size:
+        return spans[0][0]
+    ranges = [span[1:] for span in spans]
+
+    def gather(*sources: Tensor) -> Tensor:
+        return concatenated([t[start:stop] for t, (start, stop) in zip(sources, ranges, strict=True)], dtype)
+
+    return Block(Formula(gather, tuple(span[0] for span in spans)), size)
+
+
+def concatenated(parts: Sequence[Tensor], dtype: torch.dtype, device: torch.device = CPU) -> Tensor:
+    """The numbers of ``parts``, which may have any shape, dtype and device, in new memory. [n]"""
+    size = sum(part.numel() for part in parts)
+    out, at = pages.empty(size, dtype) if device == CPU else torch.empty(size, dtype=dtype, device=device), 0
+    for part in parts:
+        target = out[at : at + part.numel()]
+        (target if part.dim() == 1 else target.view(part.shape)).copy_(part)
+        at += part.numel()
+    return out
+
+
+def copied(values: Tensor) -> Tensor:
+    """``values`` [n] in new main memory."""
+    return pages.empty(len(values), values.dtype).copy_(values)
+
+
+def is_constant(values: Tensor) -> bool:
+    """Whether ``values`` [n] are one number that is repeated. They take no memory, and suit every device."""
+    return values.stride() == (0,)
+
+
+class Operation:
+    """An elementwise operation of torch, with its scalar arguments. It is called with one block of each vector.
+
+    It runs on the device of these blocks if they share one, else in main memory. ``args`` have `VECTOR` in the place of
+    each vector. ``function`` accepts ``out`` if ``has_out``. ``dtype`` is that of the result.
+    """
+
+    VECTOR: Any = object()
+
+    def __init__(
+        self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], dtype: torch.dtype, has_out: bool
+    ) -> None:
+        self.function, self.kwargs, self.dtype, self.has_out = function, kwargs, dtype, has_out
+        self.places = [k for k, arg in enumerate(args) if arg is self.VECTOR]
+        self.args = {CPU: list(args)}
+        self.key = function, kwargs, [(arg.dtype, arg.item()) if isinstance(arg, Tensor) else arg for arg in args]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Operation) and self.key == other.key
+
+    def __call__(self, *vectors: Tensor) -> Tensor:
+        size, devices = len(vectors[0]), {t.device for t in vectors if not is_constant(t)}
+        if not devices:
+            return self._run(CPU, [t[:1] for t in vectors]).expand(size)
+        device = devices.pop() if len(devices) == 1 else CPU
+        if device != CPU:
+            return self._run(device, [t[:1].to(device).expand(size) if t.is_cpu else t for t in vectors])
+        out = {"out": pages.empty(size, self.dtype)} if self.has_out else {}
+        return self._run(CPU, [t if t.is_cpu else copied(t) for t in vectors], **out)
+
+    def _run(self, device: torch.device, vectors: Sequence[Tensor], **out: Tensor) -> Tensor:
+        if device not in self.args:  # which may have no float64; the operation would round its scalars in any case
+            wide = torch.promote_types(vectors[0].dtype, torch.promote_types(self.dtype, torch.float32))
+            self.args[device] = [
+                (arg.to(wide) if arg.is_floating_point() else arg).to(device) if isinstance(arg, Tensor) else arg
+                for arg in self.args[CPU]
+            ]
+        args = self.args[device].copy()
+        for place, vector in zip(self.places, vectors, strict=True):
+            args[place] = vector
+        result: Tensor = self.function(*args, **self.kwargs, **out)
+        return result
+
+
+class _Pulse(threading.local):
+    """What a thread does between two blocks. A runtime sets it, to send data and heartbeats during long work."""
+
+    def __init__(self) -> None:
+        self.beat: Callable[[], None] = lambda: None
+
+
+pulse = _Pulse()
+
+
+def paced(items: Iterable[T]) -> Iterator[T]:
+    """``items``, each of which stands for the work on one block, with a `pulse` after each."""
+    for item in items:
+        yield item
+        del item
+        pulse.beat()

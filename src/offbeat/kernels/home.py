@@ -1,0 +1,200 @@
+"""`Home`: tensors that belong to a script, such as its parameters, as one `Vector` that takes no memory of its own.
+
+The script may change its tensors, and a vector must not change. So a vector is only lent. Before the tensors change,
+the loan is recalled: those of its blocks that anything still refers to are copied. Usually these are none.
+"""
+
+from __future__ import annotations
+
+import weakref
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from . import blocks as b
+from .blocks import Block, Formula, paced
+from .vector import Vector, settle, settling
+
+
+class LentBlock(Block):
+    """Block ``index`` of a home. It reads the home's tensors each time, until it is stored."""
+
+    __slots__ = ("home", "index")
+
+    def __init__(self, home: Home, index: int) -> None:
+        super().__init__(Formula(partial(home.read, index), ()), min(b.BLOCK, home.size - index * b.BLOCK))
+        self.home, self.index = home, index
+
+    def store(self) -> Tensor:
+        self.content = values = self.export()
+        return values
+
+    def read(self) -> Tensor:
+        return self.peek({})
+
+    def export(self) -> Tensor:
+        content = self.content
+        return content if isinstance(content, Tensor) else self.home.read(self.index, copy=True)
+
+    def is_at(self, home: Home, index: int) -> bool:
+        """Whether the block's numbers are those that ``home`` has in its block ``index``."""
+        return self.home is home and self.index == index and isinstance(self.content, Formula)
+
+
+class Loan:
+    """The blocks of one vector of a home. They are made at their first use, so that an unused loan costs nothing."""
+
+    def __init__(self, home: Home, vector: Vector) -> None:
+        self.home, self.vector = home, weakref.ref(vector)
+        self.blocks: list[weakref.ref[LentBlock]] = []
+
+    def __call__(self) -> list[Block]:
+        blocks = [LentBlock(self.home, k) for k in range(self.home.block_count)]
+        self.blocks = [weakref.ref(block) for block in blocks]
+        return list(blocks)
+
+    def is_unused(self) -> bool:
+        """Whether the vector exists, and nothing has asked for its blocks."""
+        vector = self.vector()
+        return vector is not None and vector.source is self
+
+    def recall(self, index: int) -> None:
+        """Copy a block out of the home, if anything refers to it."""
+        if self.is_unused() and (vector := self.vector()) is not None:
+            vector.rebind(self())
+        if self.blocks and (block := self.blocks[index]()) is not None:
+            block.store()
+
+
+class Home:
+    """The vector of ``dtype`` that consists of tensors with ``sizes`` elements, each row-major.
+
+    ``tensor`` returns the one with an index. Tensors may have any floating-point dtype, strides and device.
+    """
+
+    def __init__(self, tensor: Callable[[int], Tensor], sizes: Sequence[int], dtype: torch.dtype) -> None:
+        self.tensor, self.dtype = tensor, dtype
+        self.starts = [0, *accumulate(sizes)]
+        self.size = self.starts[-1]
+        self.loans: list[Loan] = []
+        self.resident: Loan | None = None
+        """The loan of the vector that has moved in. That vector changes with the tensors."""
+
+    @property
+    def block_count(self) -> int:
+        return -(-self.size // b.BLOCK)
+
+    def lend(self) -> Vector:
+        """The present numbers of the tensors. The vector is valid until they change without a `recall` or `write`."""
+        vector = Vector([], self.size, self.dtype)
+        self._lend_to(vector)
+        return vector
+
+    def has_lent(self, x: Tensor) -> bool:
+        """Whether ``x`` is a vector of this home that nothing has used."""
+        return isinstance(x, Vector) and any(x.source is loan for loan in self.loans)
+
+    def holds(self, x: Tensor) -> bool:
+        """Whether ``x`` is the vector that has moved in."""
+        return self.resident is not None and self.resident.vector() is x
+
+    def recall(self) -> None:
+        """End all loans, so that the tensors may change."""
+        loans, self.loans, self.resident = self.loans, [], None
+        for loan in loans:
+            if loan.blocks or loan.is_unused():
+                for k in paced(range(self.block_count)):
+                    loan.recall(k)
+
+    def abandon(self) -> None:
+        """End all loans without a copy: their vectors will not be read after the tensors change."""
+        self.loans, self.resident = [], None
+
+    def write(self, x: Vector, state: Any = (), move: bool = False) -> None:
+        """Write ``x`` into the tensors, and end all loans. The vectors of ``state`` are settled on the way.
+
+        With ``move``, ``x`` gives up its blocks, and is from now on whatever the tensors hold. ``state`` must then not
+        contain it.
+        """
+        is_there, loans, self.loans, self.resident = self.has_lent(x), self.loans, [], None
+        others = [loan for loan in loans if loan.blocks or (loan.is_unused() and loan is not x.source)]
+        if move and is_there and not others:  # as after each step between exchanges
+            self.resident = self._lend_to(x)
+            settle(state)
+            return
+        blocks: list[Any] = list(x.blocks)
+        if move:
+            self.resident = self._lend_to(x)
+        steps = settling(state)
+        for k in paced(range(len(blocks))):
+            is_there = isinstance(blocks[k], LentBlock) and blocks[k].is_at(self, k)
+            next(steps, None)
+            values = None if is_there else blocks[k].read() if move else blocks[k].peek({})
+            blocks[k] = None
+            for loan in loans:
+                loan.recall(k)
+            if values is not None:
+                self.put(k, values)
+        for _ in paced(steps):
+            pass
+
+    def replace(self, index: int, values: Tensor) -> None:
+        """Overwrite one block. The vector that has moved in changes with it, and other loans keep their numbers."""
+        for loan in self.loans:
+            if loan is not self.resident:
+                loan.recall(index)
+        self.put(index, values)
+
+    def read(self, index: int, copy: bool = False) -> Tensor:
+        """The numbers of a block: on the device of their tensors, and perhaps in their memory; a ``copy`` is in main
+        memory."""
+        parts = list(self._parts(index))
+        if not copy and len(parts) == 1 and parts[0].dim() == 1 and parts[0].dtype == self.dtype:
+            return parts[0]
+        return b.concatenated(parts, self.dtype, b.CPU if copy else parts[0].device)
+
+    def put(self, index: int, values: Tensor) -> None:
+        """Overwrite one block, without regard to loans."""
+        at = 0
+        for part in self._parts(index):
+            source = values[at : at + part.numel()]
+            part.copy_(source if part.dim() == 1 else source.reshape(part.shape))
+            at += part.numel()
+
+    def _lend_to(self, vector: Vector) -> Loan:
+        loan = Loan(self, vector)
+        vector.rebind(loan)
+        self.loans.append(loan)
+        return loan
+
+    def _parts(self, index: int) -> Iterator[Tensor]:
+        """The views of tensors that make up a block, in order."""
+        start, stop = index * b.BLOCK, min((index + 1) * b.BLOCK, self.size)
+        k = bisect_right(self.starts, start) - 1
+        while start < stop:
+            first, end = self.starts[k], min(stop, self.starts[k + 1])
+            if start < end:
+                yield from _views(self.tensor(k), start - first, end - first)
+            start, k = end, k + 1
+
+
+def _views(t: Tensor, start: int, stop: int) -> Iterator[Tensor]:
+    """Views of ``t`` with its elements from ``start`` to ``stop`` in row-major order, whatever its strides."""
+    if t.dim() <= 1 or t.is_contiguous():
+        yield (t if t.dim() == 1 else t.view(-1))[start:stop]
+        return
+    row = t.numel() // len(t)
+    while start < stop:
+        k, offset = divmod(start, row)
+        if offset or stop - start < row:
+            count = min(row - offset, stop - start)
+            yield from _views(t[k], offset, offset + count)
+        else:
+            count = (stop - start) // row * row
+            yield t[k : k + count // row]
+        start += count

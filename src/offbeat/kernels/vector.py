@@ -1,0 +1,378 @@
+"""`Vector`: a tensor [d] that consists of blocks, and is computed only when it is needed, one block at a time.
+
+A handler gets vectors, and cannot tell them from other tensors. Its elementwise operations, slices and concatenations
+are recorded, and take no memory. The engine then computes all results together (`settle`), block after block, with the
+operations that the handler has named. So they have the bits that ordinary tensors would give. Sums are taken block by
+block. For any other operation a vector is copied into an ordinary tensor first.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import reduce
+from itertools import accumulate, pairwise
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from ..core.tree import leaves, rebuild
+from . import blocks as b
+from .blocks import CPU, Block, Formula, Operation, Span, is_constant, paced
+
+aten: Any = torch.ops.aten
+MAX_DEPTH = 100
+"""Operations in a row after which a vector is computed without being asked for, as each costs Python stack frames."""
+
+
+class Vector(Tensor):
+    """A tensor [size] in blocks. Its device is the CPU, wherever its blocks are.
+
+    ``source`` is the list of its blocks, each of `BLOCK` elements except the last, or a function that returns them.
+    """
+
+    source: list[Block] | Callable[[], list[Block]]
+    depth: int
+    """The most operations between a block and stored ones; 0: all blocks are stored."""
+    _spans: list[Span] | None  # of a slice or a concatenation, until its blocks are needed
+    _whole: tuple[weakref.ref[Vector], int] | None  # of a slice: the vector that it is a view of, and its start there
+    _memory: Tensor | None  # an ordinary tensor that has replaced the blocks, so that it can be viewed and changed
+
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    def __new__(
+        cls, source: list[Block] | Callable[[], list[Block]], size: int, dtype: torch.dtype, depth: int = 1
+    ) -> Vector:
+        self: Vector = Tensor._make_wrapper_subclass(cls, (size,), dtype=dtype, device=CPU)
+        self.source, self.depth = source, depth
+        self._spans = self._whole = self._memory = None
+        return self
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        pass
+
+    @classmethod
+    def of(cls, t: Tensor) -> Vector:
+        """``t`` [d] as a vector, without a copy. ``t`` must not be changed afterwards."""
+        if isinstance(t, Vector):
+            return t
+        return cls.stored(torch.split(t.detach(), b.BLOCK) if len(t) else (), t.dtype)
+
+    @classmethod
+    def stored(cls, parts: Iterable[Tensor], dtype: torch.dtype) -> Vector:
+        """The vector whose blocks have the numbers ``parts``."""
+        blocks = [Block(part, len(part)) for part in parts]
+        return cls(blocks, sum(block.size for block in blocks), dtype, depth=0)
+
+    @classmethod
+    def full(cls, size: int, value: float, dtype: torch.dtype) -> Vector:
+        """A vector of equal numbers, which takes no memory."""
+        number, (whole, rest) = torch.full((1,), value, dtype=dtype, device=CPU), divmod(size, b.BLOCK)
+        blocks = [Block(number.expand(b.BLOCK), b.BLOCK)] * whole + [Block(number.expand(rest), rest)] * bool(rest)
+        return cls(blocks, size, dtype, depth=0)
+
+    @classmethod
+    def _of_spans(cls, spans: list[Span], dtype: torch.dtype, depth: int) -> Vector:
+        vector = cls(lambda: b.regrid(spans, dtype), sum(stop - start for _, start, stop in spans), dtype, depth + 1)
+        vector._spans = spans
+        return vector
+
+    @property
+    def blocks(self) -> list[Block]:
+        """The blocks of the vector's present value."""
+        if (memory := self._viewed()) is not None:
+            return _copy_of(memory).blocks
+        if callable(self.source):
+            self.source, self._spans = self.source(), None
+        return self.source
+
+    def rebind(self, source: list[Block] | Callable[[], list[Block]], depth: int = 1) -> None:
+        """Replace the blocks by others."""
+        self.source, self.depth = source, depth
+        self._spans = self._whole = self._memory = None
+
+    def alias(self) -> Vector:
+        """Another vector with the same blocks."""
+        return Vector(list(self.blocks), len(self), self.dtype, self.depth)
+
+    # Views are made here, because those of torch would keep all blocks of their base alive.
+
+    def __getitem__(self, index: Any) -> Tensor:
+        if isinstance(index, int) and -len(self) <= index < len(self) and self._viewed() is None:
+            k, offset = divmod(index % len(self), b.BLOCK)
+            return self.blocks[k].peek({})[offset].to(CPU, copy=True)
+        if not isinstance(index, slice) or index.step not in (None, 1) or self._viewed() is not None:
+            return super().__getitem__(index)
+        start, stop, _ = index.indices(len(self))
+        blocks, size = self.blocks, b.BLOCK
+        within = range(start // size, -(-stop // size)) if start < stop else ()
+        spans = [(blocks[k], max(start - k * size, 0), min(stop - k * size, blocks[k].size)) for k in within]
+        part = Vector._of_spans(spans, self.dtype, self.depth)
+        whole, offset = self._whole if self._whole and self._whole[0]() is not None else (weakref.ref(self), 0)
+        part._whole = whole, offset + start
+        return part
+
+    def split(self, split_size: Any, dim: int = 0) -> Any:
+        size = len(self)
+        edges = [*range(0, size, split_size), size] if isinstance(split_size, int) else [0, *accumulate(split_size)]
+        if edges[-1] != size or not size:
+            return super().split(split_size, dim)  # type: ignore[no-untyped-call]
+        return tuple(self[start:stop] for start, stop in pairwise(edges))
+
+    def detach(self) -> Tensor:
+        return self
+
+    def tolist(self) -> list[Any]:
+        return dense(self).tolist()
+
+    def __repr__(self, **options: Any) -> str:  # type: ignore[override]
+        return f"<vector of {len(self):,} numbers of {self.dtype}>"
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return dense(self).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+    def _viewed(self) -> Tensor | None:
+        """The ordinary tensor that has replaced the blocks of this vector, or of the one that it is a view of."""
+        whole = self._whole and self._whole[0]()
+        if self._memory is None and whole is not None and self._whole and whole._memory is not None:
+            self._memory = whole._memory[self._whole[1] : self._whole[1] + len(self)]
+        return self._memory
+
+    def _pin(self) -> Tensor:
+        """Replace the blocks by an ordinary tensor, and return it."""
+        whole = self._whole and self._whole[0]()
+        if whole is not None and self._viewed() is None:
+            whole._pin()
+        if (memory := self._viewed()) is None:
+            memory = self._memory = dense(self)
+            self.source, self.depth = [], 1
+        return memory
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        kwargs, schema = kwargs or {}, func._schema
+        by_blocks = _BY_BLOCKS.get(func) or (_elementwise if torch.Tag.pointwise in func.tags else None)
+        if by_blocks is not None and (result := by_blocks(func, *args, **kwargs)) is not NotImplemented:
+            return result
+        values = {argument.name: value for argument, value in zip(schema.arguments, args, strict=False)} | kwargs
+        for argument in schema.arguments:
+            if argument.alias_info is not None:  # the operation changes it, or returns a view of it
+                tree_map_only(Vector, Vector._pin, values.get(argument.name))
+        ordinary = tree_map_only(Vector, lambda v: dense(v) if v._viewed() is None else v._viewed(), (args, kwargs))
+        return func(*ordinary[0], **ordinary[1])
+
+
+# what an engine does with vectors
+
+
+def is_large(size: int) -> bool:
+    """Whether vectors of ``size`` elements are to be kept in blocks."""
+    return size > b.LARGE
+
+
+def vectors(tree: Any) -> list[Vector]:
+    """The tensors of a tree that are in blocks."""
+    return [t for t in leaves(tree) if isinstance(t, Vector)]
+
+
+def in_blocks(tree: Any) -> Any:
+    """``tree`` with its large vectors in blocks, without a copy."""
+    return rebuild(tree, [Vector.of(t) if t.dim() == 1 and is_large(len(t)) else t for t in leaves(tree)])
+
+
+def dense(t: Tensor, device: torch.device = CPU) -> Tensor:
+    """``t`` as an ordinary tensor on ``device``. A vector is computed into new memory, and stays as it is."""
+    if not isinstance(t, Vector):
+        return t.to(device)
+    out: Tensor = _copy(aten.copy_.default, torch.empty(len(t), dtype=t.dtype, device=device), t)
+    return out
+
+
+def settle(tree: Any) -> None:
+    """Compute the vectors of a tree, so that they no longer refer to what they follow from."""
+    for _ in paced(settling(tree)):
+        pass
+
+
+def settling(tree: Any) -> Iterator[None]:
+    """`settle` in steps: each stores the next block of all vectors."""
+    due = [vector for vector in vectors(tree) if vector.depth]
+    for vector in due:
+        if (memory := vector._viewed()) is not None:
+            vector.rebind(Vector.of(memory).blocks)
+    columns = [vector.blocks for vector in due]
+    for k in range(max(map(len, columns), default=0)):
+        for blocks in columns:
+            if k < len(blocks):
+                blocks[k].store()
+        yield
+    for vector, blocks in zip(due, columns, strict=True):
+        vector.rebind(blocks, depth=0)
+
+
+def peeked(*parts: Vector) -> Iterator[list[Tensor]]:
+    """The numbers of the first block of all ``parts``, then of the second, and so on. Nothing is kept."""
+    columns = [part.blocks for part in parts]
+    for k in paced(range(max(map(len, columns), default=0))):
+        seen: dict[Block, Tensor] = {}
+        yield [blocks[k].peek(seen) for blocks in columns if k < len(blocks)]
+
+
+def sample(t: Tensor, count: int) -> Tensor:
+    """Elements of ``t`` [d] at fixed places: all if there are at most ``count``, else about so many, spread evenly."""
+    if len(t) <= count:
+        return dense(t)
+    blocks = Vector.of(t).blocks
+    chosen = blocks[:: math.ceil(len(blocks) / 16)]  # each has to be computed as a whole
+    stride = math.ceil(sum(block.size for block in chosen) / count)
+    return torch.cat([block.peek({})[::stride].to(CPU, copy=True) for block in chosen])
+
+
+# operations by blocks; each returns NotImplemented for arguments that it does not handle
+
+_functions: dict[Any, tuple[Any, bool]] = {}  # for each operation: what to call, and whether that accepts ``out``
+
+
+def _elementwise(func: Any, *args: Any, **kwargs: Any) -> Any:
+    operands = [arg for arg in args if isinstance(arg, Tensor) and arg.dim()]
+    if func._schema.is_mutable or len(func._schema.returns) != 1:
+        return NotImplemented
+    if not _alike(operands) or any(isinstance(value, Tensor) for value in kwargs.values()):
+        return NotImplemented
+    scalars = [_scalar(arg) for arg in args]
+    nothing = [
+        torch.empty(0, dtype=arg.dtype, device=CPU) if scalar is Operation.VECTOR else scalar
+        for arg, scalar in zip(args, scalars, strict=True)
+    ]
+    like = func(*nothing, **kwargs)
+    if func not in _functions:
+        try:
+            function = getattr(torch, func.overloadpacket.__name__)
+            function(*nothing, **kwargs, out=like)
+            _functions[func] = function, True
+        except (AttributeError, TypeError):
+            _functions[func] = func, False
+    function, has_out = _functions[func]
+    return _recorded(Operation(function, scalars, kwargs, like.dtype, has_out), operands)
+
+
+def _scalar(arg: Any) -> Any:
+    """An argument as an `Operation` keeps it. A tensor is copied, because the handler may still change it."""
+    if not isinstance(arg, Tensor):
+        return arg
+    return Operation.VECTOR if arg.dim() else arg.to(CPU, copy=True)
+
+
+def _recorded(operation: Operation, operands: Sequence[Tensor]) -> Vector:
+    inputs = [_operand(t) for t in operands]
+    blocks = [Block(Formula(operation, row), row[0].size) for row in zip(*(v.blocks for v in inputs), strict=True)]
+    vector = Vector(blocks, len(inputs[0]), operation.dtype, 1 + max(v.depth for v in inputs))
+    if vector.depth > MAX_DEPTH:
+        settle(vector)
+    return vector
+
+
+def _alike(operands: Sequence[Tensor]) -> bool:
+    return all(t.dim() == 1 and len(t) == len(operands[0]) for t in operands)
+
+
+def _operand(t: Tensor) -> Vector:
+    return t if isinstance(t, Vector) else _copy_of(t)
+
+
+def _copy_of(t: Tensor) -> Vector:
+    """A vector with the present numbers of an ordinary tensor, which its owner may still change."""
+    if not len(t) or is_constant(t):
+        return Vector.full(len(t), t[0].item() if len(t) else 0, t.dtype)
+    return Vector.stored(map(b.copied, paced(torch.split(t.detach(), b.BLOCK))), t.dtype)
+
+
+def _to(func: Any, vector: Vector, dtype: Any = None, device: Any = None, **options: Any) -> Any:
+    dtype = dtype or vector.dtype
+    if device not in (None, CPU):
+        return dense(vector.to(dtype), device)
+    if dtype == vector.dtype:
+        return vector.alias()
+    return _recorded(Operation(_cast, (Operation.VECTOR, dtype), {}, dtype, True), [vector])
+
+
+def _cast(values: Tensor, dtype: torch.dtype, out: Tensor | None = None) -> Tensor:
+    return values.to(dtype) if out is None else out.copy_(values)
+
+
+def _filled(func: Any, vector: Vector, *value: float, dtype: Any = None, device: Any = None, **options: Any) -> Any:
+    number = value[0] if value else int(func is aten.ones_like.default)
+    return Vector.full(len(vector), number, dtype or vector.dtype).to(device or CPU)
+
+
+def _new(func: Any, vector: Vector, *args: Any, **options: Any) -> Any:
+    return func(torch.empty(0, dtype=vector.dtype, device=CPU), *args, **options)
+
+
+def _cat(func: Any, parts: Sequence[Tensor], dim: int = 0) -> Any:
+    if any(part.dim() != 1 or part.dtype != parts[0].dtype for part in parts):
+        return NotImplemented
+    inputs, spans = [_operand(part) for part in parts], list[Span]()
+    for part in inputs:
+        unaligned = part._spans if part._viewed() is None else None
+        spans += unaligned or [(block, 0, block.size) for block in part.blocks]
+    return Vector._of_spans(spans, parts[0].dtype, max(part.depth for part in inputs))
+
+
+def _copy(func: Any, target: Tensor, source: Tensor, non_blocking: bool = False) -> Any:
+    if isinstance(target, Vector) or not isinstance(source, Vector) or target.shape != source.shape:
+        return NotImplemented
+    for k, (values,) in enumerate(peeked(source)):
+        target[k * b.BLOCK : (k + 1) * b.BLOCK].copy_(values)
+    return target
+
+
+def _equal(func: Any, first: Tensor, second: Tensor) -> Any:
+    if first.shape != second.shape:
+        return False
+    for ours, theirs in paced(zip(Vector.of(first).blocks, Vector.of(second).blocks, strict=True)):
+        if not ours.same(theirs) and not torch.equal(ours.peek({}).cpu(), theirs.peek({}).cpu()):
+            return False
+    return True
+
+
+def _reduction(combine: Callable[[Tensor, Tensor], Tensor]) -> Callable[..., Any]:
+    """An operation on all elements, whose results for two blocks can be ``combine``d."""
+
+    def by_blocks(func: Any, *operands: Tensor, **options: Any) -> Any:
+        if not _alike(operands) or not len(operands[0]):
+            return NotImplemented
+        rows = peeked(*map(Vector.of, operands))
+        return reduce(combine, (func(*_on_one_device(row), **options).cpu() for row in rows))
+
+    return by_blocks
+
+
+def _on_one_device(row: list[Tensor]) -> list[Tensor]:
+    return row if len({t.device for t in row}) == 1 else [t.cpu() for t in row]
+
+
+def _mean(func: Any, vector: Vector, **options: Any) -> Any:
+    return vector.sum(**options) / len(vector) if len(vector) > b.BLOCK else NotImplemented
+
+
+_BY_BLOCKS: dict[Any, Callable[..., Any]] = {
+    aten._to_copy.default: _to,
+    aten.clone.default: _to,
+    aten.cat.default: _cat,
+    aten.copy_.default: _copy,
+    aten.equal.default: _equal,
+    aten.mean.default: _mean,
+    aten.sum.default: _reduction(operator.add),
+    aten.dot.default: _reduction(operator.add),
+    aten.all.default: _reduction(operator.and_),
+    aten.any.default: _reduction(operator.or_),
+    aten.max.default: _reduction(torch.maximum),
+    aten.min.default: _reduction(torch.minimum),
+    **dict.fromkeys([aten.zeros_like.default, aten.ones_like.default, aten.full_like.default], _filled),
+    **dict.fromkeys([aten.new_zeros.default, aten.new_ones.default, aten.new_full.default], _new),
+}

@@ -1,0 +1,181 @@
+"""`Form`: how a message becomes a payload, and a payload a message."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import accumulate
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ...core.method import Message
+from ...core.tree import leaves, rebuild
+from ...kernels import blocks
+from ...kernels.blocks import CPU, Block, Formula
+from ...kernels.vector import Vector, dense
+from .frames import Corrupt
+from .parcel import Chunk, Parcel, Payload, as_bytes, max_whole
+
+
+class Part(NamedTuple):
+    """A tensor of a message."""
+
+    begin: int  # the offset of its first byte in a payload that is sent as a whole, a multiple of 8
+    end: int  # the offset after its last byte
+    dtype: torch.dtype
+    sent_as: torch.dtype
+    shape: torch.Size
+
+    @property
+    def is_vector(self) -> bool:
+        return len(self.shape) == 1
+
+    def chunk_sizes(self) -> Iterator[int]:
+        """The number of elements in each of its chunks."""
+        size = self.shape.numel()
+        return (min(blocks.BLOCK, size - start) for start in range(0, size, blocks.BLOCK))
+
+
+@dataclass(frozen=True)
+class Form:
+    """The structure, shapes and dtypes that all messages of one kind have. Large ones are sent as a `Parcel`."""
+
+    like: Message  # with tensors on the meta device
+    narrow: bool = False
+    """Whether vectors of float32 travel as bfloat16."""
+
+    @classmethod
+    def of(cls, message: Message) -> Form:
+        """The form of ``message``."""
+        return cls(rebuild(message, [torch.empty(t.shape, dtype=t.dtype, device="meta") for t in leaves(message)]))
+
+    @cached_property
+    def parts(self) -> list[Part]:
+        """Its tensors, in order."""
+        tensors = leaves(self.like)
+        dtypes = [torch.bfloat16 if self.narrow and t.dim() and t.dtype is torch.float32 else t.dtype for t in tensors]
+        lengths = [t.numel() * dtype.itemsize for t, dtype in zip(tensors, dtypes, strict=True)]
+        rows = zip(accumulate(map(rounded_up, lengths), initial=0), lengths, tensors, dtypes, strict=False)
+        return [Part(begin, begin + length, t.dtype, dtype, t.shape) for begin, length, t, dtype in rows]
+
+    @cached_property
+    def is_large(self) -> bool:
+        """Whether messages are sent in chunks."""
+        return sum(t.nbytes for t in leaves(self.like)) > max_whole()
+
+    @cached_property
+    def bytes(self) -> int:
+        """Bytes of a payload. In one that is sent as a whole, each tensor begins at a multiple of 8."""
+        lengths = [part.end - part.begin for part in self.parts]
+        return sum(lengths if self.is_large else map(rounded_up, lengths))
+
+    def pack(self, message: Message, known: Sequence[int] = (), reusable: bool = False) -> Payload:
+        """The payload of ``message``, in whose memory it may be. Raises `Corrupt` for a message of another form.
+
+        ``known`` are the `digests` of a model that the receiver has: equal blocks of the message's first vector are
+        left out. For ``reusable`` see `Parcel`.
+        """
+        tensors = leaves(message)
+        self.check(tensors)
+        if self.is_large:
+            chunks, offered = list[Block](), dict[int, int]()
+            for t, part in zip(tensors, self.parts, strict=True):
+                if part.is_vector and known:
+                    offered, known = dict(enumerate(known[: len(list(part.chunk_sizes()))], len(chunks))), ()
+                chunks += Vector.of(Vector.of(t if part.is_vector else t.reshape(-1)).to(part.sent_as)).blocks
+            return Parcel(chunks, self.bytes, offered, reusable)
+        first = tensors[0] if len(tensors) == 1 else None
+        if type(first) is Tensor and first.nbytes == self.bytes and first.is_cpu and not self.narrow:
+            return as_bytes(first if first.dim() == 1 else first.reshape(-1))
+        out = torch.zeros(self.bytes, dtype=torch.uint8)
+        for t, target in zip(tensors, self._views(out), strict=True):
+            target.copy_(t.detach() if t.requires_grad else t)
+        return out
+
+    def unpack(self, data: Payload, device: torch.device | None = CPU, own: Tensor | None = None) -> Message:
+        """The message in ``data``, in its memory if possible. Raises `Corrupt` if the chunks do not fit this form.
+
+        With a ``device`` all tensors are ordinary ones there. With None, large vectors stay in blocks. ``own`` [d] has
+        the blocks that the sender has left out.
+        """
+        if isinstance(data, Parcel) != self.is_large:
+            raise Corrupt(f"a payload of {data.numel():,} bytes that {'is not' if self.is_large else 'is'} in chunks")
+        if isinstance(data, Parcel):
+            chunks, tensors = data.take(), []
+            for part in self.parts:
+                vector = _vector(part, chunks, own)
+                own = None if part.is_vector else own
+                in_blocks = device is None and part.is_vector and len(vector) > blocks.BLOCK
+                tensors.append(vector if in_blocks else dense(vector, device or CPU).view(part.shape))
+            if next(chunks, None) is not None:
+                raise Corrupt("a payload with more chunks than are due")
+        else:
+            tensors = self._views(data if device is None or device == CPU else data.to(device))
+            if self.narrow:
+                tensors = [t.to(part.dtype) for t, part in zip(tensors, self.parts, strict=True)]
+        return tensors[0] if isinstance(self.like, Tensor) else rebuild(self.like, tensors)
+
+    def sink(self, put: Callable[[int, Tensor], None]) -> Callable[[int, Tensor], None]:
+        """For a message of one vector: a function that checks each chunk, and passes its numbers on to ``put``."""
+        (part,) = self.parts
+        sizes = list(part.chunk_sizes())
+
+        def receive(index: int, chunk: Tensor) -> None:
+            _require_size(chunk, sizes[index] if index < len(sizes) else 0, part)
+            put(index, chunk.view(part.sent_as))
+
+        return receive
+
+    def _views(self, data: Tensor) -> list[Tensor]:
+        """The tensors in ``data``, as views. This uses as few tensor operations as possible, because each one may have
+        to wait for another thread."""
+        views = []
+        for begin, end, _, dtype, shape in self.parts:
+            part = (data if end - begin == data.numel() else data[begin:end]).view(dtype)
+            views.append(part if part.shape == shape else part.view(shape))
+        return views
+
+    def check(self, tensors: list[Tensor]) -> None:
+        """Raise `Corrupt` unless the tensors have the shapes and dtypes of this form."""
+        for t, (_, _, dtype, _, shape) in zip(tensors, self.parts, strict=False):
+            if t.shape != shape or t.dtype != dtype:
+                raise Corrupt(f"a tensor {tuple(t.shape)} {t.dtype} where {tuple(shape)} {dtype} is due")
+        if len(tensors) != len(self.parts):
+            raise Corrupt(f"{len(tensors)} tensors where {len(self.parts)} are due")
+
+
+def _vector(part: Part, chunks: Iterator[Chunk], own: Tensor | None) -> Vector:
+    """The elements of ``part``, from the next ``chunks``."""
+    result: list[Block] = []
+    own_blocks: list[Block] = []
+    for k, size in enumerate(part.chunk_sizes()):
+        chunk = next(chunks, 0)
+        _require_size(chunk, size, part)
+        if isinstance(chunk, Tensor):
+            block = Block(chunk.view(part.sent_as), size)
+            widen = partial(_widened, dtype=part.dtype)
+            result.append(block if part.sent_as is part.dtype else Block(Formula(widen, (block,)), size))
+        elif own is None or own.shape != part.shape:
+            raise Corrupt("a payload that leaves out a chunk which its receiver does not have")
+        else:
+            own_blocks = own_blocks or Vector.of(own.to(part.dtype)).blocks
+            result.append(own_blocks[k])
+    return Vector(result, part.shape.numel(), part.dtype)
+
+
+def _widened(values: Tensor, dtype: torch.dtype) -> Tensor:
+    return blocks.concatenated([values], dtype)
+
+
+def _require_size(chunk: Chunk, size: int, part: Part) -> None:
+    length, due = chunk if isinstance(chunk, int) else chunk.numel(), size * part.sent_as.itemsize
+    if length != due:
+        raise Corrupt(f"a chunk of {length:,} bytes where {due:,} are due")
+
+
+def rounded_up(length: int) -> int:
+    """``length`` bytes, rounded up to a multiple of 8."""
+    return -(-length // 8) * 8

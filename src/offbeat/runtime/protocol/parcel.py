@@ -1,0 +1,81 @@
+"""`Parcel`: a large payload, which is computed, checked and sent one chunk at a time."""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+
+import torch
+from torch import Tensor
+
+from ...kernels import blocks
+from ...kernels.blocks import Block
+from ...kernels.vector import Vector, peeked
+
+Chunk = Tensor | int
+"""The bytes of one block, ``uint8 Tensor[n]``; or only their number, if the receiver has them already."""
+
+
+class Parcel:
+    """A payload of ``length`` bytes that consists of ``parts``: blocks that are yet to be sent, or received chunks.
+
+    It can be taken once, unless it is ``reusable``. It then no longer refers to its parts, so that the memory of each
+    is free as soon as it is sent or used. ``known`` has the `digest` of parts that the receiver may have, by index.
+    """
+
+    def __init__(
+        self, parts: Iterable[Block | Chunk], length: int, known: Mapping[int, int] = {}, reusable: bool = False
+    ) -> None:
+        self.parts, self.length, self.known, self.reusable = deque(parts), length, known, reusable
+
+    def numel(self) -> int:
+        """The number of bytes, as for a payload that is a tensor."""
+        return self.length
+
+    def take(self) -> Iterator[Chunk]:
+        """The chunks. Each is computed when it is asked for."""
+        parts, self.parts = self.parts, self.parts.copy() if self.reusable else deque()
+        known = self.known
+        return (_chunk(parts.popleft(), known.get(k)) for k in range(len(parts)))
+
+
+Payload = Tensor | Parcel
+"""What follows a frame: ``uint8 Tensor[n]``, or a parcel. It belongs to its receiver."""
+
+
+def _chunk(part: Block | Chunk, known: int | None) -> Chunk:
+    if not isinstance(part, Block):
+        return part
+    values = part.export()
+    return values.nbytes if known is not None and known == digest(values) else as_bytes(values)
+
+
+def max_whole() -> int:
+    """Bytes of the largest message that is sent as a whole."""
+    return 4 * blocks.LARGE
+
+
+def as_bytes(values: Tensor) -> Tensor:
+    """``values`` [n], in main memory, as ``uint8 Tensor[bytes]`` that can be read in words of 64 bits."""
+    aligned = values.stride() == (1,) and values.storage_offset() * values.element_size() % 8 == 0
+    return (values if aligned else blocks.copied(values)).view(torch.uint8)
+
+
+def view(data: Tensor) -> memoryview:
+    """The memory of ``data``, ``uint8 Tensor[n]``, for reading and writing. It keeps the tensor alive."""
+    array = (ctypes.c_ubyte * data.numel()).from_address(data.data_ptr())
+    array.owner = data  # type: ignore[attr-defined]
+    return memoryview(array).cast("B")
+
+
+def digest(values: Tensor) -> int:
+    """63 bits of the SHA-256 of ``values`` [n]. Half precision gives the same as float32 for the same numbers."""
+    wide = values.to(blocks.CPU, torch.promote_types(values.dtype, torch.float32))
+    return int.from_bytes(hashlib.sha256(view(as_bytes(wide))).digest()[:8]) >> 1
+
+
+def digests(x: Tensor) -> list[int]:
+    """The `digest` of each block of a model ``x`` [d]; none for a model that is sent as a whole."""
+    return [digest(values) for (values,) in peeked(Vector.of(x))] if x.nbytes > max_whole() else []
