@@ -35,7 +35,10 @@ DELAYING: list[ServerMethod] = [
 class RandomRun:
     """Two servers, and four workers that join, crash and send messages at times that follow from a seed."""
 
-    def __init__(self, method: ServerMethod, seed: int) -> None:
+    def __init__(self, method: ServerMethod, seed: int, stamped: bool = False) -> None:
+        """``stamped``: the servers stop waiting as those of workers with several ranks do."""
+        self.stamped, self.stamps = stamped, [dict[int, int](), dict[int, int]()]
+        self.versions: dict[int, int] = {}  # of the last reply of the first server to each worker
         self.method, self.rng, self.now = method, random.Random(seed), 0.0
         self.servers = [ParameterServer.start(method, torch.zeros(8)) for _ in range(2)]
         self.replies: dict[int, dict[int, Message]] = {}  # to the last message of each worker, by server
@@ -50,13 +53,16 @@ class RandomRun:
         starts = []
         for server in self.servers:
             starts.append(server.join(n))
+            self.stamps[len(starts) - 1][n] = -1
+            self.versions[n] = server.version if len(starts) == 1 else self.versions[n]
             yield True
         w, ones = self.method.init(starts[0]), torch.ones(8)  # the scalars in replies are those of the first server
         while True:
             for _ in range(self.method.length(w)):
                 w = self.method.local(w, ones)
-            msg, self.replies[n] = self.method.push(w), {}
+            msg, stamp, self.replies[n] = self.method.push(w), self.versions[n], {}
             for k, server in enumerate(self.servers):
+                self.stamps[k][n] = stamp
                 self.deliver(k, server.elapse(self.now) | server.visit(n, msg))
                 yield True
             while len(self.replies[n]) < len(self.servers):
@@ -65,6 +71,11 @@ class RandomRun:
 
     def deliver(self, k: int, replies: dict[int, Message]) -> None:
         """Deliver the replies of server ``k``."""
+        server = self.servers[k]
+        if self.stamped:
+            replies = replies | server.unblock({worker: self.stamps[k][worker] for worker in server.own})
+        if not k:
+            self.versions |= dict.fromkeys(replies, server.version)
         for worker, reply in replies.items():
             self.replies[worker][k] = reply
 
@@ -88,6 +99,27 @@ class RandomRun:
 def test_workers_never_block_with_a_method_that_allows_several_servers(method: ServerMethod) -> None:
     """With the other methods, some order of events blocks all workers."""
     assert all(RandomRun(method, seed).never_blocks() for seed in range(4)) == method.shared
+
+
+WAITING = [DELAYING[2], DELAYING[4], M.Compressed(DELAYING[2]), M.Rounded(DELAYING[4])]
+
+
+@pytest.mark.parametrize("method", matrix_except(WAITING, WAITING[0]), ids=repr)
+def test_workers_never_block_if_their_messages_have_stamps(method: ServerMethod) -> None:
+    assert all(RandomRun(method, seed, stamped=True).never_blocks() for seed in range(4))
+
+
+def test_a_server_waits_for_a_worker_until_that_has_sent_a_message_with_as_high_a_stamp() -> None:
+    """That worker may then be waiting at another server."""
+    method = DELAYING[2]
+    server = ParameterServer.start(method, torch.zeros(8))
+    w = method.local(method.init(server.join(0)), torch.ones(8))
+    server.join(1)
+    assert not server.visit(0, method.push(w))
+    assert not server.unblock({0: 5, 1: -1})
+    assert not server.unblock({0: 5, 1: 4})
+    assert list(server.unblock({0: 5, 1: 5})) == [0]
+    assert server.state.merges.tolist() == [1, 0, 0, 0]
 
 
 @pytest.mark.parametrize("method", [ob.ASGD(), ob.DecoupledDiLoCo(fragments=3, fragmentation=ob.Balanced())])

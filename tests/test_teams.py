@@ -5,18 +5,24 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 import torch
 from conftest import matrix_except
-from crew import Processes, gradient_counts, make_logger, wait_until
+from crew import ForkServer, Processes, gradient_counts, make_logger, time_limit, wait_until
 from gate import Gate
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
+from offbeat.core.server import ParameterServer
+from offbeat.core.shares import for_share
+from offbeat.core.tree import leaves
 
 SCRIPT = """
 import sys
@@ -61,6 +67,22 @@ def data() -> TensorDataset:
 def net() -> nn.Module:
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3)).double()
+
+
+@pytest.fixture(scope="module")
+def small_blocks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
+    server = ForkServer(tmp_path_factory.mktemp("blocks"), "small_blocks")
+    yield server
+    server.close()
+
+
+@pytest.fixture
+def in_blocks(small_blocks: ForkServer, tmp_path: Path) -> Iterator[Processes]:
+    """Like ``processes``, but workers and hosts keep the model in blocks."""
+    processes = Processes(small_blocks, tmp_path)
+    with time_limit():
+        yield processes
+    processes.kill_all()
 
 
 def start(
@@ -118,17 +140,61 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("wrapper", "method", "optimizer"), matrix_except(CASES, *CASES[:2]))
-def test_a_worker_of_two_ranks_ends_with_the_model_of_one_rank(
-    wrapper: str, method: str, optimizer: str, processes: Processes, tmp_path: Path
-) -> None:
+STREAMING = "ob.methods.StreamingDiLoCo(ob.SGD(0.05), period=4, fragments=2, fragmentation=ob.Strided())"
+DECOUPLED = "ob.methods.DecoupledDiLoCo(ob.SGD(0.05), period=6, fragments=3, overtime=0)"
+LOSSLESS = "ob.methods.Compressed({}, code=ob.methods.Largest(1.0))"  # it rounds each number by itself
+CASES += [(wrapper, STREAMING, "AdamW") for wrapper in ("DDP", "FSDP2")]
+CASES += [("DDP", DECOUPLED, "none"), ("DDP", "ob.methods.StreamingDiLoCo(ob.SGD(0.05), fragments=1)", "none")]
+CASES += [(wrapper, LOSSLESS.format(STREAMING), "none") for wrapper in ("DDP", "FSDP2")]
+CASES += [("DDP", f"ob.methods.Rounded({LOSSLESS.format('ob.ASGD(0.05)')})", "none")]
+IN_BLOCKS = [
+    ("DDP", LOSSLESS.format(STREAMING), "AdamW"),
+    ("DDP", DECOUPLED, "none"),
+    ("FSDP2", STREAMING, "AdamW"),
+    *CASES[:4],
+]
+
+
+def assert_ends_like_one_rank(wrapper: str, method: str, optimizer: str, processes: Processes) -> None:
     output_of(processes, start(processes, wrapper, method, "--workers", "1", "--restarts", "0", optimizer=optimizer))
     expected = train_on_one_rank(eval(method, {"ob": ob}), optimizer)
     for rank in range(2):
-        torch.testing.assert_close(torch.load(tmp_path / f"0-{rank}.pt"), expected, rtol=0, atol=1e-12)
-    shipped = net()
-    shipped.load_state_dict(torch.load(tmp_path / "run/model.pt"))  # made of the parts at the hosts of both ranks
-    torch.testing.assert_close(parameters_to_vector(shipped.parameters()), expected, rtol=0, atol=1e-12)
+        torch.testing.assert_close(torch.load(processes.folder / f"0-{rank}.pt"), expected, rtol=0, atol=1e-12)
+    torch.testing.assert_close(shipped(processes.folder), expected, rtol=0, atol=1e-12)
+
+
+def shipped(folder: Path) -> Tensor:
+    """The parameters in the files of the run, which are made of the parts at the hosts of both ranks."""
+    model, content = net(), torch.load(folder / "run/model.pt")
+    (file,) = (folder / "run").rglob("*.safetensors")
+    torch.testing.assert_close(load_file(file), content, rtol=0, atol=0)
+    model.load_state_dict(content)
+    return parameters_to_vector(model.parameters())
+
+
+@pytest.mark.parametrize(("wrapper", "method", "optimizer"), matrix_except(CASES, *CASES[:2], CASES[5]))
+def test_a_worker_of_two_ranks_ends_with_the_model_of_one_rank(
+    wrapper: str, method: str, optimizer: str, processes: Processes
+) -> None:
+    assert_ends_like_one_rank(wrapper, method, optimizer, processes)
+
+
+@pytest.mark.parametrize(("wrapper", "method", "optimizer"), matrix_except(IN_BLOCKS, IN_BLOCKS[0]))
+def test_two_ranks_with_a_model_in_blocks_end_with_the_model_of_one_rank(
+    wrapper: str, method: str, optimizer: str, in_blocks: Processes
+) -> None:
+    assert_ends_like_one_rank(wrapper, method, optimizer, in_blocks)
+
+
+def test_a_rank_keeps_and_sends_only_its_share_of_the_vectors_of_the_method() -> None:
+    """Of four ranks. The parameters stay whole."""
+    method = ob.methods.Compressed(ob.methods.StreamingDiLoCo(ob.SGD(0.05)), code=ob.methods.Levels(8))
+    reply = ParameterServer.start(method, torch.zeros(4096)).join(0)
+    of_rank = for_share(method.for_model(4096, {}), 1, 4)
+    w = of_rank.local(of_rank.init(reply), torch.ones(4096))
+    assert len(leaves(of_rank.push(w))[0]) == method.packed(4096 // 4 // 4)
+    w = of_rank.arrived(of_rank.pull(w, None), (torch.ones(1024), *reply[1:]))
+    assert (len(w.error), len(w.state.start), len(w.state.x)) == (1024, 1024, 4096)
 
 
 KILLED = [("DDP", "ob.methods.DanaZero(0.02)", "")]
@@ -136,9 +202,11 @@ KILLED += [("FSDP2", "ob.methods.LocalSGD(period=4)", backend) for backend in ("
 KILLED += [
     ("FSDP2", "ob.methods.DecoupledDiLoCo(ob.SGD(0.02), period=4, fragments=4, fragmentation=ob.Balanced())", "")
 ]
+KILLED += [(wrapper, STREAMING, "") for wrapper in ("DDP", "FSDP2")]
+KILLED += [("DDP", "ob.methods.Compressed(ob.DecoupledDiLoCo(ob.SGD(0.02), period=4, fragments=4, quorum=2))", "")]
 
 
-@pytest.mark.parametrize(("wrapper", "method", "backend"), matrix_except(KILLED, KILLED[0]))
+@pytest.mark.parametrize(("wrapper", "method", "backend"), matrix_except(KILLED, KILLED[0], KILLED[4]))
 def test_a_worker_restarts_as_a_whole_if_one_of_its_ranks_is_killed(
     wrapper: str, method: str, backend: str, processes: Processes, tmp_path: Path
 ) -> None:
@@ -164,6 +232,22 @@ def test_a_worker_restarts_as_a_whole_if_one_of_its_ranks_is_killed(
         torch.testing.assert_close(a, b, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("wrapper", matrix_except(["DDP", "FSDP2"], "DDP"))
+def test_a_run_of_two_ranks_in_fragments_resumes_with_its_model(wrapper: str, in_blocks: Processes) -> None:
+    """The resumed run has no minibatch left, so its ranks get the model as it was."""
+    method, folder = f"ob.methods.Compressed({STREAMING})", in_blocks.folder
+    output_of(in_blocks, start(in_blocks, wrapper, method, "--workers", "1"))
+    trained = shipped(folder)
+    for file in "0-0.pt", "0-1.pt", "run/model.pt":
+        (folder / file).unlink()
+    output_of(in_blocks, start(in_blocks, wrapper, method, "--workers", "1", "--resume"))
+    for x in torch.load(folder / "0-0.pt"), torch.load(folder / "0-1.pt"), shipped(folder):
+        assert torch.equal(x, trained)
+    output_of(in_blocks, start(in_blocks, wrapper, method, "--workers", "2", "--resume", passes=6))
+    assert len(ob.Trace.read(folder / "run/shard-0/trace.jsonl")) == 6 * 12
+    assert not torch.equal(shipped(folder), trained)
+
+
 def test_a_worker_of_several_ranks_refuses_methods_whose_messages_cannot_be_divided() -> None:
     """Each rank exchanges its part of a message by itself."""
     from offbeat.runtime.entry import enter
@@ -173,8 +257,14 @@ def test_a_worker_of_several_ranks_refuses_methods_whose_messages_cannot_be_divi
     ranks = RankGroup()
     ranks.size = 2
     rendezvous = Rendezvous(("127.0.0.1:1", "127.0.0.1:2"))
-    for method in (ob.methods.StreamingDiLoCo(), ob.methods.Compressed()):
-        with pytest.raises(ValueError, match=r"sends no messages that can be cut into parts.* fully_shard"):
+
+    @dataclass(frozen=True)
+    class _Halved(ob.ASGD):
+        def packed(self, size: int) -> int:
+            return size // 2
+
+    for method in (_Halved(), ob.methods.Rounded(_Halved())):
+        with pytest.raises(ValueError, match=r"messages so that they cannot be cut into parts.* fully_shard"):
             enter(rendezvous, torch.zeros(3), method, {}, ob.names.read, make_logger(), ranks=ranks)
     with pytest.raises(ValueError, match="gossip does not arrive at all ranks at once"):
         enter(rendezvous, torch.zeros(3), ob.methods.SGP(), {}, ob.names.read, make_logger(), ranks=ranks)

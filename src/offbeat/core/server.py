@@ -7,7 +7,7 @@ makes sure that no two calls overlap.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -17,6 +17,7 @@ from torch import Tensor
 from .method import Message, ServerMethod
 from .problem import UNNAMED, Shapes
 from .rates import Dial, dial_of, with_rate
+from .shares import stop_waiting
 from .tree import far_from_overflow, finite, leaves, require_tensors
 
 Handler = Callable[[Any, Any, Message], tuple[Any, Any, Message]]
@@ -184,6 +185,22 @@ class ParameterServer:
         if not self.method.timed:
             return {}
         self.seconds = max(self.seconds, seconds)
+        self.state = self._advanced(self.state)
+        return self.release()
+
+    def unblock(self, stamps: Mapping[int, int]) -> dict[int, Message]:
+        """For one of several servers: stop waiting for workers that may themselves wait at another server.
+
+        ``stamps`` has a number for the last message of each worker, the same at all servers; -1 if it has sent none.
+        Once all workers have sent a message, those with the least number wait no longer. If all workers wait, all
+        servers agree on these, so that they get all their replies. Returns the replies that may be sent, like `visit`.
+        """
+        least = min(stamps.values(), default=-1)
+        blocked = [worker for worker in self.waiting if stamps[worker] == least]
+        if self.method.shared or not blocked:
+            return {}
+        for worker in blocked:
+            self.state = stop_waiting(self.method, self.state, self.own[worker])
         self.state = self._advanced(self.state)
         return self.release()
 

@@ -9,11 +9,12 @@ from torch import Tensor
 
 from .fragments import Fragmentation, Fragments
 from .method import Message, ServerMethod
+from .shares import KeepsShare, StopsWaiting, for_share, sends_shares, stop_waiting
 from .values import require_kind
 
 
 @dataclass(frozen=True)
-class MethodWrapper(ServerMethod):
+class MethodWrapper(KeepsShare, StopsWaiting):
     """A server method that replaces some handlers of ``method``."""
 
     method: ServerMethod
@@ -41,6 +42,15 @@ class MethodWrapper(ServerMethod):
     def with_fragments(self, fragments: Fragments) -> Self:
         method = self.method.with_fragments(fragments)
         return self if method is self.method else replace(self, method=method)
+
+    @property
+    def _sends_shares(self) -> bool:
+        return sends_shares(self.method) and self.packed(1001) == self.method.packed(1001)
+
+    def for_share(self, index: int, count: int) -> Self:
+        wrapper = super().for_share(index, count)
+        object.__setattr__(wrapper, "method", for_share(self.method, index, count))
+        return wrapper
 
     def fragment(self, msg: Message) -> int:
         return self.method.fragment(msg)
@@ -115,6 +125,9 @@ class MethodWrapper(ServerMethod):
     def ready(self, s: Any, own: Any, clock: int, slowest: int) -> bool:
         return self.method.ready(s, own, clock, slowest)
 
+    def stop_waiting(self, s: Any, own: Any) -> Any:
+        return stop_waiting(self.method, s, own)
+
     def refresh(self, s: Any, own: Any, reply: Message) -> tuple[Any, Message]:
         return self.method.refresh(s, own, reply)
 
@@ -165,6 +178,9 @@ class StatefulWrapper(MethodWrapper):
 
     def ready(self, s: Any, own: Any, clock: int, slowest: int) -> bool:
         return self.method.ready(s.state, own, clock, slowest)
+
+    def stop_waiting(self, s: Any, own: Any) -> Any:
+        return s._replace(state=stop_waiting(self.method, s.state, own))
 
     def due(self, s: Any) -> float:
         return self.method.due(s.state)

@@ -15,6 +15,7 @@ from torch.nn.functional import pad
 
 from ..core.code import Code
 from ..core.descent import SGD, count
+from ..core.fragments import Fragments
 from ..core.method import Message, ServerMethod
 from ..core.tree import leaves, rebuild
 from ..core.values import require, require_count, require_kind
@@ -119,7 +120,7 @@ class Largest(Code):
 
 class CompressedWorker(NamedTuple):
     state: Any  # the inner method's state
-    error: Tensor  # error of the messages so far, to be sent with later ones (e) [d]
+    error: Tensor  # error of the messages so far, to be sent with later ones (e) [d]; a rank keeps only its share
     sent: Tensor  # messages so far, 0-dim
 
 
@@ -155,26 +156,34 @@ class Compressed(StatefulWrapper):
     def packed(self, size: int) -> int:
         return self.code.size(size)
 
+    @property
+    def _sends_shares(self) -> bool:
+        return True
+
     # worker
 
     def init(self, start: Message) -> CompressedWorker:
         state = self.method.init(start)
         x = self.method.params(state)
-        return CompressedWorker(state, torch.zeros_like(x), count(x))
+        return CompressedWorker(state, torch.zeros_like(self._kept(x)), count(x))
 
     def push(self, w: CompressedWorker) -> Message:
         return self._compressed(w)[0]
 
+    def _fragments(self, w: CompressedWorker) -> Fragments:
+        return self.divide(len(self.params(w)))
+
     def _compressed(self, w: CompressedWorker) -> tuple[Message, Tensor]:
         """The compressed message, and the vector that it stands for before compression. [d / fragments]"""
-        msg = self.method.push(w.state)
-        exact = next(t for t in leaves(msg) if t.dim()) + self.divide(len(w.error)).cut(w.error, self.fragment(msg))
+        msg, fragments = self.method.push(w.state), self._fragments(w)
+        k, vector = self.fragment(msg), next(t for t in leaves(msg) if t.dim())
+        exact = self._kept_slice(fragments, k, vector) + self._kept_fragments(fragments).cut(w.error, k)
         return rebuild(msg, [self.code.encode(exact, w.sent.long()) if t.dim() else t for t in leaves(msg)]), exact
 
     def pull(self, w: CompressedWorker, reply: Message | None) -> CompressedWorker:
         msg, exact = self._compressed(w)
         sent = self.code.decode(next(t for t in leaves(msg) if t.dim()), len(exact), exact.dtype)
-        error = self.divide(len(w.error)).paste(w.error, self.fragment(msg), exact - sent)
+        error = self._kept_fragments(self._fragments(w)).paste(w.error, self.fragment(msg), exact - sent)
         return CompressedWorker(self.method.pull(w.state, reply), error, w.sent + 1)
 
     def arrived(self, w: CompressedWorker, reply: Message) -> CompressedWorker:

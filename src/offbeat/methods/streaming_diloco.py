@@ -18,8 +18,8 @@ from torch import Tensor
 from ..core.descent import SGD, AdamW, Rule, SGDState, axpy, count
 from ..core.fragments import Contiguous, Fragmentation
 from ..core.merge import Merge, Offers
-from ..core.method import ServerMethod
 from ..core.schedule import Rate, require_rate
+from ..core.shares import KeepsShare, StopsWaiting
 from ..core.values import require, require_count, require_kind
 
 
@@ -42,7 +42,7 @@ NEVER = 1e300
 
 
 class Learner(NamedTuple):
-    start: Tensor  # parameters as last received [d]
+    start: Tensor  # parameters as last received [d]; a rank keeps only its share
     x: Tensor  # local parameters [d]
     rule: Any  # the inner rule's own state
     turn: Tensor  # the fragment that it sends next (p), 0-dim
@@ -81,7 +81,7 @@ Reply = tuple[Tensor, Tensor, Tensor]  # parameters, steps taken, the fragment t
 
 
 @dataclass(frozen=True)
-class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
+class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
     """DiLoCo in fragments: traffic is spread over time instead of coming in peaks, and overlaps with training.
 
     Douillard et al. Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch.
@@ -144,7 +144,7 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
 
     def init(self, start: Reply) -> Learner:
         x, step, turn = start
-        return Learner(x, x, self.rule.init(x)._replace(step=step), turn, count(x))
+        return Learner(self._kept(x), x, self.rule.init(x)._replace(step=step), turn, count(x))
 
     def params(self, w: Learner) -> Tensor:
         return w.x
@@ -164,18 +164,20 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
 
     def push(self, w: Learner) -> Offer:
         k, fragments = int(w.turn), self.divide(len(w.x))
-        return fragments.cut(w.start, k) - fragments.cut(w.x, k), w.rule.step, w.turn, w.tokens
+        start, x = self._kept_fragments(fragments).cut(w.start, k), fragments.cut(w.x, k)
+        return start - self._kept_slice(fragments, k, x), w.rule.step, w.turn, w.tokens
 
     def pull(self, w: Learner, reply: Reply | None) -> Learner:
         w = w._replace(turn=(w.turn + 1) % self.fragments)
         if self.fragments == 1:  # if the learner leaves before the reply, its last message must not repeat this move
-            w = w._replace(start=w.x)
+            w = w._replace(start=self._kept(w.x))
         return w if reply is None else self.arrived(w, reply)
 
     def arrived(self, w: Learner, reply: Reply) -> Learner:
         k, x, fragments = int(w.turn - 1) % self.fragments, reply[0], self.divide(len(w.x))
         mixed = torch.lerp(x, fragments.cut(w.x, k), self.alpha) if self.alpha else x
-        return w._replace(start=fragments.paste(w.start, k, x), x=fragments.paste(w.x, k, mixed))
+        start = self._kept_fragments(fragments).paste(w.start, k, self._kept_slice(fragments, k, x))
+        return w._replace(start=start, x=fragments.paste(w.x, k, mixed))
 
     # server
 
@@ -241,6 +243,10 @@ class StreamingDiLoCo(ServerMethod, name="streaming-diloco"):
     def ready(self, s: Synchronizer, own: LearnerState, clock: int, slowest: int) -> bool:
         k = int(own.sent)
         return bool(s.merges[k] > own.merges[k])
+
+    def stop_waiting(self, s: Synchronizer, own: LearnerState) -> Synchronizer:
+        k = int(own.sent)
+        return s if s.merge_times[k] < NEVER else s._replace(merge_times=_with_item(s.merge_times, k, s.now))
 
     def refresh(self, s: Synchronizer, own: LearnerState, reply: Reply) -> tuple[LearnerState, Reply]:
         k = int(own.sent)

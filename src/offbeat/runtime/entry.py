@@ -14,6 +14,7 @@ from torch import Tensor
 from ..core.gossip import GossipMethod
 from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod
+from ..core.shares import for_share, sends_shares
 from ..kernels.home import Home
 from .driver import Driver
 from .io.network import ProcessNetwork
@@ -68,6 +69,12 @@ def enter(
             warn_once(f"OFFBEAT_BACKEND = {run.backend!r} has no effect: {method.name} takes no averages")
         return adapt(method).for_model(d, shapes)
 
+    def fitted_to_rank(method: Method) -> Method:
+        method = fitted(method)
+        assert isinstance(method, ServerMethod)
+        assert ranks is not None
+        return for_share(method, ranks.rank, ranks.size)
+
     if not run.servers:
         if method is None:
             raise ValueError("method = None: give one, or start the script with `offbeat launch --method NAME`")
@@ -85,10 +92,10 @@ def enter(
             raise ValueError(
                 "method = None: a worker of several ranks must know it; give one, or --method to the launcher"
             )
-        if ranks.whole and isinstance(method, ServerMethod) and not method.plain:
+        if ranks.whole and isinstance(method, ServerMethod) and not sends_shares(method):
             raise ValueError(
-                f"{method!r} sends no messages that can be cut into parts, so the ranks of a worker cannot each have "
-                "the whole model; shard it with fully_shard, or take another method"
+                f"{method!r} packs its messages so that they cannot be cut into parts, so the ranks of a worker cannot "
+                "each have the whole model; shard it with fully_shard, or use Compressed with a Code of your own"
             )
         if ranks.whole and isinstance(method, GossipMethod):
             raise ValueError(
@@ -102,11 +109,12 @@ def enter(
     if method is None or isinstance(method, ServerMethod):
         if method is not None:
             fitted(method)  # raises an error before any connection is made
-        shard = (ranks.rank, ranks.size) if ranks.size > 1 else None
-        part = OwnModel(x0, ranks.part(d)) if ranks.size > 1 and ranks.whole else model
-        remote = RemoteServer(run, part, hello, parse, shard, rank_shared, stopped, log, network)
         if ranks.size > 1:
-            return Worker(ShardedExchange(remote, ranks, d), log, fitted)
+            assert method is not None
+            shard, fragments = (ranks.rank, ranks.size), method.divide(d, shapes) if ranks.whole else None
+            remote = RemoteServer(run, model, hello, parse, shard, rank_shared, stopped, log, network, fragments)
+            return Worker(ShardedExchange(remote, ranks), log, fitted_to_rank if ranks.whole else fitted)
+        remote = RemoteServer(run, model, hello, parse, None, shared, stopped, log, network)
         with contextlib.suppress(OtherKind):  # the host has named a method without a server
             return Worker(remote, log, fitted)
     return Peer(run, model, hello, parse, log, fitted, stopped, ranks, rank_shared, network)

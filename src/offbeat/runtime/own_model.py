@@ -10,17 +10,17 @@ from .protocol.wire import DTYPES
 
 
 class OwnModel:
-    """The model of a worker: a vector [d], or the `Home` of a script's parameters, or a ``part`` of either.
+    """The model of a worker: a vector [d], or the `Home` of a script's parameters.
 
     No copy of a home is kept. If the host has lost the run, it begins anew at the present parameters of a worker.
     """
 
-    def __init__(self, source: Tensor | Home, part: slice | None = None) -> None:
+    def __init__(self, source: Tensor | Home) -> None:
         if source.dtype not in DTYPES:
             raise ValueError(f"the model has the dtype {source.dtype}: a real run takes {', '.join(map(str, DTYPES))}")
-        self.source, self.part, self.dtype = source, part, source.dtype
+        self.source, self.dtype = source, source.dtype
         self.size = len(self.read())
-        self.home = source if isinstance(source, Home) and part is None else None
+        self.home = source if isinstance(source, Home) else None
         """Where a reply may be written directly."""
         self.state_device: torch.device | None = None if isinstance(source, Home) else source.device
         """Where the vectors of the worker's state are; None: in blocks."""
@@ -36,5 +36,4 @@ class OwnModel:
 
     def read(self) -> Tensor:
         """The parameters. [size]"""
-        x = self.source.lend() if isinstance(self.source, Home) else self.source
-        return x if self.part is None else x[self.part]
+        return self.source.lend() if isinstance(self.source, Home) else self.source

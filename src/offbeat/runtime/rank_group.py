@@ -1,6 +1,6 @@
 """A worker of several ranks: they form a process group, train in lockstep, and exchange a part of each message each.
 
-If each rank has the whole model (DistributedDataParallel), rank r of G exchanges the r-th part of each vector with the
+If each rank has the whole model (DistributedDataParallel), rank r of G exchanges the r-th part of each message with the
 r-th server, or with the r-th ranks of other workers. The ranks then join the parts. If each rank has a shard of the
 model (FSDP2), the shard is its part. This is exact, because methods work on each element by itself. The 0-dim tensors
 of a message are taken from the first rank. An error at one rank is raised at all of them, so that they join the run
@@ -9,6 +9,7 @@ again together.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import pairwise
 from typing import TypeVar
@@ -20,6 +21,8 @@ from torch import Tensor
 from ..core.fragments import boundaries
 from ..core.method import Message
 from ..core.tree import leaves, rebuild
+from ..kernels import blocks, pages
+from ..kernels.vector import Vector
 from .driver import Terms
 from .errors import LinkLost, MessageRejected
 from .protocol.frames import Corrupt, Progress
@@ -64,25 +67,45 @@ class RankGroup:
         return rebuild(message, [t[self.part(len(t))] if t.dim() else t for t in leaves(message)])
 
     def join(self, message: Message, parameters: int) -> Message:
-        """The whole message, of which each rank passes its part. The model has ``parameters`` elements."""
+        """The whole message, of which each rank passes its part. Its vectors have ``parameters`` elements."""
+        lengths = [stop - start for start, stop in pairwise(boundaries(parameters, self.size))]
+        return self.unite(message, lengths, torch.cat)
+
+    def unite(self, message: Message, lengths: Sequence[int], unite: Callable[[list[Tensor]], Tensor]) -> Message:
+        """The whole message, if the vectors of each rank have one of ``lengths``, and ``unite`` makes one of them."""
         if self.size == 1:
             return message
-        return rebuild(message, [self._joined(t, parameters) for t in leaves(message)])
 
-    def _joined(self, t: Tensor, parameters: int) -> Tensor:
-        if not t.dim():
+        def whole(t: Tensor) -> Tensor:
+            if t.dim():
+                return unite(self._gathered(t, lengths)) if self.whole else t
             number = t.detach().clone().to(self.device)
             dist.broadcast(number, group_src=0, group=self.group)
             return number.to(t.device)
-        if not self.whole:
-            return t
-        edges = boundaries(parameters, self.size)
-        longest = max(b - a for a, b in pairwise(edges))
-        padded = torch.zeros(longest, dtype=t.dtype, device=self.device)  # gloo gathers tensors of equal length only
-        padded[: len(t)].copy_(t)
-        parts = [torch.empty_like(padded) for _ in range(self.size)]
-        dist.all_gather(parts, padded, group=self.group)
-        return torch.cat([parts[r][: edges[r + 1] - edges[r]] for r in range(self.size)]).to(t.device)
+
+        return rebuild(message, [whole(t) for t in leaves(message)])
+
+    def _gathered(self, t: Tensor, lengths: Sequence[int]) -> list[Tensor]:
+        """The vector ``t`` of each rank, in blocks if this one is. One block of each is under way at a time."""
+        own, received = Vector.of(t).blocks, [list[Tensor]() for _ in lengths]
+        for k, start in blocks.paced(enumerate(range(0, max(lengths), blocks.BLOCK))):
+            size = min(max(lengths) - start, blocks.BLOCK)  # gloo gathers tensors of equal length only
+            sent, *row = (self._empty(size, t.dtype) for _ in range(self.size + 1))
+            if k < len(own):
+                sent[: own[k].size].copy_(own[k].peek({}))
+            dist.all_gather(row, sent, group=self.group)
+            for parts, values, length in zip(received, row, lengths, strict=True):
+                if start < length:
+                    parts.append(values[: length - start].to(t.device))
+        if isinstance(t, Vector):
+            return [Vector.stored(parts, t.dtype) for parts in received]
+        return [torch.cat(parts) if parts else t.new_empty(0) for parts in received]
+
+    def _empty(self, size: int, dtype: torch.dtype) -> Tensor:
+        """Memory for a block, on the device of the process group."""
+        if self.device == blocks.CPU:
+            return pages.empty(size, dtype)
+        return torch.empty(size, dtype=dtype, device=self.device)
 
     def broadcast(self, value: T) -> T:
         """The first rank's value, broadcast to all ranks. It must be picklable."""
@@ -124,9 +147,9 @@ class RankGroup:
 class ShardedExchange(Exchange):
     """The exchange of a worker of several ranks: each rank exchanges its part with a server of its own."""
 
-    def __init__(self, server: RemoteServer, ranks: RankGroup, parameters: int) -> None:
-        """``server`` takes this rank's part of a model of ``parameters`` elements."""
-        self.server, self.ranks, self.parameters = server, ranks, parameters
+    def __init__(self, server: RemoteServer, ranks: RankGroup) -> None:
+        """``server`` takes this rank's part of the model."""
+        self.server, self.ranks = server, ranks
 
     def join(self) -> Terms:
         terms: Terms | None = None
@@ -136,17 +159,32 @@ class ShardedExchange(Exchange):
                     terms = self.server.join()
             self.server.worker = self.ranks.broadcast(self.server.worker)
         assert terms is not None
-        reply = self.ranks.join(terms.reply, self.parameters)
-        return self.ranks.broadcast(terms._replace(reply=()))._replace(reply=reply)
+        reply = self._whole_model(terms.reply)
+        terms, self.server.stamp = self.ranks.broadcast((terms._replace(reply=()), self.server.stamp))
+        return terms._replace(reply=reply)
+
+    def _whole_model(self, message: Message) -> Message:
+        """The message about the whole model, of which each rank passes its share."""
+        fragments, count = self.server.fragments, self.ranks.size
+        lengths = [sum(fragments.of_share(rank, count).sizes) for rank in range(count)]
+        return self.ranks.unite(self._placed(message, sum(lengths)), lengths, fragments.join_shares)
+
+    def _placed(self, message: Message, size: int) -> Message:
+        """``message``, in blocks if the vectors of ``size`` elements that the ranks make of it are to be."""
+        if self.server.model.state_device is not None or size <= blocks.BLOCK or not self.ranks.whole:
+            return message
+        return rebuild(message, [Vector.of(t) if t.dim() else t for t in leaves(message)])
 
     def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
         with nullcontext() if request is None else self.ranks:  # the ranks leave one after the other
-            self.server.push(self.ranks.cut(msg), report, request)
+            self.server.push(msg, report, request)
 
     def reply(self) -> tuple[Message, Grant]:
         with self.ranks:
             reply, grant = self.server.reply()
-        return self.ranks.join(reply, self.parameters), self.ranks.broadcast(grant)
+        grant, self.server.stamp = self.ranks.broadcast((grant, self.server.stamp))
+        size = self.server.fragments.sizes[self.server.fragment]
+        return self.ranks.join(self._placed(reply, size), size), grant
 
     def would_wait(self) -> bool:
         return self.ranks.any(self.server.would_wait())
@@ -162,7 +200,7 @@ class ShardedExchange(Exchange):
     def master(self) -> Tensor:
         with self.ranks:
             part = self.server.master()
-        x: Tensor = self.ranks.join(part, self.parameters)
+        x: Tensor = self._whole_model(part)
         return x
 
     def leave(self, done: bool, report: Progress) -> None:

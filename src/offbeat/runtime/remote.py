@@ -15,6 +15,7 @@ from torch import Tensor
 
 from ..core.fragments import Fragments
 from ..core.method import Message, ServerMethod, only_sends_gradients
+from ..core.shares import slice_of
 from ..core.tree import leaves, rebuild
 from ..kernels.home import Home
 from ..log import WORKER
@@ -39,7 +40,7 @@ class _Shard:
     """One server, and its share of the model."""
 
     host: HostLink
-    parts: list[slice]  # the elements of each fragment that it has
+    share: tuple[int, int]  # the index of its share of the worker's vector, and the number of shares
     model: Form  # the form of its share
     forms: VisitForms
     step: int = 0  # gradients of this worker that the server has received
@@ -62,14 +63,22 @@ class RemoteServer(Exchange):
         stopped: Callable[[], bool] = lambda: False,
         log: logging.Logger = WORKER,
         network: ProcessNetwork | None = None,
+        fragments: Fragments | None = None,
     ) -> None:
-        """``shard`` = (k, n): ``x0`` is part k of n of the model, and there is one server. None: it is the whole model.
+        """``shard`` = (k, n): this is rank k of n, and there is one server. None: the worker has one rank.
+
+        ``x0`` is the rank's shard of the model, unless ``fragments`` are given. It is then the whole model, and these
+        are its fragments. The server has share k of it, and replies and `master` are those of this share.
 
         The other arguments are those of `entry.enter`. Only the first server compares ``shared``.
         """
         self.run, self.hello, self.parse, self.shard, self.shared = run, hello, parse, shard, shared
         self.model = OwnModel.of(x0)
         self.stopped, self.log = stopped, log
+        self.divided = fragments is not None or len(run.servers) > 1  # whether a server has a share of ``x0``
+        if fragments is not None:
+            self.fragments = fragments
+        self.stamp = 0  # for the next `Push`
         self.worker, self.named = run.worker, run.worker is not None
         self.process = secrets.token_hex(8)
         self.network = network or ProcessNetwork(run.token, run.timeout)
@@ -90,21 +99,23 @@ class RemoteServer(Exchange):
         for i, address in enumerate(self.run.servers):
             host = HostLink(self.network, address, "the server")
             host.max_payload = 8 * max(64, x0.nbytes)
-            share = x0 if k == 1 else self.fragments.share(x0, i, k) if i else None  # the method says how it is cut
+            place = (self.shard or (i, k)) if self.divided else (0, 1)
+            is_known = i or self.shard  # else the run's method says how the model is cut
+            share = x0 if not self.divided else self.fragments.share(x0, *place) if is_known else None
             welcome, method = self._agree_on_terms(host, i, k, [] if share is None else digests(share))
             if i == 0:
                 terms, self.worker = welcome, welcome.worker  # the first server assigns the number
                 self.method, self.fragments = method, method.divide(len(x0), dict(self.hello.get("layout", ())))
                 self.network.urgent = method.late > 0  # replies arrive during the script's own computation
-            share = self.fragments.share(x0, i, k) if share is None else share
+            share = self.fragments.share(x0, *place) if share is None else share
             weights = self.hello["description"].dtypes if "description" in self.hello else ()
-            visit = forms(method, self.fragments.of_share(i, k), x0.dtype, weights)
-            shard = _Shard(host, self.fragments.slices(i, k), Form.of(share), visit)
+            visit = forms(method, self.fragments.of_share(*place), x0.dtype, weights)
+            shard = _Shard(host, place, Form.of(share), visit)
             self.shards.append(shard)
             if welcome.first:
                 host.send(f.Model(), shard.model.pack(share))
             frame, payload = host.receive(f.Reply, "its first reply", shard.forms.first_reply.bytes)
-            shard.step = frame.step
+            shard.step, self.stamp = frame.step, self.stamp if i else frame.version
             replies.append(shard.forms.first_reply.unpack(payload, self.model.state_device, share))
         first = self._combined(replies, self._united)
         return Terms(terms.worker, method, terms.seed, terms.workers, self.shards[0].step, first)
@@ -114,7 +125,7 @@ class RemoteServer(Exchange):
         part = self.shard or (i, k)
         hello = f.Hello(
             self.process, self.model.size, DTYPES.index(self.model.dtype), self.worker,
-            self.named or part[0] > 0, part, k > 1, **self.hello, blocks=blocks,
+            self.named or part[0] > 0, part, self.divided, **self.hello, blocks=blocks,
         )  # fmt: skip
         try:
             welcome = agree_on_terms(host, hello, self.parse, None if i else self.shared)
@@ -135,12 +146,13 @@ class RemoteServer(Exchange):
         self.pushed, self.fragment = len(report.losses), self.method.fragment(msg)
         for k, shard in enumerate(self.shards):
             part, form, link = msg, shard.forms.push[self.fragment], shard.host.link
-            if len(self.shards) > 1:
-                part = rebuild(msg, [t[shard.parts[self.fragment]] if t.dim() else t for t in leaves(msg)])
+            if self.divided and not self.method.compressed:  # a compressed message is that of the share already
+                cut = [slice_of(self.fragments, self.fragment, t, *shard.share) if t.dim() else t for t in leaves(msg)]
+                part = rebuild(msg, cut)
             leases = request if request is None or not k else LeaseRequest()
             with self._translated_errors(), self.network.locked():
                 link.send(report)
-                link.send(f.Push(shard.step, self.pushed, leases, self.fragment), form.pack(part))
+                link.send(f.Push(shard.step, self.pushed, leases, self.fragment, self.stamp), form.pack(part))
                 if request is not None and (home := self._reply_home()) is not None:
                     link.sinks[f.Reply] = shard.forms.reply[0].sink(home.replace)
 
@@ -149,11 +161,11 @@ class RemoteServer(Exchange):
 
         A reply that breaks off leaves a mixture there. The worker then joins again, and gets a whole model.
         """
-        direct = len(self.shards) == 1 and self.shards[0].forms.reply[0].is_large and only_sends_gradients(self.method)
+        direct = not self.divided and self.shards[0].forms.reply[0].is_large and only_sends_gradients(self.method)
         return self.model.home if direct else None
 
     def reply(self) -> tuple[Message, Grant]:
-        replies, grants = [], []
+        replies, frames = [], []
         with self._translated_errors():
             for shard in self.shards:
                 form = shard.forms.reply[self.fragment]
@@ -161,8 +173,9 @@ class RemoteServer(Exchange):
                 shard.step += self.pushed
                 own = self.model.read() if shard.host.link.sinks.pop(f.Reply, None) else None
                 replies.append(form.unpack(payload, self.model.state_device, own))
-                grants.append(frame.leases)
-            return self._combined(replies), grants[0]
+                frames.append(frame)
+            self.stamp = frames[0].version
+            return self._combined(replies), frames[0].leases
 
     def would_wait(self) -> bool:
         return not all(shard.host.readable() for shard in self.shards)  # the background thread receives replies
@@ -183,8 +196,8 @@ class RemoteServer(Exchange):
         return self._united(shares)
 
     def offer_initial(self, x: Tensor) -> Message | None:
-        shard, *others = self.shards
-        if others:  # some servers may have begun the run and others not
+        shard = self.shards[0]
+        if self.divided:  # some servers may have begun the run and others not
             return None
         with self._translated_errors():
             shard.host.send(f.Model(), shard.model.pack(x))

@@ -223,6 +223,8 @@ class Push(Frame, tag=11):
     """The request for the next minibatches; None: the worker leaves. Then the message may have fewer gradients."""
     fragment: Count = 0
     """The fragment of the model that the message contains. The sizes of message and reply follow from it."""
+    stamp: Count = 0
+    """`Reply.version` of the last reply from the run's first server: see `ParameterServer.unblock`."""
 
 
 class Reply(Frame, tag=12):

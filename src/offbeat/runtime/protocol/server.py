@@ -237,7 +237,7 @@ class ServerMachine(HostMachine):
             self._record_failures(session, report.used)
             raise NotFiniteRefusal(self._record_divergence(session, push.step, str(error), report.used)) from None
         session.visits += 1
-        session.lag, session.gap = lag, gap
+        session.lag, session.gap, session.stamp = lag, gap, push.stamp
         first = next(iter(leaves(message)), None)
         first = sample(first, 64) if isinstance(first, Vector) else first
         report.sent = [0] * (push.gradients - 1) + [payload.numel()]
@@ -266,6 +266,8 @@ class ServerMachine(HostMachine):
         if self._due <= self.now:
             # `seconds` may be below `due` by a rounding error
             self._send_replies(server.elapse(max(self.seconds, server.due)))
+        if self.config.shard[1] > 1 and server.waiting:
+            self._send_replies(server.unblock({worker: session.stamp for worker, session in self.sessions.items()}))
         if is_large(self.admission.parameters):
             waiting = [reply for _, reply in server.waiting.values()]
             if due := [v for v in vectors((server.state, server.own, waiting, replies)) if v.depth]:

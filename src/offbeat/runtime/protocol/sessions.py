@@ -139,6 +139,7 @@ class WorkerSession(Session):
     point: Tensor | None = None  # the point [d] of its next gradient, if the server knows it
     length: int | None = None  # the number of gradients that its next message must have, if the server knows it
     visits: int = 0
+    stamp: int = -1  # `Push.stamp` of its last message; -1: it has sent none
 
     @property
     def undelivered(self) -> int:
