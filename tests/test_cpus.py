@@ -1,4 +1,4 @@
-"""The number of CPUs that a process may use, which a container or the affinity can limit."""
+"""The CPUs and the memory that a process may use, which a container or the affinity can limit."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.cpus import cpus
+from offbeat.cpus import cpus, memory
 
 
 @pytest.fixture
@@ -85,3 +85,22 @@ def test_a_system_without_affinity_uses_all_cpus_of_the_machine(
     monkeypatch.delattr(os, "sched_getaffinity", raising=False)
     monkeypatch.setattr(os, "cpu_count", lambda: 6)
     assert cpus(tmp_path) == 6
+
+
+@pytest.mark.parametrize(
+    ("groups", "files", "limit"),
+    [
+        ("", {}, 4096 * 1000),
+        ("0::/\n", {"sys/fs/cgroup/memory.max": "max\n"}, 4096 * 1000),
+        ("0::/\n", {"sys/fs/cgroup/memory.max": "5000\n"}, 5000),
+        ("0::/a/b\n", {"sys/fs/cgroup/a/memory.max": "3000\n", "sys/fs/cgroup/a/b/memory.max": "7000\n"}, 3000),
+        ("2:cpu:/\n1:memory:/pod\n0::/\n", {"sys/fs/cgroup/memory/pod/memory.limit_in_bytes": "6000\n"}, 6000),
+        ("1:memory:/\n", {"sys/fs/cgroup/memory/memory.limit_in_bytes": "9223372036854771712\n"}, 4096 * 1000),
+    ],
+    ids=["no groups", "max", "limit", "outer", "v1", "v1 max"],
+)
+def test_the_machine_and_its_control_groups_limit_the_memory(
+    groups: str, files: dict[str, str], limit: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "sysconf", {"SC_PAGE_SIZE": 4096, "SC_PHYS_PAGES": 1000}.__getitem__)
+    assert memory(machine(tmp_path, groups, **files)) == limit

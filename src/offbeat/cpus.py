@@ -1,7 +1,8 @@
-"""The number of CPUs that a process may use, which can be smaller than that of the machine."""
+"""The CPUs and the memory that a process may use, which can be less than those of the machine."""
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 from collections.abc import Iterator
@@ -19,24 +20,44 @@ def cpus(root: Path = Path("/")) -> int:
     return max(1, min([count, *map(math.ceil, _quotas(root))]))
 
 
+def memory(root: Path = Path("/")) -> float:
+    """The bytes of main memory that this process may use; infinite if the system does not tell.
+
+    They are limited by the machine and by the process's control groups. For ``root`` see `cpus`.
+    """
+    limits = [math.inf]
+    with contextlib.suppress(AttributeError, ValueError, OSError):  # a system without these figures
+        limits.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+    for folder, version in _groups(root, "memory"):
+        text = text_or_empty(folder / ("memory.limit_in_bytes" if version == 1 else "memory.max")).strip()
+        if text.isdigit():  # otherwise "max" or empty: no limit
+            limits.append(int(text))
+    return min(limit for limit in limits if limit > 0)
+
+
 def _quotas(root: Path) -> Iterator[float]:
-    """The CPU quota of each control group that contains this process, if it has one: cgroups(7), versions 1 and 2."""
+    """The CPU quota of each control group that contains this process, if it has one."""
+    for folder, version in _groups(root, "cpu"):
+        if version == 1:
+            quota, period = (text_or_empty(folder / f"cpu.cfs_{name}_us").strip() for name in ("quota", "period"))
+        else:
+            quota, _, period = text_or_empty(folder / "cpu.max").strip().partition(" ")
+        if quota.isdigit() and period.isdigit() and int(period):  # otherwise "max", -1 or empty: no quota
+            yield int(quota) / int(period)
+
+
+def _groups(root: Path, controller: str) -> Iterator[tuple[Path, int]]:
+    """The folder of each control group that contains this process and may have the ``controller``, with its version
+    of cgroups(7): 1 or 2."""
     for line in text_or_empty(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
-        if controllers and "cpu" not in controllers.split(","):
+        if controllers and controller not in controllers.split(","):
             continue
         top = root / "sys/fs/cgroup" / controllers
         group = top / path.strip("/")
         for folder in [group, *group.parents]:
             if folder.is_relative_to(top):
-                if controllers:
-                    quota, period = (
-                        text_or_empty(folder / f"cpu.cfs_{name}_us").strip() for name in ("quota", "period")
-                    )
-                else:
-                    quota, _, period = text_or_empty(folder / "cpu.max").strip().partition(" ")
-                if quota.isdigit() and period.isdigit() and int(period):  # otherwise "max", -1 or empty: no quota
-                    yield int(quota) / int(period)
+                yield folder, 1 if controllers else 2
 
 
 def text_or_empty(path: Path) -> str:

@@ -223,7 +223,7 @@ def create_host(
     workers: int,
     method: Method | None,
     gradients: int | None,
-    every: float,
+    every: float | None,
     token: str,
     out: str | Path,
     options: dict[str, Any],
@@ -262,7 +262,7 @@ def start(
     worker: dict[str, Any] | None = None,
     server: dict[str, Any] | None = None,
     restarts: int = 10,
-    every: float = 30.0,
+    every: float | None = None,
     patience: float = 120.0,
     resume: bool = False,
     imports: Sequence[str] = (),
@@ -302,7 +302,8 @@ def launch(
       ``{"num_gpus": 1}``.
     - ``restarts``: how often Ray restarts a worker that dies or cannot reach the run. Any other exception in ``train``
       ends the worker.
-    - ``every``: seconds between two snapshots. ``patience``: seconds for which a worker tries to reach the run.
+    - ``every``: seconds between two snapshots; None: 30, or more if they would take over a twentieth of the time.
+    - ``patience``: seconds for which a worker tries to reach the run.
     - ``gradients``: minibatches of the whole run; None: the run lasts until the workers' loops end.
     - ``resume``: continue the run in ``out``, if there is one. Without it, ``out`` must not hold a run.
     - ``imports``: modules that all processes import, for methods and other classes of your own.

@@ -74,8 +74,12 @@ class LaunchCommand(Command):
     """Allowed restarts of each process in an hour, at least 0. A worker that dies more often is given up."""
     timeout: float = 30.0
     """Seconds of silence after which a process counts as dead."""
-    every: float = 30.0
-    """Seconds between two snapshots."""
+    every: Annotated[float | None, arg(metavar="SECONDS", help_behavior_hint="(default: 30, or longer)")] = None
+    """Seconds between two snapshots. By default the interval grows if they take over a twentieth of the time."""
+    memory: Annotated[float | None, arg(metavar="GB", help_behavior_hint="(default: the machine's or container's)")] = (
+        None
+    )
+    """Main memory that each server may use. It refuses a run that needs more."""
     evaluations: int = 20
     """Number of evaluations of a task's model, evenly spaced over the run."""
     page: Annotated[str | None, arg(metavar="[HOST:]PORT", help_behavior_hint="(default: none)")] = None
@@ -107,7 +111,8 @@ class LaunchCommand(Command):
         if self.gradients is not None:
             require_count(self, "gradients")
         require(self, "warmup", 0 <= self.warmup <= 1, "must be in [0, 1]")
-        for name in ("timeout", "every"):
+        require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
+        for name in ("timeout",) if self.every is None else ("timeout", "every"):
             require(self, name, 0 < getattr(self, name) < float("inf"), "must be finite and above 0 seconds")
         one = self.show.isdecimal() and int(self.show) < self.workers
         require(self, "show", one or self.show in ("all", "none"), 'must be a worker\'s number, "all" or "none"')
@@ -147,7 +152,7 @@ class LaunchCommand(Command):
         from .on_ray import connect, train
 
         with usage_errors():
-            for name in ("shards", "ranks", "page", "track", "seed", "timeout", "transport", "show"):
+            for name in ("shards", "ranks", "page", "track", "seed", "timeout", "transport", "show", "memory"):
                 default = getattr(type(self), name)
                 require(self, name, getattr(self, name) == default, "is not supported with --on ray")
             if not self.script:
@@ -258,7 +263,9 @@ class LaunchCommand(Command):
     def _commands(self, gradients: int | None) -> tuple[list[str], list[str], dict[str, str]]:
         """The commands of a server and of a worker, and environment variables for both."""
         flags = ["--workers", str(self.workers), "--seed", str(self.seed), "--transport", self.transport]
-        flags += ["--timeout", str(self.timeout), "--every", str(self.every), "--evaluations", str(self.evaluations)]
+        flags += ["--timeout", str(self.timeout), "--evaluations", str(self.evaluations)]
+        flags += [] if self.every is None else ["--every", str(self.every)]
+        flags += [] if self.memory is None else ["--memory", str(self.memory)]
         flags += ["--gradients", str(gradients)] if gradients else []
         modules = ["--import", *self.imports] if self.imports else []
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}

@@ -66,8 +66,12 @@ class Serve(Command):
     """The device that holds the model and serves messages. cuda is faster for tens of millions of parameters."""
     timeout: float = 30.0
     """Seconds of silence after which a worker counts as dead."""
-    every: float = 30.0
-    """Seconds between two snapshots."""
+    every: Annotated[float | None, arg(metavar="SECONDS", help_behavior_hint="(default: 30, or longer)")] = None
+    """Seconds between two snapshots. By default the interval grows if they take over a twentieth of the time."""
+    memory: Annotated[float | None, arg(metavar="GB", help_behavior_hint="(default: the machine's or container's)")] = (
+        None
+    )
+    """Main memory that this server may use. It refuses a run that needs more."""
     linger: float = 60.0
     """Seconds without a worker after which the run is over, if one has ended its loop and no minibatch is left."""
     evaluations: int = 20
@@ -117,6 +121,7 @@ class Serve(Command):
                 self.shard,
                 self.device,
                 self.linger,
+                self.memory,
             )
             default = Path("runs/server")
             folder, lock = claim(self.out, default, "server", writable, self.resume or self.again)

@@ -45,6 +45,15 @@ class ServerStatus:
 
 
 @dataclass(frozen=True)
+class ShortOfMemory:
+    """A server has too little memory for the model of the workers, and refuses them."""
+
+    name: str
+    message: str
+    """What it needs, and the cures."""
+
+
+@dataclass(frozen=True)
 class Signalled:
     """The launcher has received a signal that asks it to end."""
 
@@ -82,5 +91,5 @@ class Notify:
     text: str
 
 
-Event = Exited | Listening | ServerStatus | Signalled
+Event = Exited | Listening | ServerStatus | ShortOfMemory | Signalled
 Effect = Start | Terminate | Kill | Notify

@@ -18,7 +18,19 @@ from typing import Any
 from ..log import LAUNCH
 from ..plain import numbers
 from ..runtime.shutdown import GRACE
-from .events import Effect, Event, Exited, Kill, Listening, Notify, ServerStatus, Signalled, Start, Terminate
+from .events import (
+    Effect,
+    Event,
+    Exited,
+    Kill,
+    Listening,
+    Notify,
+    ServerStatus,
+    ShortOfMemory,
+    Signalled,
+    Start,
+    Terminate,
+)
 from .processes import LogFile, Process
 from .supervisor import Supervisor
 
@@ -119,6 +131,8 @@ class LocalRun:
                 continue
             if not isinstance(content, dict):
                 continue
+            if content.get("shortage"):  # before the status, after which dead workers are restarted
+                yield ShortOfMemory(name, content["shortage"])
             if "made" in content and name == self._servers[0]:  # first: workers start when the server listens
                 joins, steps = ({int(i): n for i, n in content[part].items()} for part in ("joins", "steps"))
                 yield ServerStatus(content["made"], joins, steps, frozenset(content["finished"]), content["ending"])

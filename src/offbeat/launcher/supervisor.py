@@ -17,7 +17,19 @@ from collections.abc import Mapping
 from enum import Enum, auto
 
 from ..runtime.shutdown import GRACE
-from .events import Effect, Event, Exited, Kill, Listening, Notify, ServerStatus, Signalled, Start, Terminate
+from .events import (
+    Effect,
+    Event,
+    Exited,
+    Kill,
+    Listening,
+    Notify,
+    ServerStatus,
+    ShortOfMemory,
+    Signalled,
+    Start,
+    Terminate,
+)
 from .records import ProcessRecord, ProcessState, signal_name
 
 START_TIMEOUT = 120.0
@@ -101,6 +113,8 @@ class Supervisor:
             self._on_listening(event, now)
         elif isinstance(event, ServerStatus):
             self._on_status(event)
+        elif isinstance(event, ShortOfMemory):
+            self._on_shortage(event, now)
         elif isinstance(event, Signalled):
             self._on_signal(event.number, now)
         self._advance(now)
@@ -147,6 +161,14 @@ class Supervisor:
             steps = status.steps.get(worker.number, 0)
             worker.stepped = worker.stepped or (worker.joined and steps > worker.steps)
             worker.steps = min(worker.steps, steps) if worker.joined else steps
+
+    def _on_shortage(self, event: ShortOfMemory, now: float) -> None:
+        if self.phase is not Phase.RUNNING:
+            return
+        for worker in self.workers:
+            if worker.state is ProcessState.DEAD:  # of the refusal, which its output would only repeat
+                worker.state = ProcessState.ENDED
+        self._stop(now, Ending.FAILED, f"{event.name} refuses the run: {event.message}")
 
     def _on_signal(self, number: int, now: float) -> None:
         self._signals += 1

@@ -24,6 +24,7 @@ from ..core.method import Method
 from ..core.periodic import PeriodicMethod
 from ..core.problem import Problem
 from ..core.protocol import messages
+from ..cpus import memory
 from ..exposure import require_secret
 from ..kernels import pages
 from ..kernels.vector import dense
@@ -41,6 +42,7 @@ from .protocol.coordinator import CoordinatorMachine
 from .protocol.events import Event, Received, Record, Save
 from .protocol.frames import Hello
 from .protocol.host import HostMachine
+from .protocol.needs import MIN_STAGING
 from .protocol.server import ServerMachine
 from .shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from .trace_writer import WriteReporter
@@ -58,8 +60,6 @@ COPY_RATE = 5e8
 """Bytes per second at which a snapshot is expected to enter the file system's cache: see `Host.save`."""
 MODEL_PATIENCE = 2.0
 """Seconds for which a coordinator that is asked to stop waits for the models of its peers, or its grace if longer."""
-MIN_STAGING = 1 << 26
-"""Bytes of large payloads that may always be under way at once."""
 
 
 class Host(Actor):
@@ -107,6 +107,7 @@ class Host(Actor):
         epoch = time.time_ns() // 1_000_000
         self.machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch, resumed)
         self.machine.vault = self.archive.vault
+        self.machine.memory_limit = memory() if config.memory is None else config.memory * 1e9
 
     @property
     def lock(self) -> threading.RLock:
@@ -457,6 +458,7 @@ class Host(Actor):
                 "steps": dict(machine.steps),
                 "finished": sorted(machine.finished),
                 "ending": self.ending,
+                "shortage": machine.shortage,
             }
 
 

@@ -37,6 +37,8 @@ class RunConfig:
     """The device on which a server keeps the model and serves messages, such as ``cuda:0``."""
     linger: float = 60.0
     """Seconds without a worker after which the run is over, if a training loop has ended and no minibatch is left."""
+    memory: float | None = None
+    """GB of main memory that the host may use; None: what its machine and its control groups allow."""
 
     def __post_init__(self) -> None:
         if self.gradients is not None:
@@ -44,6 +46,7 @@ class RunConfig:
         require_count(self, "workers")
         require(self, "transport", self.transport in TRANSPORTS, f"choose one of {', '.join(TRANSPORTS)}")
         require(self, "linger", self.linger >= 0, "must be 0 seconds or more")
+        require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         for name in ("timeout",) if self.every is None else ("timeout", "every"):
             require(self, name, 0 < getattr(self, name) < math.inf, "must be finite and above 0 seconds")
         require(

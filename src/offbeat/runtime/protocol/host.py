@@ -7,6 +7,7 @@ The machine has no socket, thread, lock, file or clock. Its subclasses handle th
 
 from __future__ import annotations
 
+import math
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -40,6 +41,7 @@ from .events import (
 )
 from .form import Form
 from .model_state import ModelState
+from .needs import Needs
 from .parcel import Payload
 from .sessions import DUE, Session, State
 from .state_transfers import StateTransfers
@@ -75,6 +77,9 @@ class HostMachine(StateTransfers, ABC):
         self.incarnation = epoch  # the last number that was given
         self.other_method: Method | None = None  # the first worker's method, if it needs the other kind of host
         self.idle_since = now  # valid while no worker is joined
+        self.memory_limit = math.inf
+        """Bytes of main memory that the host may use. A driver sets it."""
+        self.shortage = ""  # why the run could not begin with the last worker's model, if memory was the reason
         self._next_beat = now + config.beat  # when heartbeats are sent next
 
     # implemented by the kinds of hosts
@@ -314,6 +319,9 @@ class HostMachine(StateTransfers, ABC):
         session.worker, session.incarnation, session.process = worker, self.incarnation, hello.process
         session.first, session.state = first, State.JOINING
         extra = self._prepare_welcome(session, hello)
+        workers = len({s.worker for s in self.links.values() if s.state == State.JOINING} | self.sessions.keys())
+        if first or workers > self.config.workers:
+            self._require_memory(max(workers, self.config.workers), first)
         config = self.config
         welcome = f.Welcome(
             worker,
@@ -332,6 +340,22 @@ class HostMachine(StateTransfers, ABC):
         self._send(session, welcome)
         self._complete_joining(session)
         self._pass_on_state()
+
+    def _require_memory(self, workers: int, begins: bool) -> None:
+        """Raise `Refusal` if the host has too little memory for so many ``workers``. If it ``begins`` to host the run,
+        log how much it needs."""
+        admission = self.admission
+        assert admission.method is not None
+        needs = Needs.of(admission.method, admission.parameters, admission.dtype, self.staging_bytes)
+        if torch.device(self.config.device).type != "cpu":  # only snapshots bring the shared state into main memory
+            needs = needs._replace(per_worker=0)
+        shortage = needs.shortage(workers, self.memory_limit)
+        if begins:
+            self.shortage = shortage
+        if shortage:
+            raise Refusal(shortage)
+        if begins:
+            self._log(needs.describe(workers), INFO)
 
     def _complete_joining(self, session: Session) -> None:
         """Let a worker take part once it has sent all that its `Welcome` requests, and taken all that it provides."""
@@ -451,10 +475,11 @@ class HostMachine(StateTransfers, ABC):
         """Resume the run from a snapshot. Workers that were joined then count as crashed.
 
         ``where`` names the snapshot in messages. ``restarted``: all workers were started again, so none has ended its
-        loop. Raises ``ValueError`` if the snapshot is of another run.
+        loop. Raises ``ValueError`` if the snapshot is of another run, or needs more memory than the host has.
         """
         self.now, self._effects = now, []
         self.resumed, method = True, self.admission.resume(content, where)
+        self._require_memory(self.config.workers, True)
         self.admission.default_expected = restarted and self.admission.default
         self.config = replace(self.config, seed=content["seed"])  # the order of the data follows from it
         self.model_state.changed = dict(content["buffers"])
