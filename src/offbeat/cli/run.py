@@ -17,6 +17,7 @@ import torch
 import tyro
 from tyro.conf import arg
 
+from ..core.problem import widened
 from ..failure import Failure
 from ..log import SERVER, STAMPED, WORKER, Lines, lines_to
 from ..names import launched_method, method_of, read
@@ -221,7 +222,7 @@ class Work(Command):
         guard = ExitGuard(WORKER)
         with usage_errors():
             load(self.imports)
-            problem, place = read(self.problem), Rendezvous.read()
+            problem, place = widened(read(self.problem)), Rendezvous.read()
             method = launched_method(place.method)
             try:
                 worker = enter(place, problem.x0(), method, task_hello(problem), read, WORKER, guard.terminating)

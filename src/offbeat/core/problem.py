@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from types import MappingProxyType
-from typing import NamedTuple, Protocol, Self, runtime_checkable
+from typing import Any, NamedTuple, Protocol, Self, runtime_checkable
 
+import torch
 from torch import Tensor
 
 Shapes = Mapping[str, Sequence[int]]
@@ -24,6 +26,8 @@ class Problem(Protocol):
     If the vector consists of named tensors, the problem may have a field ``shapes`` of type `Shapes`. If its
     minibatches differ in size, it may have a method ``tokens(worker, step)`` that returns the size of one, above 0.
     Methods that weigh workers by their data use it.
+
+    If `x0` is of bfloat16 or float16, so is each ``x`` that the problem gets. The method's state is float32 (`widened`).
     """
 
     def x0(self) -> Tensor:
@@ -46,6 +50,39 @@ def shapes_of(problem: Problem) -> Shapes:
     """The tensors of the problem's model; empty if the problem has no ``shapes``."""
     shapes: Shapes = getattr(problem, "shapes", UNNAMED)
     return shapes
+
+
+@dataclass(frozen=True, repr=False)
+class Widened:
+    """A ``problem`` whose parameters have a ``dtype`` of half precision, as a problem over float32."""
+
+    problem: Problem
+    dtype: torch.dtype
+
+    def x0(self) -> Tensor:
+        return self.problem.x0().float()
+
+    def grad(self, x: Tensor, worker: int, step: int) -> tuple[Tensor, Tensor]:
+        g, loss = self.problem.grad(x.to(self.dtype), worker, step)
+        return g.float(), loss
+
+    def evaluate(self, x: Tensor) -> dict[str, float]:
+        return self.problem.evaluate(x.to(self.dtype))
+
+    def __getattr__(self, name: str) -> Any:
+        """The optional parts of a problem that take no parameters."""
+        if name not in ("shapes", "tokens", "provenance"):
+            raise AttributeError(name)
+        return getattr(self.problem, name)
+
+    def __repr__(self) -> str:
+        return repr(self.problem)
+
+
+def widened(problem: Problem) -> Problem:
+    """``problem``, over float32 if it has half precision. In half precision, rounding would undo small steps."""
+    dtype = problem.x0().dtype
+    return Widened(problem, dtype) if dtype in (torch.bfloat16, torch.float16) else problem
 
 
 class Point(NamedTuple):

@@ -7,8 +7,9 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
+from ..core.problem import Problem, widened
+
 if TYPE_CHECKING:
-    from ..core.problem import Problem
     from .host import Host
 
 
@@ -52,7 +53,9 @@ class Evaluator:
 
     def _evaluate(self) -> None:
         try:
-            self._problem = self._problem or self.host.parse(self.host.machine.admission.problem)
+            if self._problem is None:
+                task = self.host.parse(self.host.machine.admission.problem)
+                self._problem = widened(task) if isinstance(task, Problem) else task
             self.host.evaluate(self._problem)
         except Exception as error:  # a task may raise anything
             self.failed = True

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ..core.gossip import GossipMethod, PairGossipMethod
 from ..core.method import Message, Method, ServerMethod
-from ..core.problem import Problem, shapes_of
+from ..core.problem import Problem, shapes_of, widened
 from ..core.protocol import Ask, Begin, Collect, Gradient, Inbox, Loop, Node, Post, Recv, Reduce, Send, loop, take_back
 from ..core.rates import Dial, M, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
@@ -66,6 +66,8 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             "cannot replay this trace: its server had one shard of the model, and each shard took its own order; "
             "record a run with one server"
         )
+    if trace.header.get("dtype") not in ("torch.bfloat16", "torch.float16"):  # else the run had such a state
+        problem = widened(problem)
     if not isinstance(method, ServerMethod):
         return _PeerReplay(trace, method, problem, watch).run()
     server = ParameterServer.start(method, problem.x0(), shapes=shapes_of(problem))

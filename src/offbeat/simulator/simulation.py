@@ -14,7 +14,7 @@ import torch
 
 from ..core.gossip import PairGossipMethod
 from ..core.method import Local, Message, Method, ServerMethod
-from ..core.problem import Point, Problem, shapes_of
+from ..core.problem import Point, Problem, shapes_of, widened
 from ..core.protocol import SERVER, Ask, Begin, Collect, Gradient, Node, Post, Recv, Reduce, Send, loop, messages
 from ..core.tree import version
 from ..core.values import refuse
@@ -103,10 +103,11 @@ class Simulation:
         if isinstance(method, Local) and changes:
             field = "events" if cluster.events else "faults"
             refuse(cluster, field, changes, f"{method.name!r} sends no messages, so no worker can join or leave")
+        size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
+        problem = problem if size else widened(problem)
         self.problem, self.cluster, self.gradients, self.seed = problem, cluster, gradients, seed
         self.batched, self.threaded, self.watch = batched, threaded, watch
         self.x0 = problem.x0()
-        size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
         fitted = method if size else method.for_model(len(self.x0), shapes_of(problem))
         if size and isinstance(method, ServerMethod):
             self.x0 = self.x0.expand(1 if method.plain else 1024 * method.fragments)  # else messages have odd sizes
