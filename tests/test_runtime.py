@@ -162,17 +162,17 @@ def test_a_method_whose_workers_wait_for_each_other_needs_a_single_server(serve:
     assert "its workers wait for each other: give it one server, not 2" in text
 
 
-def test_a_method_with_sums_over_the_model_needs_a_single_server(serve: Serve) -> None:
-    """Several servers do not communicate with each other."""
-    method = ob.methods.GapAware(correction=ob.methods.GlobalGapPenalty())
-    servers = start_shards(serve, method, 2, 20, 1)
-    text = error_message(lambda: run_workers([rendezvous_of(servers, 0)], PROBLEM), Exception)
-    assert "GlobalGapPenalty" in text
-    assert "needs sums over the whole model, and this server has part" in text
-    run = serve(config(method, 20, workers=1))
-    run_workers([run.rendezvous(0)], PROBLEM)
-    wait_for_end(run)
-    assert len(run.trace()) == 20
+def test_two_servers_add_up_the_sums_over_the_model(serve: Serve) -> None:
+    """The look-ahead of DANA is a gap even for one worker."""
+    method = ob.DanaZero(0.05, correction=ob.methods.GlobalGapPenalty())
+
+    def trained(count: int) -> Tensor:
+        servers = start_shards(serve, method, count, 20, 1)
+        run_workers([rendezvous_of(servers, 0)], PROBLEM)
+        wait_for_end(*servers)
+        return torch.cat([run.x() for run in servers])
+
+    torch.testing.assert_close(trained(1), trained(2))
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 import pytest
 import torch
 from conftest import matrix_except
-from torch import nn
+from talk import HostHarness
+from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.core.method import Message, ServerMethod
@@ -17,6 +18,8 @@ from offbeat.core.server import ParameterServer
 from offbeat.replica.parameters import Parameters
 from offbeat.runtime.layout import layout_of
 from offbeat.runtime.parts import file_content, unite_parts
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.model_state import ModelState
 from offbeat.runtime.shared_state import SharedState
 
@@ -120,6 +123,76 @@ def test_a_server_waits_for_a_worker_until_that_has_sent_a_message_with_as_high_
     assert not server.unblock({0: 5, 1: 4})
     assert list(server.unblock({0: 5, 1: 5})) == [0]
     assert server.state.merges.tolist() == [1, 0, 0, 0]
+
+
+PENALISED = M.GapAware(0.1, correction=M.GlobalGapPenalty())
+
+
+def hosts_of_halves(x: Tensor, workers: int) -> list[HostHarness]:
+    """Two hosts with a half of ``x`` each, which the workers have joined. A link is the number of its worker."""
+    hosts = [HostHarness(PENALISED, shard=(k, 2), timeout=10.0) for k in range(2)]
+    for k, host in enumerate(hosts):
+        for n in range(workers):
+            host.join(n, x.chunk(2)[k], shard=(k, 2), worker=n)
+            host.expect(n, f.Reply)
+    return hosts
+
+
+def push_and_ask(host: HostHarness, n: int, step: int, g: Tensor) -> None:
+    host.send(n, f.Push(step, 1), Form.of(g).pack(g))
+    host.send(n, f.AskSums())
+
+
+def is_unanswered(host: HostHarness, n: int) -> bool:
+    return all(isinstance(frame, f.Heartbeat) for frame, _ in host.sent[n])
+
+
+def test_messages_that_arrive_together_are_served_with_the_sums_that_one_server_has() -> None:
+    """The sums for a message are taken after the messages before it are served."""
+    x, *gradients = torch.randn(10, 8, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    (first, second), whole = hosts_of_halves(x, 3), ParameterServer.start(PENALISED, x)
+    for n in range(3):
+        whole.join(n)
+    for step in range(3):
+        for n in range(3):
+            push_and_ask(first, n, step, gradients[3 * step + n][:4])
+        for n in range(3):
+            assert all(is_unanswered(first, later) for later in range(n + 1, 3))
+            push_and_ask(second, n, step, gradients[3 * step + n][4:])
+            sums = zip(*(host.expect(n, f.Sums)[0].values for host in (first, second)), strict=True)
+            totals = f.Sums([a + b for a, b in sums])
+            for host in first, second:
+                host.send(n, totals)
+            reply = torch.cat([host.expect(n, f.Reply)[1].view(torch.float64) for host in (first, second)])
+            torch.testing.assert_close(reply, whole.serve(n, gradients[3 * step + n]), rtol=0, atol=1e-14)
+
+
+@pytest.mark.parametrize("mishap", ["crash", "wrong totals", "delay"])
+def test_a_worker_whose_totals_do_not_arrive_does_not_block_the_others(mishap: str) -> None:
+    host = hosts_of_halves(torch.zeros(8), 2)[0]
+    for n in range(2):
+        push_and_ask(host, n, 0, torch.ones(4))
+    host.expect(0, f.Sums)
+    assert is_unanswered(host, 1)
+    if mishap == "crash":
+        host.disconnect(0)
+    elif mishap == "wrong totals":
+        host.send(0, f.Sums([1.0]))
+        assert "sends 1 sums for 2" in host.refusal(0).reason
+    else:
+        for _ in range(11):
+            host.advance(1.0)
+            for n in range(2):
+                host.send(n, f.Heartbeat())
+        assert any("worker 0 has not sent the totals of its sums for 11 s" in line for line in host.log)
+    host.send(1, host.expect(1, f.Sums)[0])
+    assert host.expect(1, f.Reply)[0].version == 1
+
+
+def test_the_last_message_of_a_worker_that_leaves_is_served_without_its_totals() -> None:
+    host = hosts_of_halves(torch.zeros(8), 1)[0]
+    host.send(0, f.Push(0, 1, None), Form.of(torch.ones(4)).pack(torch.ones(4)))
+    torch.testing.assert_close(host.machine.x(), torch.full((4,), -0.1))
 
 
 @pytest.mark.parametrize("method", [ob.ASGD(), ob.DecoupledDiLoCo(fragments=3, fragmentation=ob.Balanced())])

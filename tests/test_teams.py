@@ -147,10 +147,14 @@ CASES += [(wrapper, STREAMING, "AdamW") for wrapper in ("DDP", "FSDP2")]
 CASES += [("DDP", DECOUPLED, "none"), ("DDP", "ob.methods.StreamingDiLoCo(ob.SGD(0.05), fragments=1)", "none")]
 CASES += [(wrapper, LOSSLESS.format(STREAMING), "none") for wrapper in ("DDP", "FSDP2")]
 CASES += [("DDP", f"ob.methods.Rounded({LOSSLESS.format('ob.ASGD(0.05)')})", "none")]
+SUMS = "ob.DanaZero(0.05, correction=ob.methods.GlobalGapPenalty())"  # its look-ahead is a gap even for one worker
+CASES += [(wrapper, method, "none") for wrapper in ("DDP", "FSDP2") for method in (SUMS, LOSSLESS.format(SUMS))]
+CASES += [("DDP", f"ob.methods.Overlap({SUMS})", "none")]
 IN_BLOCKS = [
     ("DDP", LOSSLESS.format(STREAMING), "AdamW"),
     ("DDP", DECOUPLED, "none"),
     ("FSDP2", STREAMING, "AdamW"),
+    ("FSDP2", SUMS, "none"),
     *CASES[:4],
 ]
 
@@ -179,7 +183,7 @@ def test_a_worker_of_two_ranks_ends_with_the_model_of_one_rank(
     assert_ends_like_one_rank(wrapper, method, optimizer, processes)
 
 
-@pytest.mark.parametrize(("wrapper", "method", "optimizer"), matrix_except(IN_BLOCKS, IN_BLOCKS[0]))
+@pytest.mark.parametrize(("wrapper", "method", "optimizer"), matrix_except(IN_BLOCKS, IN_BLOCKS[0], IN_BLOCKS[3]))
 def test_two_ranks_with_a_model_in_blocks_end_with_the_model_of_one_rank(
     wrapper: str, method: str, optimizer: str, in_blocks: Processes
 ) -> None:
@@ -204,6 +208,7 @@ KILLED += [
 ]
 KILLED += [(wrapper, STREAMING, "") for wrapper in ("DDP", "FSDP2")]
 KILLED += [("DDP", "ob.methods.Compressed(ob.DecoupledDiLoCo(ob.SGD(0.02), period=4, fragments=4, quorum=2))", "")]
+KILLED += [("DDP", SUMS, "")]
 
 
 @pytest.mark.parametrize(("wrapper", "method", "backend"), matrix_except(KILLED, KILLED[0], KILLED[4]))

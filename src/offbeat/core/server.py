@@ -20,8 +20,9 @@ from .rates import Dial, dial_of, with_rate
 from .shares import stop_waiting
 from .tree import far_from_overflow, finite, leaves, require_tensors
 
-Handler = Callable[[Any, Any, Message], tuple[Any, Any, Message]]
-"""Takes the shared state, the visiting worker's state and its message; returns both new states and the reply."""
+Handler = Callable[..., tuple[Any, Any, Message]]
+"""Takes the shared state, the visiting worker's state, its message and any totals of `ServerMethod.sums`; returns both
+new states and the reply."""
 
 BLOCK = 1 << 17
 """Elements in a block of `ParameterServer.gap`, which converts one block at a time to float64."""
@@ -39,8 +40,8 @@ class NotFinite(ArithmeticError):
 def transaction(method: ServerMethod) -> Handler:
     """The method's ``serve``, except that it raises `NotFinite` instead of returning values that are not finite."""
 
-    def serve(s: Any, own: Any, msg: Message) -> tuple[Any, Any, Message]:
-        new = method.serve(s, own, msg)
+    def serve(s: Any, own: Any, msg: Message, *sums: Tensor) -> tuple[Any, Any, Message]:
+        new = method.serve(s, own, msg, *sums)
         known_finite = method.plain and far_from_overflow(msg) and finite(new[2])
         if not known_finite and not finite((msg, made(new, (s, own, msg)))):
             raise NotFinite.of(msg)
@@ -145,12 +146,17 @@ class ParameterServer:
         if self.dial is not None:
             self.dial.value = self.base if lr is None else lr
 
-    def serve(self, worker: int, msg: Message) -> Message:
+    def sums(self, worker: int, msg: Message) -> tuple[Tensor, ...]:
+        """The `ServerMethod.sums` over this server's part of the model, for a message of ``worker``."""
+        return self.method.sums(self.state, self.own[worker], msg)
+
+    def serve(self, worker: int, msg: Message, *sums: Tensor) -> Message:
         """Apply the message of ``worker``. Returns its reply, which may have to be held back.
 
+        ``sums`` are the totals of `sums` over all servers, if there are several.
         If the handler raises, for example `NotFinite`, all states stay as they were.
         """
-        self.state, self.own[worker], reply = self.handle(self.state, self.own[worker], msg)
+        self.state, self.own[worker], reply = self.handle(self.state, self.own[worker], msg, *sums)
         self.version += 1
         if self.method.late:
             self.base_version[worker], self.reply_version[worker] = self.reply_version[worker], self.version
@@ -159,12 +165,12 @@ class ParameterServer:
         self.clock[worker] += 1
         return reply
 
-    def visit(self, worker: int, msg: Message) -> dict[int, Message]:
+    def visit(self, worker: int, msg: Message, *sums: Tensor) -> dict[int, Message]:
         """Serve a message of ``worker``. Raises the exceptions of `serve`.
 
         Returns the replies that may be sent now, by worker. Usually this is the reply to ``worker`` alone.
         """
-        reply = self.serve(worker, msg)
+        reply = self.serve(worker, msg, *sums)
         self.state = self._advanced(self.state)
         if not self.method.gated:
             return {worker: reply}

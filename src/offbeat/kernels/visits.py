@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from torch import Tensor
+
 from ..core import server as core
 from ..core.method import Message, ServerMethod
 from ..core.server import Handler, NotFinite, made
@@ -20,10 +22,10 @@ def transaction(method: ServerMethod) -> Handler:
 
     whole = core.transaction(method)
 
-    def serve(s: Any, own: Any, msg: Message) -> tuple[Any, Any, Message]:
+    def serve(s: Any, own: Any, msg: Message, *sums: Tensor) -> tuple[Any, Any, Message]:
         if not any(isinstance(t, Vector) for t in leaves((s, msg))):
-            return whole(s, own, msg)
-        new = method.serve(s, own, msg)
+            return whole(s, own, msg, *sums)
+        new = method.serve(s, own, msg, *sums)
         results = [*leaves(msg), *made(new, (s, own, msg))]
         ordinary = [t for t in results if not isinstance(t, Vector)]
         if not (finite(ordinary) and all(map(finite, peeked(*vectors(results))))):

@@ -2,9 +2,9 @@
 
 If each rank has the whole model (DistributedDataParallel), rank r of G exchanges the r-th part of each message with the
 r-th server, or with the r-th ranks of other workers. The ranks then join the parts. If each rank has a shard of the
-model (FSDP2), the shard is its part. This is exact, because methods work on each element by itself. The 0-dim tensors
-of a message are taken from the first rank. An error at one rank is raised at all of them, so that they join the run
-again together.
+model (FSDP2), the shard is its part. This is exact, because methods work on each element by itself, or name the sums
+that the ranks add up. The 0-dim tensors of a message are taken from the first rank. An error at one rank is raised at
+all of them, so that they join the run again together.
 """
 
 from __future__ import annotations
@@ -123,6 +123,12 @@ class RankGroup:
         dist.all_reduce(maximum, dist.ReduceOp.MAX, group=self.group)
         return int(maximum)
 
+    def total(self, numbers: Tensor) -> Tensor:
+        """The sum of ``numbers`` over all ranks."""
+        total = numbers.to(self.device, copy=True)
+        dist.all_reduce(total, group=self.group)
+        return total.to(numbers.device)
+
     def any(self, flag: bool) -> bool:
         """Whether the flag is set at any rank."""
         return bool(self.maximum(int(flag)))
@@ -178,6 +184,12 @@ class ShardedExchange(Exchange):
     def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
         with nullcontext() if request is None else self.ranks:  # the ranks leave one after the other
             self.server.push(msg, report, request)
+        if self.server.needs_sums and request is not None:
+            for is_turn in not self.ranks.rank, self.ranks.rank > 0:  # the first server puts the workers in order
+                with self.ranks:
+                    if is_turn:
+                        sums = self.server.sums(self.server.shards)
+            self.server.send_totals(self.ranks.total(sums))
 
     def reply(self) -> tuple[Message, Grant]:
         with self.ranks:

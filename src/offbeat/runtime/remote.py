@@ -28,7 +28,7 @@ from .protocol import frames as f
 from .protocol.form import Form
 from .protocol.leases import Grant, LeaseRequest
 from .protocol.parcel import digests
-from .protocol.server import VisitForms, forms
+from .protocol.server import VisitForms, forms, needs_sums
 from .protocol.wire import DTYPES
 from .rendezvous import Rendezvous
 from .shared_state import SharedState
@@ -78,6 +78,7 @@ class RemoteServer(Exchange):
         self.divided = fragments is not None or len(run.servers) > 1  # whether a server has a share of ``x0``
         if fragments is not None:
             self.fragments = fragments
+        self.needs_sums = False  # whether the servers need the totals of their sums for each message
         self.stamp = 0  # for the next `Push`
         self.worker, self.named = run.worker, run.worker is not None
         self.process = secrets.token_hex(8)
@@ -106,6 +107,7 @@ class RemoteServer(Exchange):
             if i == 0:
                 terms, self.worker = welcome, welcome.worker  # the first server assigns the number
                 self.method, self.fragments = method, method.divide(len(x0), dict(self.hello.get("layout", ())))
+                self.needs_sums = (k > 1 or self.shard is not None) and needs_sums(method)
                 self.network.urgent = method.late > 0  # replies arrive during the script's own computation
             share = self.fragments.share(x0, *place) if share is None else share
             weights = self.hello["description"].dtypes if "description" in self.hello else ()
@@ -155,6 +157,21 @@ class RemoteServer(Exchange):
                 link.send(f.Push(shard.step, self.pushed, leases, self.fragment, self.stamp), form.pack(part))
                 if request is not None and (home := self._reply_home()) is not None:
                     link.sinks[f.Reply] = shard.forms.reply[0].sink(home.replace)
+        if self.needs_sums and request is not None and self.shard is None:
+            self.send_totals(self.sums(self.shards[:1]) + self.sums(self.shards[1:]))
+
+    def sums(self, shards: list[_Shard]) -> Tensor:
+        """The method's sums for the last message, over the parts of these servers. float64 [sums]"""
+        with self._translated_errors():
+            for shard in shards:
+                shard.host.send(f.AskSums())
+            rows = [shard.host.receive(f.Sums, "its sums")[0].values for shard in shards]
+        return torch.tensor(rows, dtype=torch.float64).sum(0)
+
+    def send_totals(self, totals: Tensor) -> None:
+        """Let the servers serve the last message with the ``totals`` of the `sums` of all."""
+        for shard in self.shards:
+            shard.host.send(f.Sums(totals.tolist()))
 
     def _reply_home(self) -> Home | None:
         """The script's parameters, if the chunks of a reply go straight into them.

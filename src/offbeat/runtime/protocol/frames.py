@@ -213,7 +213,8 @@ class Progress(Frame, tag=10):
 
 
 class Push(Frame, tag=11):
-    """Worker to server: the method's message. Payload: the message. Answer: `Reply`, unless the worker leaves."""
+    """Worker to server: the method's message. Payload: the message. Answer: `Reply`, unless the worker leaves.
+    If the method needs sums over the parts of several servers, `AskSums` must follow first."""
 
     step: Count
     """The worker's gradients before those in the message, in all its incarnations."""
@@ -516,6 +517,21 @@ class SharedMemory(Frame, tag=46):
     """Bytes of the largest payloads that the sender of this frame can send and receive through the memory."""
     places: Annotated[int, Meta(ge=1, le=8)]
     """The number of payloads that fit into the memory at once, in each direction."""
+
+
+# sums over a model that several servers hold
+
+
+class AskSums(Frame, tag=47):
+    """Worker to server, after a `Push` for which the method needs sums: requests those over the server's part. A worker
+    asks the other servers when the first one has answered. Answer: `Sums`, once no other worker's totals are due."""
+
+
+class Sums(Frame, tag=48):
+    """Server to worker: the `ServerMethod.sums` over its part, for the worker's message. Worker to server: their totals
+    over all servers, with which the message is then served. Answer, of the server: `Reply`."""
+
+    values: list[float]
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -5,13 +5,19 @@ are finite. A large model is kept in blocks. Its new states are then checked at 
 
 A worker is COMPUTING until its message arrives, and WAITING until its reply is sent. Some methods delay replies until
 other workers have sent their messages.
+
+If the method needs sums over a model of which this host has a part, a message is HELD. Its worker gets the sums over the
+part, and is SUMMING until it sends the totals. Only one worker at a time is, so that the sums are those of the state
+that the message meets.
 """
 
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from copy import copy
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -52,6 +58,16 @@ class VisitForms(NamedTuple):
         return self.first_reply.bytes, max(form.bytes for form in self.push)
 
 
+class Visit(NamedTuple):
+    """A message that has arrived."""
+
+    push: f.Push
+    message: Message
+    report: f.Progress
+    bytes: int
+    sums: tuple[Tensor, ...] = ()  # over this host's part, once its worker has got them
+
+
 def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype, weights: Sequence[str] = ()) -> VisitForms:
     """The forms of the messages of ``method`` for a model of these ``fragments``, whose vector has ``dtype``.
 
@@ -88,6 +104,8 @@ class ServerMachine(HostMachine):
         self.handler: Callable[[ServerMethod], Handler] = transaction
         """Makes the function that serves messages, from the run's method: see `ParameterServer.handler`."""
         self._replies: list[Message] = []  # that follow from the visit of this event
+        self._askers: deque[WorkerSession] = deque()  # those whose `AskSums` is not answered
+        self._summing: tuple[WorkerSession, float] | None = None  # the one that was answered last, and when
 
     @property
     def _vector_device(self) -> torch.device | None:
@@ -135,11 +153,7 @@ class ServerMachine(HostMachine):
             session.forms = forms(method, admission.fragments(), admission.dtype, hello.description.dtypes)
         except ValueError as error:
             raise Refusal(str(error)) from None
-        if (shards := self.config.shard[1]) > 1 and method.plain and _needs_sums(method):
-            raise Refusal(
-                f"{method!r} needs sums over the whole model, and this server has part {self.config.shard[0]} of "
-                f"{shards}: run one server, with workers of one rank"
-            )
+        session.needs_sums = self.config.shard[1] > 1 and needs_sums(method)
         if self.config.transport != "tcp" and session.is_local:
             model = self.model_form.bytes
             down, up = session.forms.bytes
@@ -157,6 +171,7 @@ class ServerMachine(HostMachine):
 
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
         assert self.server is not None
+        session.held = None
         self._send_replies(self.server.elapse(self.seconds))
         self._send_replies(self.server.leave(session.worker))
 
@@ -172,6 +187,13 @@ class ServerMachine(HostMachine):
         match frame:
             case f.Push():
                 self._on_push(session, frame, payload)
+            case f.AskSums():
+                session.state = State.WAITING
+                self._askers.append(session)
+            case f.Sums(values):
+                visit, session.held = session.held, None
+                session.require(len(values) == len(visit.sums), f"sends {len(values)} sums for {len(visit.sums)}")
+                self._serve(session, visit, [t.new_tensor(total) for t, total in zip(visit.sums, values, strict=True)])
             case f.AskLeases(request):
                 self._send(session, f.LeaseAnswer(self._grant_leases(session, request)))
             case f.AskModel():
@@ -209,7 +231,7 @@ class ServerMachine(HostMachine):
         self._on_join(session)
 
     def _on_push(self, session: WorkerSession, push: f.Push, payload: Payload) -> None:
-        """Serve a worker's message, record its gradients, and send the replies that are due."""
+        """Check a worker's message, and serve it or hold it until its sums are known."""
         server, worker, report = self.server, session.worker, session.take_report()
         assert server is not None
         step, length = self.steps.get(worker, 0), session.length
@@ -224,15 +246,56 @@ class ServerMachine(HostMachine):
         if (fragment := server.method.fragment(message)) != push.fragment:
             raise f.Corrupt(f"worker {worker} announces fragment {push.fragment}, and sends fragment {fragment}")
         session.reply_form = session.forms.reply[fragment]
+        visit = Visit(push, message, report, payload.numel())
+        if not session.needs_sums:
+            self._serve(session, visit)
+        elif push.leases is not None:
+            session.held, session.state = visit, State.HELD
+        else:  # the ranks of a worker leave one after the other, so the totals must be estimated from this part
+            self._serve(session, visit, [t * self.config.shard[1] for t in self._sums(session, visit)])
+
+    def _set_rate(self, session: WorkerSession, report: f.Progress) -> None:
+        assert self.server is not None
         try:
-            server.set_rate(report.rates or None)
+            self.server.set_rate(report.rates or None)
         except ValueError as error:
-            raise f.Corrupt(f"worker {worker} sends a gradient with {error}") from None
+            raise f.Corrupt(f"worker {session.worker} sends a gradient with {error}") from None
+
+    def _sums(self, session: WorkerSession, visit: Visit) -> tuple[Tensor, ...]:
+        assert self.server is not None
+        self._set_rate(session, visit.report)
+        return self.server.sums(session.worker, visit.message)
+
+    def _answer_askers(self) -> None:
+        """Send the next worker its sums, unless the totals of another one are due. These are awaited for one time-out."""
+        while self._askers:
+            if self._summing is not None and self._summing[0].state == State.SUMMING:
+                other, since = self._summing
+                if self.now - since <= self.config.timeout:
+                    return
+                self._warn(
+                    f"{other.name} has not sent the totals of its sums for {self.now - since:.0f} s: other workers are "
+                    "served meanwhile; see the logs of its ranks and of the other servers"
+                )
+            self._summing, session = None, self._askers.popleft()
+            if session.state != State.GONE:
+                self._guarded(session, partial(self._send_sums, session))
+
+    def _send_sums(self, session: WorkerSession) -> None:
+        session.held = session.held._replace(sums=self._sums(session, session.held))
+        session.state, self._summing = State.SUMMING, (session, self.now)
+        self._send(session, f.Sums([float(t) for t in session.held.sums]))
+
+    def _serve(self, session: WorkerSession, visit: Visit, totals: Sequence[Tensor] = ()) -> None:
+        """Serve a worker's message, record its gradients, and send the replies that are due."""
+        server, worker, (push, message, report, size, _) = self.server, session.worker, visit
+        assert server is not None
+        self._set_rate(session, report)
         lag = server.lag(worker)
         gap, extra = self._measure(session, message)
         self._send_replies(server.elapse(self.seconds))
         try:
-            replies = server.visit(worker, message)
+            replies = server.visit(worker, message, *totals)
         except NotFinite as error:
             self._record_failures(session, report.used)
             raise NotFiniteRefusal(self._record_divergence(session, push.step, str(error), report.used)) from None
@@ -240,7 +303,7 @@ class ServerMachine(HostMachine):
         session.lag, session.gap, session.stamp = lag, gap, push.stamp
         first = next(iter(leaves(message)), None)
         first = sample(first, 64) if isinstance(first, Vector) else first
-        report.sent = [0] * (push.gradients - 1) + [payload.numel()]
+        report.sent = [0] * (push.gradients - 1) + [size]
         self._record_gradients(session, push.step, push.gradients, report, extra, first)
         if push.leases is None:  # the worker leaves, and expects no reply
             replies.pop(worker, None)
@@ -266,6 +329,7 @@ class ServerMachine(HostMachine):
         if self._due <= self.now:
             # `seconds` may be below `due` by a rounding error
             self._send_replies(server.elapse(max(self.seconds, server.due)))
+        self._answer_askers()
         if self.config.shard[1] > 1 and server.waiting:
             self._send_replies(server.unblock({worker: session.stamp for worker, session in self.sessions.items()}))
         if is_large(self.admission.parameters):
@@ -336,9 +400,9 @@ class ServerMachine(HostMachine):
         return list(content["members"])
 
 
-def _needs_sums(method: ServerMethod) -> bool:
+def needs_sums(method: ServerMethod) -> bool:
     """Whether the method's ``serve`` depends on sums over all parameters."""
-    x = torch.ones(2)
+    x, method = torch.ones(3), method.for_probe(3)
     s, own, reply = method.admit(method.init_server(x))
     return bool(method.sums(s, own, method.push(method.local(method.init(reply), x))))
 

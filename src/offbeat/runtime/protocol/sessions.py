@@ -26,6 +26,8 @@ class State(Enum):
     LENDING = "sends frozen parameters for another worker"
     # workers of a server
     COMPUTING = "computes"
+    HELD = "has not asked for the sums of its message"
+    SUMMING = "adds up the sums of all servers"
     WAITING = "waits for its reply"
     # peers
     ENTERING = "has not sent its Enter"
@@ -47,6 +49,8 @@ DUE: dict[State, Kinds] = {
     State.JOINING: ANYTIME | {f.StateTensor, f.StateTaken, f.Model},
     State.LENDING: ANYTIME | {f.StateTensor},
     State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskLeases, f.Model},
+    State.HELD: ANYTIME | {f.AskSums},
+    State.SUMMING: ANYTIME | {f.Sums},
     State.WAITING: ANYTIME,
     State.ENTERING: JOINED | {f.Enter},
     State.FOUNDING: JOINED | {f.BeginRound, f.DonorLost},
@@ -138,6 +142,8 @@ class WorkerSession(Session):
     grant: Any = None  # minibatches that are sent with the next reply
     point: Tensor | None = None  # the point [d] of its next gradient, if the server knows it
     length: int | None = None  # the number of gradients that its next message must have, if the server knows it
+    needs_sums: bool = False  # whether its messages are served with sums over the parts of several servers
+    held: Any = None  # the `server.Visit` that waits for these
     visits: int = 0
     stamp: int = -1  # `Push.stamp` of its last message; -1: it has sent none
 
