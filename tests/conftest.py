@@ -55,6 +55,20 @@ def _frozen_heap() -> None:
     gc.freeze()
 
 
+@pytest.fixture
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a model of a few dozen parameters count as large: it is kept in blocks, and sent in chunks."""
+    monkeypatch.setattr("offbeat.kernels.blocks.BLOCK", 64)
+    monkeypatch.setattr("offbeat.kernels.blocks.LARGE", 8)
+
+
+@pytest.fixture(params=["whole", "in blocks"])
+def each_size(request: pytest.FixtureRequest) -> None:
+    """Run a test as it is, and with `small_blocks`."""
+    if request.param == "in blocks":
+        request.getfixturevalue("small_blocks")
+
+
 def matrix_except(cases: Iterable[Any], *kept: Any) -> list[Any]:
     """Parameters for all cases. All have the marker `matrix`, which `make test` skips, except those in ``kept``."""
     cases = list(cases)

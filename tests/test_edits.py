@@ -26,6 +26,7 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.standalone import StandalonePeer
 from offbeat.simulator.replay import replay
 
+pytestmark = pytest.mark.usefixtures("each_size")
 __all__ = ["start_run"]
 
 

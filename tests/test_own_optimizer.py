@@ -15,6 +15,7 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.runtime.rendezvous import Rendezvous
 
+pytestmark = pytest.mark.usefixtures("each_size")
 __all__ = ["start_run"]  # a fixture
 
 

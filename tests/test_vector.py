@@ -13,7 +13,7 @@ import offbeat as ob
 from offbeat.core.fragments import Fragments
 from offbeat.core.server import NotFinite, ParameterServer
 from offbeat.core.tree import finite, leaves
-from offbeat.kernels import blocks, pages
+from offbeat.kernels import pages
 from offbeat.kernels.home import Home
 from offbeat.kernels.vector import Vector, dense, settle, settling
 from offbeat.kernels.visits import transaction
@@ -25,12 +25,6 @@ from offbeat.runtime.protocol.form import Form
 
 D = 300
 SERVER = [cls for cls in ob.methods.all_methods() if issubclass(cls, ob.ServerMethod)]
-
-
-@pytest.fixture
-def small_blocks(monkeypatch):
-    monkeypatch.setattr(blocks, "BLOCK", 64)
-    monkeypatch.setattr(blocks, "LARGE", 32)
 
 
 def random(seed, size=D):

@@ -138,7 +138,7 @@ def _fingerprint(t: Tensor) -> Tensor:
     word = {2: torch.int16, 4: torch.int32, 8: torch.int64}[flat.element_size()]
     row = COLUMNS * 8 // flat.element_size()
     whole = len(flat) // row * row
-    rest = flat[whole:].view(word).long()
+    rest = flat[whole:].view(word).to(torch.int64, copy=True)
     if not whole:
         return rest
     rows = flat[:whole] if flat.storage_offset() * flat.element_size() % 8 == 0 else flat[:whole].clone()
