@@ -104,7 +104,7 @@ class ParameterServer:
 
     def join(self, worker: int) -> Message:
         """Add ``worker`` and return its first reply. Raises ``ValueError`` if the first worker's states contain anything
-        else than tensors: compiled handlers and snapshots would keep the first value of a Python number."""
+        else than tensors: snapshots would keep the first value of a Python number."""
         if worker in self.own:
             raise ValueError(f"worker {worker} has already joined: it must leave before it joins again")
         state, own, reply = self.method.admit(self.state)
