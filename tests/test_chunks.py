@@ -209,7 +209,6 @@ def test_a_coordinator_asks_for_a_model_only_when_it_needs_it(serve):
         train(model, replica, range(1, 6))
         assert link.sent_bytes == before
         assert not run.server.has_model_since(run.server.network.now())
-        train(model, replica, range(6, 9))
-        wait_until(lambda: not run.machine.is_collecting, "the model")
+        wait_until(lambda: train(model, replica, [6]) or not run.machine.is_collecting, "the model")
         assert link.sent_bytes - before == first.nbytes
         assert not torch.equal(run.server.x(), first)

@@ -21,6 +21,7 @@ from ..core.periodic import PeriodicMethod
 from ..exposure import require_secret
 from ..failure import Diverged
 from ..kernels.home import Home
+from ..kernels.vector import Vector
 from ..trace import Trace
 from .acting import Actor
 from .driver import Driver, Terms
@@ -223,6 +224,8 @@ class Peer(Driver):
         machine, self.request = self.machine, spent(self.request)
         try:
             with self.ranks:
+                if isinstance(g, Vector) and isinstance(machine.method, PeriodicMethod):
+                    self._send_requested_model()
                 with self.network.locked():
                     self._submit_report()
                     self.actor.perform(machine.step(g, self.network.now()))
@@ -232,6 +235,13 @@ class Peer(Driver):
         except LinkLost as lost:
             self._rejoin(lost)
         self._begin_gradient()
+
+    def _send_requested_model(self) -> None:
+        """Send all of a requested model before a step changes the parameters, so that they need not be copied."""
+        machine = self.machine
+        self._wait(lambda: machine.may_proceed)
+        self._perform(machine.send_requested_model)
+        self._wait(lambda: not machine.link.pending)
 
     def _submit_report(self) -> None:
         """Give the machine the next report, and a request for as many leases as this block of rounds has used."""

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any
 
+import msgspec
 from torch import Tensor
 
 from ...core.gossip import GossipMethod
@@ -121,6 +122,10 @@ class PeerMachine(OutgoingMessages):
             self.request = spent(self.request)
 
         return self._perform(now, act)
+
+    def send_requested_model(self, now: float) -> list[Effect]:
+        """Send the model now if the last `Proceed` has requested it. Otherwise that is done in the next `step`."""
+        return self._perform(now, self._send_requested_model)
 
     def request_leases(self, request: LeaseRequest, now: float) -> list[Effect]:
         """Return minibatches to the coordinator, request others, or open a pass. `grant` is the answer."""
@@ -311,14 +316,13 @@ class PeerMachine(OutgoingMessages):
         """Wait for a `Proceed` that is due, and send newcomers their first state."""
         while not self.may_proceed:
             yield
+        self._send_requested_model()
         if self._proceed is not None:
             proceed, self._proceed = self._proceed, None
             self.next_begin = proceed.end
             if self.has_rounds:
                 self._set_members(tuple(proceed.members))
             self.newcomers += proceed.newcomers
-            if proceed.send_model:
-                self._send_model()
         newcomers, self.newcomers = self.newcomers, []
         for worker, incarnation in newcomers:
             self._send_first_state(worker, incarnation)
@@ -497,6 +501,11 @@ class PeerMachine(OutgoingMessages):
                 self._send_report(f.DonorLost(*donor))
 
     # to the coordinator
+
+    def _send_requested_model(self) -> None:
+        if self._proceed is not None and self._proceed.send_model:
+            self._proceed = msgspec.structs.replace(self._proceed, send_model=False)
+            self._send_model()
 
     def _send_model(self) -> None:
         x = self.method.params(self.node.state)
