@@ -137,13 +137,14 @@ def test_a_method_holds_and_sends_what_its_formulas_say(
     case: Case, start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     links = all_connections(monkeypatch)
-    plain, workers, host, _ = count(start_run, case.method)
+    plain, workers, host, run = count(start_run, case.method)
     has_server = isinstance(case.method, ob.ServerMethod)
     models = 1 if has_server else 3  # they are equal, so only the first worker sends its own; and peers their last
     exchanged = 2 * case.exchanges * case.sent * (2 if has_server else 1)  # with the replies
     begun = 2 * case.sent * isinstance(case.method, methods.ADPSGD)  # a visit begins before its gradient
     carried = sum(link.sent_bytes for link in links)
     assert exchanged <= round(carried / M - models, 2) <= exchanged + begun
+    assert run.trace.wire_bytes == carried
 
     state, per_worker, messages = case.host
     assert state <= host.peak["cpu"] / M <= state + 2 * per_worker + messages + SLACK

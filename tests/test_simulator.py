@@ -852,9 +852,8 @@ def test_each_line_is_json(trace_with_incidents: ob.Trace, tmp_path: Path) -> No
     trace_with_incidents.write(tmp_path / "t")
     header, *rest = [json.loads(line) for line in (tmp_path / "t").read_text("utf-8").splitlines()]
     assert header["format"] == "offbeat trace 1"
-    assert len(rest) == len(trace_with_incidents) + len(trace_with_incidents.incidents) + len(
-        trace_with_incidents.evaluations
-    )
+    trace = trace_with_incidents
+    assert len(rest) == len(trace) + len(trace.incidents) + len(trace.evaluations) + len(trace.traffic)
 
 
 # ---------------------------------------------------------------- handlers that are not pure

@@ -2,7 +2,8 @@
 
 On disk a trace is JSON lines: the header, then events and notes in the order in which they occurred. Numbers that are
 not finite are written as null and read as nan. A method's own figures are fields of the event's line. If the name of
-one is already taken there, it is in the object ``extra`` of that line.
+one is already taken there, it is in the object ``extra`` of that line. The line of a `Traffic` note also has empty
+``operations``: a reader of this format that does not know the note takes it for those.
 """
 
 from __future__ import annotations
@@ -86,7 +87,17 @@ class Load(NamedTuple):
     machine: str  # a name that all processes of the machine have in common
 
 
-Note = Incident | Evaluation | Operations | Load
+class Traffic(NamedTuple):
+    """Bytes of payloads that are in no `Event.sent`, since the last such note with this ``worker`` and ``what``."""
+
+    seconds: float
+    worker: int  # -1: a connection on which no worker has joined, such as one that lends frozen parameters
+    what: str  # replies (of a server, with the first one), models, frozen and buffers, messages (without a gradient)
+    sent: float  # by the worker
+    received: float  # by the worker, from the server or the coordinator
+
+
+Note = Incident | Evaluation | Operations | Load | Traffic
 
 _COLUMNS = {name: k for k, name in enumerate(Event._fields[:-1])}
 _ROW = struct.Struct(f"{len(_COLUMNS)}d")
@@ -113,6 +124,8 @@ def line(what: Event | Note | dict[str, Any]) -> str:
         # a host writes such a line for each gradient, which would take a tenth of its time with `dumps`
         text = msgspec.json.encode(fields | ({"extra": reserved} if reserved else {}), enc_hook=float)
         return msgspec.json.format(text, indent=0).decode()
+    if isinstance(what, Traffic):
+        return dumps({"traffic": fields, "operations": Operations(-1, 0, [])._asdict()})
     return dumps({type(what).__name__.lower(): fields})
 
 
@@ -159,6 +172,16 @@ class Trace(Sequence[Event]):
     def loads(self) -> list[Load]:
         """The processor time of each process, about once a second, in order."""
         return [note for _, note in self._notes if isinstance(note, Load)]
+
+    @property
+    def traffic(self) -> list[Traffic]:
+        """The notes of the bytes that are in no `Event.sent`, in order."""
+        return [note for _, note in self._notes if isinstance(note, Traffic)]
+
+    @property
+    def wire_bytes(self) -> float:
+        """The bytes of all payloads of the run, in both directions."""
+        return float(self.column("sent").sum()) + sum(note.sent + note.received for note in self.traffic)
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -270,6 +293,8 @@ class Trace(Sequence[Event]):
             self.note(Evaluation(**fields | {"figures": numbers(fields["figures"])}))
         elif "load" in line:
             self.note(Load(**numbers(line["load"])))  # type: ignore[arg-type]
+        elif "traffic" in line and "operations" in line:
+            self.note(Traffic(**line["traffic"]))
         elif "operations" in line:
             self.note(Operations(**line["operations"]))
         else:

@@ -11,7 +11,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,7 @@ from ..exposure import require_secret
 from ..kernels import pages
 from ..kernels.vector import dense
 from ..provenance import versions
-from ..trace import Evaluation
+from ..trace import Evaluation, Incident
 from . import snapshot
 from .acting import Actor
 from .archive import Archive
@@ -39,13 +39,14 @@ from .meter import Meter
 from .parts import model_content, write_model
 from .protocol.config import RunConfig
 from .protocol.coordinator import CoordinatorMachine
-from .protocol.events import Event, Received, Record, Save
+from .protocol.events import Effect, Event, Received, Record, Save, Transmit
 from .protocol.frames import Hello
 from .protocol.host import HostMachine
 from .protocol.needs import MIN_STAGING
 from .protocol.server import ServerMachine
 from .shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from .trace_writer import WriteReporter
+from .traffic import TrafficCounter, carried
 
 Parse = Callable[[str], Any]
 RETRY_PAUSE = 5.0
@@ -86,6 +87,7 @@ class Host(Actor):
         super().__init__(ProcessNetwork(token, config.timeout, local=config.transport != "tcp", encrypted=tls), log)
         self.config, self.folder, self.parse = config, folder, parse
         self.archive = Archive(folder, log)
+        self.traffic = TrafficCounter()
         self._create_machine(config)
         self.stopping = threading.Event()  # ends the thread that serves connections
         self.attention = threading.Event()  # wakes the thread that calls `run`
@@ -153,6 +155,7 @@ class Host(Actor):
             with self.lock:
                 if self.machine.running and (load := meter.read(self.machine.gradients)):
                     self.archive.trace.add(load._replace(seconds=self.seconds, worker=-1))
+                    self._record_traffic()
             self.flush()
             if self.snapshot_requested or (time.monotonic() >= snapshot_due and self.has_model_since(snapshot_due)):
                 self.snapshot_requested = False
@@ -191,7 +194,10 @@ class Host(Actor):
             time.sleep(0.02)
 
     def handle(self, event: Event) -> None:
-        super().handle(event)
+        if isinstance(event, Received) and event.payload.numel():
+            self._handle_payload(event)
+        else:
+            super().handle(event)
         if isinstance(event, Received) and isinstance(event.frame, Hello):
             self.network.staging.limit = max(MIN_STAGING, self.machine.staging_bytes)
         # the first worker's method needs the other kind of `HostMachine`; the worker will join again
@@ -201,11 +207,41 @@ class Host(Actor):
         if self.machine.over:
             self.attention.set()
 
+    def _handle_payload(self, event: Received) -> None:
+        """Handle a frame, and count its payload unless it has become a part of a gradient's event."""
+        steps, worker, size = self.machine.steps, self._worker_at(event.link), carried(event.payload)
+        before = steps.get(worker)
+        super().handle(event)
+        if steps.get(worker) == before:
+            self.traffic.received(worker, event.frame, size)
+
+    def perform(self, effects: Iterable[Effect]) -> None:
+        super().perform(map(self._counted, effects))
+
+    def _counted(self, effect: Effect) -> Effect:
+        """``effect``, with a payload whose bytes are counted for the trace."""
+        if not isinstance(effect, Transmit) or effect.payload is None:
+            return effect
+        link, frame = effect.link, effect.frame
+        return Transmit(link, frame, self.traffic.sending(self._worker_at(link), frame, effect.payload))
+
+    def _worker_at(self, link: Any) -> int:
+        """The number of the worker at the other end of a connection; -1 if there is none."""
+        session = self.machine.links.get(link)
+        return -1 if session is None else session.worker
+
+    def _record_traffic(self) -> None:
+        """Add the bytes since the last call to the trace. The caller holds the lock."""
+        for note in self.traffic.take(self.seconds):
+            self.archive.trace.add(note)
+
     def perform_other(self, effect: Any) -> None:
         match effect:
             case Record(entry):
                 if self.archive.trace is None:
                     self.archive.open(0, self._header())
+                if isinstance(entry, Incident):  # so that the notes of two incarnations stay apart
+                    self._record_traffic()
                 self.archive.trace.add(entry)
             case Save():
                 self.snapshot_requested = True
@@ -365,6 +401,7 @@ class Host(Actor):
                 if not self.machine.running:
                     return False
                 self.machine.now = self.network.now()
+                self._record_traffic()
                 content, model, entries = self.machine.snapshot(), self.machine.content(), len(archive.trace.pending)
                 staging.hold(self.machine.state_bytes / COPY_RATE)
             try:

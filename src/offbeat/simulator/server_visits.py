@@ -75,6 +75,7 @@ class ServerVisits:
         self._update_gap()
         at_once = self.transport.instant and len(replies) == 1 and node in replies and not self.clock.busy(1)
         if at_once and not self.server.method.late:
+            self.transport.replies[node] += self.transport.size(replies[node])
             self.advance(worker, replies[node])
         else:
             self.release(replies)

@@ -7,6 +7,7 @@ bits.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -20,7 +21,7 @@ from ..core.tree import version
 from ..core.values import refuse
 from ..failure import Deadlock, Failure, WorkerLost
 from ..provenance import versions
-from ..trace import Event, Incident, Trace
+from ..trace import Event, Incident, Trace, Traffic
 from .clock import Clock
 from .cluster import Cluster, Crash, Join, Leave, MemberEvent
 from .faults import Crashes, hooks
@@ -122,6 +123,7 @@ class Simulation:
         self.workers: dict[int, SimulatedWorker] = {}
         self.streams: dict[int, Iterator[float]] = {}
         self.steps: dict[int, int] = {}
+        self.last_sent: defaultdict[int, float] = defaultdict(float)  # bytes of gone workers after their last events
         self.newcomers: dict[int, Node] = {}
         self.blocked: SimulatedWorker | None = None  # the simulation cannot go on without its gradient
         self.start_early: Callable[[Point, int], PendingGradient | None] | None = None  # starts a gradient in a thread
@@ -211,7 +213,19 @@ class Simulation:
             raise self._stuck_failure()
         self.recorder.evaluate()
         last = self.trace.evaluations[-1]
+        self._record_traffic(last.seconds)
         return Run(self.population.x(), self.trace, last.seconds, last.figures)
+
+    def _record_traffic(self, seconds: float) -> None:
+        """Record the bytes that no event has: the server's replies, and what workers sent after their last events."""
+        for number, size in sorted(self.transport.replies.items()):
+            if size:
+                self.trace.note(Traffic(seconds, number, "replies", 0.0, size))
+        for number, worker in self.workers.items():
+            self.last_sent[number] += worker.sent
+        for number, size in sorted(self.last_sent.items()):
+            if size:
+                self.trace.note(Traffic(seconds, number, "messages", size, 0.0))
 
     # members
 
@@ -269,6 +283,7 @@ class Simulation:
         """Remove a worker that has ``left`` or ``crashed``, and answer the requests that waited for it."""
         del self.workers[worker.node.id]
         worker.gone = True
+        self.last_sent[worker.node.id] += worker.sent
         self.steps[worker.node.id] = worker.steps
         worker.loop.close()
         self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
@@ -348,12 +363,16 @@ class Simulation:
         """Handle the end of the first gradient, in a run that `run_server` can simulate to its end."""
         assert isinstance(self.population, ServerPopulation)
         server = self.population.server
-        size = self.transport.size(server.method.push(first.node.state))
+        push = server.method.push(first.node.state)
+        size = self.transport.size(push)
         if size:
             self.trace.header["message"] = size
         self.clock.clear()
         left, self.granted = self.gradients - self.granted, self.gradients
         run_server(server, self.workers.values(), left, size, self.trace, self.watch)
+        reply = self.transport.size(server.method.serve(server.state, server.own[first.node.id], push)[2])
+        for number, worker in self.workers.items():
+            self.transport.replies[number] += worker.steps * reply
 
     def _use(self, worker: SimulatedWorker) -> None:
         """Let a worker's gradient take effect."""

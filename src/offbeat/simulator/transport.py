@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ..core.method import Message
+from ..core.protocol import SERVER
 from .clock import Clock
 from .cluster import Cluster
 from .faults import hooks
@@ -36,16 +38,17 @@ class Transport:
         self.traffic = Traffic(cluster.network, clock, self._healed)
         self.instant = self.traffic.free and not self.partitions and processors is None
         """Whether messages cost nothing and arrive at once."""
+        self.replies: defaultdict[int, float] = defaultdict(float)
+        """The bytes that the server has sent to each worker."""
         self._sizes: dict[int, float] = {}  # of constant messages, by their id
         self._kept: list[Message] = []  # keeps these messages alive, so that their ids stay valid
 
     def send(self, source: int, to: int, message: Message, act: Callable[..., None], *args: Any) -> None:
         """Send ``message`` from ``source`` to ``to``, and call ``act(*args)`` when it arrives."""
         worker = self.workers.get(source)
-        if worker is None and self.instant:
-            act(*args)
-            return
         size = self.size(message)
+        if source == SERVER:
+            self.replies[to] += size
         if worker:
             worker.sent += size
             if size and "message" not in self.header:

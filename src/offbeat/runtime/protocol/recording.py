@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from ...trace import Event as Gradient
-from ...trace import Incident, Load
+from ...trace import Incident, Load, Traffic
 from . import frames as f
 from .config import RunConfig
 from .duplicates import IN_A_ROW, DuplicateDetector, sample
@@ -51,8 +51,11 @@ class Recording:
             grant, session.warning = grant._replace(warning=session.warning), ""
         return grant
 
-    def _record_leases(self, session: Session, report: f.Progress) -> None:
-        """Record the minibatches that a worker has used, and those whose gradient was not finite."""
+    def _record_leases(self, session: Session, report: f.Progress, count: int = 0) -> None:
+        """Record the minibatches that a worker has used, those whose gradient was not finite, and the bytes that it
+        has sent after the ``count`` gradients of the report."""
+        if rest := sum(report.sent[count:]):
+            self._trace(Traffic(self.seconds, session.worker, "messages", rest, 0))
         if self.config.shard[0]:
             self.leases.used += len(report.used)
         else:
@@ -98,7 +101,7 @@ class Recording:
         if report.load is not None and (load := checked_load(report.load, now, session.worker)):
             self._trace(load)
         self.steps[session.worker] = step + count
-        self._record_leases(session, report)
+        self._record_leases(session, report, count)
         session.losses.extend(loss for loss in losses if math.isfinite(loss))
         session.moments.append((now, step + count))
 
