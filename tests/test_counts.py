@@ -19,7 +19,6 @@ from peers import Run, start_run
 from torch import nn
 
 import offbeat as ob
-from offbeat.kernels.vector import Vector
 from offbeat.names import read
 from offbeat.runtime.host import machine_kind
 from offbeat.runtime.protocol.config import RunConfig
@@ -65,15 +64,10 @@ CASES = {
         Case(methods.GEM(), 0, (1, 2, 2), 1),
     ]
 }
-with_zeros = pytest.mark.xfail(
-    not isinstance(torch.zeros_like(Vector.full(2, 1, torch.float32)), Vector),
-    reason="zeros_like makes an ordinary tensor of a vector, which each operation then copies",
-)
-WITH_ZEROS = "diloco", "slowmo", "streaming-diloco", "decoupled-diloco", "dana-zero", "gap-aware", "gem"
 
 
 def cases(*names: str) -> list[Any]:
-    return [pytest.param(CASES[name], id=name, marks=[with_zeros] * (name in WITH_ZEROS)) for name in names]
+    return [pytest.param(CASES[name], id=name) for name in names]
 
 
 @pytest.fixture(autouse=True)

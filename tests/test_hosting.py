@@ -328,7 +328,7 @@ def test_gradients_after_a_position_of_the_trace_are_counted(tmp_path: Path) -> 
     assert gradients_after(tmp_path / "none", 3) == (0, 0.0)
 
 
-@pytest.mark.parametrize("cut", [lambda data: data[:-400], lambda data: data[:-400] + bytes(400), lambda data: b""])
+@pytest.mark.parametrize("cut", [lambda data: data[:-700], lambda data: data[:-700] + bytes(700), lambda data: b""])
 def test_a_run_resumes_after_a_power_cut_has_shortened_its_trace(serve: Serve, cut: Callable[[bytes], bytes]) -> None:
     """New entries follow the last whole line, without NUL bytes between them, and the log says how much is missing."""
     run = serve(config())

@@ -294,7 +294,7 @@ def _copy_of(t: Tensor) -> Vector:
 def _to(func: Any, vector: Vector, dtype: Any = None, device: Any = None, **options: Any) -> Any:
     dtype = dtype or vector.dtype
     if device not in (None, CPU):
-        return dense(vector.to(dtype), device)
+        return dense(_to(func, vector, dtype), device)
     if dtype == vector.dtype:
         return vector.alias()
     return _recorded(Operation(_cast, (Operation.VECTOR, dtype), {}, dtype, True), [vector])
@@ -306,7 +306,8 @@ def _cast(values: Tensor, dtype: torch.dtype, out: Tensor | None = None) -> Tens
 
 def _filled(func: Any, vector: Vector, *value: float, dtype: Any = None, device: Any = None, **options: Any) -> Any:
     number = value[0] if value else int(func is aten.ones_like.default)
-    return Vector.full(len(vector), number, dtype or vector.dtype).to(device or CPU)
+    filled = Vector.full(len(vector), number, dtype or vector.dtype)
+    return filled if device in (None, CPU) else dense(filled, device)
 
 
 def _new(func: Any, vector: Vector, *args: Any, **options: Any) -> Any:

@@ -146,7 +146,9 @@ class IncomingMessages:
             case f.PartsLost():
                 self.reducer.dissolve(sender[0])
             case f.AskMean():
-                self._effects.append(Transmit(link, *self.reducer.answer(frame)))
+                answer, mean = self.reducer.answer(frame)
+                self.delivery.sent += 0 if mean is None else mean.numel()
+                self._effects.append(Transmit(link, answer, mean))
             case f.Accepted(number):
                 pending = self.delivery.pop_pending(sender, number)
                 if pending is not None and isinstance(pending.frame, f.Inherit):

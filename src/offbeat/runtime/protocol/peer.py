@@ -519,6 +519,8 @@ class PeerMachine(OutgoingMessages):
             self.operations = self.operations[MAX_OPERATIONS:]
         report, self.report = self.report, f.Progress()
         report.operations, self.operations = self.operations, []
+        if isinstance(frame, f.Leaving) and self.delivery.sent:  # no gradient follows with which to report these bytes
+            report.sent, self.delivery.sent = [*report.sent, self.delivery.sent], 0
         if report != f.Progress():
             self._transmit(report)
         if frame is not None:
