@@ -16,7 +16,7 @@ from torch import Tensor
 
 SMALL = 1 << 16
 """Bytes up to which memory comes from torch's allocator."""
-SLAB = 1 << 25
+SLAB = 1 << 23
 """Bytes that are mapped at once. A page counts only when it is used."""
 
 _free: defaultdict[int, list[tuple[mmap.mmap, int]]] = defaultdict(list)  # by size: slabs and offsets; the hottest last

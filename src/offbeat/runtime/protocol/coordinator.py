@@ -230,6 +230,8 @@ class CoordinatorMachine(HostMachine):
             self.founding_deadline = self.founding_deadline if self.founders else math.inf
         newcomers = self.membership.leave(peer.worker)
         self.averages.remove(peer.worker, peer.member if peer.done else None)
+        if not self.membership.participants and self.models is not None:
+            self.models.prefer_final()
         self._wanted.discard(peer.worker)
         self._asked.pop(peer.worker, None)
         for member in newcomers:

@@ -49,6 +49,11 @@ class PeerModels:
         """Add the model ``x`` [d] of a peer whose loop has ended. It is newer than all that are collected."""
         self._final, self._collected = ModelSum(x, 1).plus(self._final), None
 
+    def prefer_final(self) -> None:
+        """Drop the collected models if there are final ones, because no peer trains any longer."""
+        if self._final is not None:
+            self._collected = None
+
     def mean(self) -> Tensor:
         """The mean of the models. [d]"""
         both = self._final if self._collected is None else self._collected.plus(self._final)
