@@ -6,17 +6,14 @@ are shifted by `ADDRESS_SHIFT` bytes: code that reads them as if they were on th
 GPU therefore fails here too: operands on different devices, ``Tensor.numpy``, a pointer passed to the CPU or to gloo.
 This holds in every thread, including autograd's.
 
-Copies on a side stream are delayed until something waits for that stream; all other operations are complete when they
-return. The device does not show errors that involve pinned memory, random
-generators of the device, or CUDA kernels such as fused optimizers.
+All operations are complete when they return. The device does not show errors that involve streams, random generators of
+the device, or CUDA kernels such as fused optimizers.
 """
 
 from __future__ import annotations
 
 import ctypes
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -99,9 +96,6 @@ def _run_on_cpu(op: Any, *args: Any, **kwargs: Any) -> Any:
 
 def _copy_(to: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     """``Tensor.copy_``, the only operation that takes operands on both devices."""
-    if non_blocking and _Module.side is not None:
-        _Module.side.queued.append((to, source))
-        return to
     to_device, from_device = (t.device.type == NAME for t in (to, source))
     if to_device != from_device:
         copies["to the device" if to_device else "to the host"] += 1
@@ -110,29 +104,8 @@ def _copy_(to: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     return to
 
 
-class _Stream:
-    def __init__(self, device: torch.device | None = None) -> None:
-        self.queued: list[tuple[Tensor, Tensor]] = []
-
-    def synchronize(self) -> None:
-        while self.queued:
-            _copy_(*self.queued.pop(0))
-
-    def wait_stream(self, other: _Stream) -> None:
-        other.synchronize()
-
-
 class _Module(backend_registration._DummyBackendModule):
     """The counterpart of ``torch.cuda``. It reports that it is not available, so that no memory is pinned for it."""
-
-    Stream = current_stream = _Stream
-    side: _Stream | None = None
-
-    @contextmanager
-    def stream(self, side: _Stream) -> Iterator[None]:
-        _Module.side = side
-        yield
-        _Module.side = None
 
     def is_available(self) -> bool:
         return False

@@ -58,7 +58,7 @@ CASES = {
         Case(methods.DecoupledDiLoCo(period=4, fragments=4, overlap=1, overtime=0), 1 + 2 / 4, (5, 0, 1), 1 / 4),
         Case(methods.SGP(), 3, COORDINATOR, 1),
         Case(methods.DPSGD(), 3, COORDINATOR, 1),
-        Case(methods.ADPSGD(), 3, COORDINATOR, 2),  # its offer, and the answer of the other
+        Case(methods.ADPSGD(), 4, COORDINATOR, 2),  # its offer, and the answer of the other
         Case(methods.DanaZero(), 0, (2, 1, 2), 1),
         Case(methods.GapAware(), 0, (3, 1, 2), 1),
         Case(methods.GEM(), 0, (1, 2, 2), 1),
@@ -144,8 +144,6 @@ def test_a_method_holds_and_sends_what_its_formulas_say(
     assert state <= host.peak["cpu"] / M <= state + 2 * per_worker + messages + SLACK
     for worker in workers:
         held = (worker.peak["cpu"] - plain.peak["cpu"]) / M
-        if isinstance(case.method, methods.ADPSGD) and held > case.worker + SLACK:
-            pytest.xfail(f"in some orders of its visits a peer holds more than its formula: {held:.2f} M")
         assert 0 <= held <= case.worker + SLACK
 
 

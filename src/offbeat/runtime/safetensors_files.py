@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ..plain import dumps
-from .protocol.model_state import as_bytes
+from .protocol.digests import as_bytes
 from .protocol.parcel import view
 from .whole_file import whole_file
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from .protocol.model_state import as_bytes
+from .protocol.digests import as_bytes
 from .protocol.parcel import view
 
 BLOCK = 1 << 20

@@ -17,7 +17,7 @@ from ...kernels import blocks
 from ...kernels.blocks import CPU, Block, Formula
 from ...kernels.vector import Vector, dense
 from .frames import Corrupt
-from .parcel import Chunk, Parcel, Payload, as_bytes, max_whole
+from .parcel import Chunk, Parcel, Payload, aligned_bytes, max_whole
 
 
 class Part(NamedTuple):
@@ -89,7 +89,7 @@ class Form:
             return Parcel(chunks, self.bytes, offered, reusable)
         first = tensors[0] if len(tensors) == 1 else None
         if type(first) is Tensor and first.nbytes == self.bytes and first.is_cpu and not self.narrow:
-            return as_bytes(first if first.dim() == 1 else first.reshape(-1))
+            return aligned_bytes(first if first.dim() == 1 else first.reshape(-1))
         out = torch.zeros(self.bytes, dtype=torch.uint8)
         for t, target in zip(tensors, self._views(out), strict=True):
             target.copy_(t.detach() if t.requires_grad else t)

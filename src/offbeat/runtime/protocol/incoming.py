@@ -15,7 +15,7 @@ from ...core.tree import finite
 from ...kernels.vector import Vector, is_large
 from . import frames as f
 from .delivery import Delivery, PendingFrame
-from .events import Effect, Link, Received, Transmit
+from .events import Effect, Link, Received, Store, Transmit
 from .form import Form
 from .parcel import Payload, max_whole
 from .reduce import Reducer
@@ -166,6 +166,7 @@ class IncomingMessages:
             case f.Settled(number):
                 if remote.answer is not None and remote.answer[0] == number:
                     remote.answer = None
+                    self._effects.append(Store(self.node.state))  # else it would refer to the answers of all visits
             case f.Mean(number):
                 if number in remote.pending:
                     self.reducer.on_mean(frame, payload)

@@ -12,8 +12,7 @@ from typing import Any, Protocol, Self
 import torch
 from torch import Tensor
 
-from .digests import as_bytes as as_bytes
-from .digests import digest
+from .digests import as_bytes, digest
 from .model import STATE_DTYPES, StateAccount, StateEntry, difference
 
 

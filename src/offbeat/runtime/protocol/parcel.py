@@ -49,7 +49,7 @@ def _chunk(part: Block | Chunk, known: int | None) -> Chunk:
     if not isinstance(part, Block):
         return part
     values = part.export()
-    return values.nbytes if known is not None and known == digest(values) else as_bytes(values)
+    return values.nbytes if known is not None and known == digest(values) else aligned_bytes(values)
 
 
 def max_whole() -> int:
@@ -57,7 +57,7 @@ def max_whole() -> int:
     return 4 * blocks.LARGE
 
 
-def as_bytes(values: Tensor) -> Tensor:
+def aligned_bytes(values: Tensor) -> Tensor:
     """``values`` [n], in main memory, as ``uint8 Tensor[bytes]`` that can be read in words of 64 bits."""
     aligned = values.stride() == (1,) and values.storage_offset() * values.element_size() % 8 == 0
     return (values if aligned else blocks.copied(values)).view(torch.uint8)
@@ -73,7 +73,7 @@ def view(data: Tensor) -> memoryview:
 def digest(values: Tensor) -> int:
     """63 bits of the SHA-256 of ``values`` [n]. Half precision gives the same as float32 for the same numbers."""
     wide = values.to(blocks.CPU, torch.promote_types(values.dtype, torch.float32))
-    return int.from_bytes(hashlib.sha256(view(as_bytes(wide))).digest()[:8]) >> 1
+    return int.from_bytes(hashlib.sha256(view(aligned_bytes(wide))).digest()[:8]) >> 1
 
 
 def digests(x: Tensor) -> list[int]:

@@ -29,7 +29,7 @@ from . import frames as f
 from .delivery import Delivery
 from .events import INFO, GroupSum, GroupSummed, KeepGroups, Log
 from .form import Form
-from .parcel import Payload, as_bytes
+from .parcel import Payload, aligned_bytes
 from .progress import Transfer
 
 WHOLE_VECTOR_BYTES = 1 << 16
@@ -261,7 +261,7 @@ class Reducer:
         for worker, part in outgoing.items():
             if worker not in self.delivery.alive:
                 raise GroupBroken
-            self.delivery.send_unnumbered(worker, f.AveragePart(*key), as_bytes(part))
+            self.delivery.send_unnumbered(worker, f.AveragePart(*key), aligned_bytes(part))
         return key
 
     def _collect(self, group: CachedGroup, key: Key) -> Generator[None, None, dict[int, Tensor]]:

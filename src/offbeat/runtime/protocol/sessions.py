@@ -161,7 +161,6 @@ class PeerSession(Session):
     welcomed: bool = False  # whether it may have a donor's state
     step: int | None = None  # the next step that it takes; None before its first `BeginRound`
     end: int = 0  # the step at which its block ends
-    send_model: bool = False  # whether its next `Proceed` requests its model
     average: Any = None  # the `averages.Average` that it has asked for last
     requested_round: int = 0  # the round from which on it has asked to take part
     last_begin: tuple[float, int] = (-math.inf, 0)  # time and round of its last `BeginRound`

@@ -140,7 +140,7 @@ class StateTransfers(Recording, ABC):
             arrival.digest.add(payload)
             self._log_transfer(session, len(payload))
         if vault is None:
-            arrival.parts.append(payload.clone())
+            arrival.parts.append(payload)
         elif not arrival.lost:
             try:
                 vault.write(k, frame.offset, payload)
