@@ -13,7 +13,8 @@ import io
 import logging
 import os
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -26,7 +27,6 @@ from ..kernels import blocks, pages
 from ..kernels.blocks import Block
 from ..kernels.vector import Vector, is_large
 from .protocol.parcel import aligned_bytes, view
-from .whole_file import whole_file
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 MAGIC_2 = b"offbeat snapshot 2\n"
@@ -78,7 +78,7 @@ def write(
         return torch.empty(len(vector), dtype=vector.dtype, device="meta")
 
     torch.save(tree_map_only(Tensor, described, content), description := io.BytesIO())
-    with whole_file(path) as file:
+    with _published(path) as file:
         file.write(bytes(HEAD) + description.tell().to_bytes(8, "little"))
         file.write(description.getbuffer())
         for rest in large:
@@ -97,7 +97,7 @@ def write(
 def write_whole(path: Path, content: dict[str, Any]) -> None:
     """Write ``content`` to the file ``path``, for ``torch.load``. The file is never left incomplete. Raises
     ``OSError``."""
-    with whole_file(path) as file:
+    with _published(path) as file:
         watched = _WatchedFile(file)
         try:
             torch.save(content, watched)  # type: ignore[arg-type]
@@ -105,6 +105,22 @@ def write_whole(path: Path, content: dict[str, Any]) -> None:
             if watched.error is not None:
                 raise watched.error from None
             raise
+
+
+@contextmanager
+def _published(path: Path) -> Iterator[BinaryIO]:
+    """A new file, which is synced to the disk and gets the name ``path`` at the end of ``with``."""
+    part = path.with_suffix(".part")
+    try:
+        with open(part, "w+b") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(part, path)
+    except BaseException:
+        part.unlink(missing_ok=True)
+        raise
+    _sync_folder(path.parent)
 
 
 def read(path: Path) -> dict[str, Any]:
@@ -169,3 +185,13 @@ def newest(folder: Path, log: logging.Logger) -> tuple[Path, dict[str, Any]] | N
         except Damaged as damaged:
             log.warning(f"{damaged}; trying the previous one")
     return None
+
+
+def _sync_folder(folder: Path) -> None:
+    """Sync the names in a folder to the disk, so that a new file survives a power cut."""
+    if os.name == "posix":
+        fd = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
