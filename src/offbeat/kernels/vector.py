@@ -22,7 +22,9 @@ from torch.utils._pytree import tree_map_only
 
 from ..core.tree import leaves, rebuild
 from . import blocks as b
+from . import bounds
 from .blocks import CPU, Block, Formula, Operation, Span, is_constant, paced
+from .bounds import Bounds
 
 aten: Any = torch.ops.aten
 MAX_DEPTH = 100
@@ -38,6 +40,7 @@ class Vector(Tensor):
     source: list[Block] | Callable[[], list[Block]]
     depth: int
     """The most operations between a block and stored ones; 0: all blocks are stored."""
+    _bounds: Bounds | None
     _spans: list[Span] | None  # of a slice or a concatenation, until its blocks are needed
     _whole: tuple[weakref.ref[Vector], int] | None  # of a slice: the vector that it is a view of, and its start there
     _memory: Tensor | None  # an ordinary tensor that has replaced the blocks, so that it can be viewed and changed
@@ -45,11 +48,15 @@ class Vector(Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     def __new__(
-        cls, source: list[Block] | Callable[[], list[Block]], size: int, dtype: torch.dtype, depth: int = 1
+        cls,
+        source: list[Block] | Callable[[], list[Block]],
+        size: int,
+        dtype: torch.dtype,
+        depth: int = 1,
+        bounds: Bounds | None = None,
     ) -> Vector:
         self: Vector = Tensor._make_wrapper_subclass(cls, (size,), dtype=dtype, device=CPU)
-        self.source, self.depth = source, depth
-        self._spans = self._whole = self._memory = None
+        self.rebind(source, depth, bounds)
         return self
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -73,11 +80,13 @@ class Vector(Tensor):
         """A vector of equal numbers, which takes no memory."""
         number, (whole, rest) = torch.full((1,), value, dtype=dtype, device=CPU), divmod(size, b.BLOCK)
         blocks = [Block(number.expand(b.BLOCK), b.BLOCK)] * whole + [Block(number.expand(rest), rest)] * bool(rest)
-        return cls(blocks, size, dtype, depth=0)
+        return cls(blocks, size, dtype, 0, bounds.around([value], dtype))
 
     @classmethod
-    def _of_spans(cls, spans: list[Span], dtype: torch.dtype, depth: int) -> Vector:
-        vector = cls(lambda: b.regrid(spans, dtype), sum(stop - start for _, start, stop in spans), dtype, depth + 1)
+    def _of_spans(cls, spans: list[Span], sources: Sequence[Vector]) -> Vector:
+        dtype, size = sources[0].dtype, sum(stop - start for _, start, stop in spans)
+        depth, known = max(v.depth for v in sources), bounds.joined([v.bounds for v in sources], dtype)
+        vector = cls(lambda: b.regrid(spans, dtype), size, dtype, depth + 1, known)
         vector._spans = spans
         return vector
 
@@ -90,14 +99,21 @@ class Vector(Tensor):
             self.source, self._spans = self.source(), None
         return self.source
 
-    def rebind(self, source: list[Block] | Callable[[], list[Block]], depth: int = 1) -> None:
+    @property
+    def bounds(self) -> Bounds | None:
+        """What is known of its numbers without computing them."""
+        return self._bounds if self._viewed() is None else None
+
+    def rebind(
+        self, source: list[Block] | Callable[[], list[Block]], depth: int = 1, bounds: Bounds | None = None
+    ) -> None:
         """Replace the blocks by others."""
-        self.source, self.depth = source, depth
+        self.source, self.depth, self._bounds = source, depth, bounds
         self._spans = self._whole = self._memory = None
 
     def alias(self) -> Vector:
         """Another vector with the same blocks."""
-        return Vector(list(self.blocks), len(self), self.dtype, self.depth)
+        return Vector(list(self.blocks), len(self), self.dtype, self.depth, self.bounds)
 
     # Views are made here, because those of torch would keep all blocks of their base alive.
 
@@ -111,7 +127,7 @@ class Vector(Tensor):
         blocks, size = self.blocks, b.BLOCK
         within = range(start // size, -(-stop // size)) if start < stop else ()
         spans = [(blocks[k], max(start - k * size, 0), min(stop - k * size, blocks[k].size)) for k in within]
-        part = Vector._of_spans(spans, self.dtype, self.depth)
+        part = Vector._of_spans(spans, [self])
         whole, offset = self._whole if self._whole and self._whole[0]() is not None else (weakref.ref(self), 0)
         part._whole = whole, offset + start
         return part
@@ -211,7 +227,7 @@ def settling(tree: Any) -> Iterator[None]:
                 blocks[k].store()
         yield
     for vector, blocks in zip(due, columns, strict=True):
-        vector.rebind(blocks, depth=0)
+        vector.rebind(blocks, 0, vector.bounds)
 
 
 def peeked(*parts: Vector) -> Iterator[list[Tensor]]:
@@ -220,6 +236,19 @@ def peeked(*parts: Vector) -> Iterator[list[Tensor]]:
     for k in paced(range(max(map(len, columns), default=0))):
         seen: dict[Block, Tensor] = {}
         yield [blocks[k].peek(seen) for blocks in columns if k < len(blocks)]
+
+
+def measure(parts: Sequence[Vector]) -> bool:
+    """Whether all numbers of ``parts`` are finite. They are computed and dropped, and give the `Vector.bounds`."""
+    parts = [part for part in parts if len(part)]
+    extremes: list[list[float]] = [[] for _ in parts]
+    for k, row in enumerate(peeked(*parts)):
+        reached = (found for part, found in zip(parts, extremes, strict=True) if k * b.BLOCK < len(part))
+        for found, values in zip(reached, row, strict=True):
+            found += bounds.measured(values)
+    for part, found in zip(parts, extremes, strict=True):
+        part._bounds = bounds.around(found, part.dtype)
+    return all(math.isfinite(number) for found in extremes for number in found)
 
 
 def sample(t: Tensor, count: int) -> Tensor:
@@ -257,7 +286,15 @@ def _elementwise(func: Any, *args: Any, **kwargs: Any) -> Any:
         except (AttributeError, TypeError):
             _functions[func] = func, False
     function, has_out = _functions[func]
-    return _recorded(Operation(function, scalars, kwargs, like.dtype, has_out), operands)
+    known = bounds.of_result(func.overloadpacket.__name__, [_known(arg) for arg in args], kwargs, like.dtype)
+    return _recorded(Operation(function, scalars, kwargs, like.dtype, has_out), operands, known)
+
+
+def _known(arg: Any) -> Any:
+    """An argument as `bounds.of_result` takes it."""
+    if isinstance(arg, Tensor) and arg.dim():
+        return arg.bounds if isinstance(arg, Vector) else None
+    return arg
 
 
 def _scalar(arg: Any) -> Any:
@@ -267,10 +304,10 @@ def _scalar(arg: Any) -> Any:
     return Operation.VECTOR if arg.dim() else arg.to(CPU, copy=True)
 
 
-def _recorded(operation: Operation, operands: Sequence[Tensor]) -> Vector:
+def _recorded(operation: Operation, operands: Sequence[Tensor], known: Bounds | None) -> Vector:
     inputs = [_operand(t) for t in operands]
     blocks = [Block(Formula(operation, row), row[0].size) for row in zip(*(v.blocks for v in inputs), strict=True)]
-    vector = Vector(blocks, len(inputs[0]), operation.dtype, 1 + max(v.depth for v in inputs))
+    vector = Vector(blocks, len(inputs[0]), operation.dtype, 1 + max(v.depth for v in inputs), known)
     if vector.depth > MAX_DEPTH:
         settle(vector)
     return vector
@@ -297,7 +334,8 @@ def _to(func: Any, vector: Vector, dtype: Any = None, device: Any = None, **opti
         return dense(_to(func, vector, dtype), device)
     if dtype == vector.dtype:
         return vector.alias()
-    return _recorded(Operation(_cast, (Operation.VECTOR, dtype), {}, dtype, True), [vector])
+    cast = Operation(_cast, (Operation.VECTOR, dtype), {}, dtype, True)
+    return _recorded(cast, [vector], bounds.joined([vector.bounds], dtype) if dtype.is_floating_point else None)
 
 
 def _cast(values: Tensor, dtype: torch.dtype, out: Tensor | None = None) -> Tensor:
@@ -321,7 +359,7 @@ def _cat(func: Any, parts: Sequence[Tensor], dim: int = 0) -> Any:
     for part in inputs:
         unaligned = part._spans if part._viewed() is None else None
         spans += unaligned or [(block, 0, block.size) for block in part.blocks]
-    return Vector._of_spans(spans, parts[0].dtype, max(part.depth for part in inputs))
+    return Vector._of_spans(spans, inputs)
 
 
 def _copy(func: Any, target: Tensor, source: Tensor, non_blocking: bool = False) -> Any:

@@ -10,14 +10,15 @@ from ..core import server as core
 from ..core.method import Message, ServerMethod
 from ..core.server import Handler, NotFinite, made
 from ..core.tree import finite, leaves
-from .vector import Vector, peeked, vectors
+from .vector import Vector, measure, vectors
 
 
 def transaction(method: ServerMethod) -> Handler:
     """Like `core.server.transaction`, for states and messages that may be in blocks.
 
-    The new states are computed twice. Here each block is checked and dropped, so that a refused message has changed
-    nothing. The caller then settles them in the memory of the old ones, which can no longer be refused.
+    The new states are not stored here, so a refused message has changed nothing. Their `Vector.bounds` usually show that
+    they are finite; otherwise each block is computed, checked and dropped. The caller then settles them in the memory
+    of the old ones.
     """
 
     whole = core.transaction(method)
@@ -25,10 +26,13 @@ def transaction(method: ServerMethod) -> Handler:
     def serve(s: Any, own: Any, msg: Message, *sums: Tensor) -> tuple[Any, Any, Message]:
         if not any(isinstance(t, Vector) for t in leaves((s, msg))):
             return whole(s, own, msg, *sums)
+        if not measure(vectors(msg)):
+            raise NotFinite.of(msg)
+        measure([v for v in vectors((s, own)) if v.bounds is None])
         new = method.serve(s, own, msg, *sums)
-        results = [*leaves(msg), *made(new, (s, own, msg))]
-        ordinary = [t for t in results if not isinstance(t, Vector)]
-        if not (finite(ordinary) and all(map(finite, peeked(*vectors(results))))):
+        results = made(new, (s, own, msg))
+        ordinary = [t for t in (*leaves(msg), *results) if not isinstance(t, Vector)]
+        if not (finite(ordinary) and measure([v for v in vectors(results) if v.bounds is None])):
             raise NotFinite.of(msg)
         return new
 
