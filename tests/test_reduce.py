@@ -139,3 +139,18 @@ def test_an_average_does_not_wait_for_a_member_that_has_left(d: int) -> None:
         for member in peers.members.values():
             assert torch.equal(member.result.message, vectors[[0, 2]].mean(0))
             assert member.result.workers == (0, 2)
+
+
+@pytest.mark.parametrize("n", [2, 3])
+def test_a_large_average_is_kept_until_all_members_have_it_and_no_longer(n: int, small_blocks: None) -> None:
+    for seed in range(10):
+        peers, rng, asked = Peers(n), Random(seed), f.AskMean(1, 1, 0)
+        reducers = [member.reducer for member in peers.members.values()]
+        for member in peers.members.values():
+            member.begin(torch.ones(1000), 1)
+        while peers.deliver_one(rng):
+            holders = [reducer for reducer in reducers if reducer.last is not None]
+            if len(holders) < n:
+                assert all(isinstance(holder.answer(asked)[0], f.Mean) for holder in holders)
+        assert all(torch.equal(member.result.message, torch.ones(1000)) for member in peers.members.values())
+        assert [reducer.last.message for reducer in reducers] == [()] * n

@@ -56,14 +56,21 @@ class Delivery:
     """The connections of one incarnation of a peer to all other peers.
 
     It passes effects to ``emit``. `redial` must be called at `deadline`. ``memory``: bytes of the largest payload in
-    shared memory; 0: no connection shares memory. ``timeout``: seconds after which the log reports an unreachable peer.
+    shared memory, which has ``places`` for so many; 0: no connection shares memory. ``timeout``: seconds after which the
+    log reports an unreachable peer.
     """
 
     def __init__(
-        self, worker: int, incarnation: int, emit: Callable[[Effect], None], memory: int, timeout: float
+        self,
+        worker: int,
+        incarnation: int,
+        emit: Callable[[Effect], None],
+        memory: int,
+        timeout: float,
+        places: int = 2,
     ) -> None:
         self.worker, self.incarnation, self.emit = worker, incarnation, emit
-        self.memory, self.timeout = memory, timeout
+        self.memory, self.places, self.timeout = memory, places, timeout
         self.now = 0.0
         self.alive: dict[int, RemotePeer] = {}  # the other peers that the coordinator lists, by worker
         self.identities: dict[Link, tuple[int, int] | None] = {}  # the peer at the other end; None: not known yet
@@ -195,7 +202,7 @@ class Delivery:
                 self._attach(remote, link)
             return
         if self.memory and link in self.local_links:
-            self.emit(ShareMemory(link, (self.memory, self.memory), 2))
+            self.emit(ShareMemory(link, (self.memory, self.memory), self.places))
         self.emit(Transmit(link, f.PeerWelcome(self.worker, self.incarnation)))
         if remote is None or remote.link is not None:
             return

@@ -12,6 +12,7 @@ from ...core.method import Message, Method
 from ...core.periodic import OuterMethod, PeriodicMethod
 from ...core.protocol import take_back
 from ...core.tree import finite
+from ...kernels import blocks
 from ...kernels.vector import Vector, is_large
 from . import frames as f
 from .delivery import Delivery, PendingFrame
@@ -80,8 +81,11 @@ class IncomingMessages:
         self.closing = False  # whether it is leaving, and so declines further messages
         self._effects: list[Effect] = []
         memory = max(self.forms.message.bytes, self.forms.answer.bytes, self.forms.state.bytes, 8)
-        memory = 0 if welcome.transport == "tcp" else min(memory, max_whole())
-        self.delivery = Delivery(self.worker, self.incarnation, self._effects.append, memory, welcome.timeout)
+        places = 2
+        if memory > max_whole():  # then only the parts of averages use it: single blocks, several at a time
+            memory, places = blocks.BLOCK * x0.element_size(), 8
+        memory = 0 if welcome.transport == "tcp" else memory
+        self.delivery = Delivery(self.worker, self.incarnation, self._effects.append, memory, welcome.timeout, places)
         self.node: Any = None
         self.first_state: tuple[Any, int] | None = None  # its first state, and the round in which it begins
         self.donor: tuple[int, int] | None = None  # the peer that sends that state: worker and incarnation

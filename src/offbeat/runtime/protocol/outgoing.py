@@ -30,6 +30,7 @@ class OutgoingMessages(IncomingMessages):
         super().__init__(welcome, method, x0)
         self.cut = cut
         self.loop: Loop
+        self.known_finite: Callable[[], Tensor | None] = lambda: None  # the last gradient, as long as it exists
         self.members: tuple[int, ...] = ()  # the workers that take part in the current block
         self.average_part: Message | None = None  # this rank's part of an average, until the whole is known
         self._joined_average: Any = None  # the whole average, once the driver has joined the parts of all ranks
@@ -117,7 +118,7 @@ class OutgoingMessages(IncomingMessages):
         return remote is not None and remote.info.status == "in" and (round is None or remote.info.first_round <= round)
 
     def _check_finite(self, msg: Message, name: str) -> None:
-        if not finite(msg):
+        if msg is not self.known_finite() and not finite(msg):
             raise PeerDiverged(f"{name} is not finite")
 
     def _view(self, step: int) -> tuple[int, ...]:

@@ -16,6 +16,7 @@ States:
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable
 from enum import Enum
 from typing import Any
@@ -115,7 +116,7 @@ class PeerMachine(OutgoingMessages):
         return self._perform(now, lambda: self._send_report(f.Enter(round)))
 
     def step(self, g: Tensor, now: float) -> list[Effect]:
-        """Continue with the gradient ``g`` [d] at `request.x`. The next one is due when `state` is COMPUTING again."""
+        """Continue with the finite gradient ``g`` [d] at `request.x`. The next is due when `state` is COMPUTING."""
 
         def act() -> None:
             self._gradient, self.state = g, PeerState.EXCHANGING
@@ -296,6 +297,7 @@ class PeerMachine(OutgoingMessages):
     def _pass_gradient(self) -> Request:
         """Give the loop its gradient. Returns its next request."""
         g, self._gradient = self._gradient, None
+        self.known_finite = weakref.ref(g)
         return self.loop.send(g)
 
     def _await_driver(self) -> Steps:
@@ -439,7 +441,7 @@ class PeerMachine(OutgoingMessages):
             allowed, due = self.delivery.identities.get(link, self) is None, 0
         elif isinstance(frame, f.SharedMemory):
             most = self.delivery.memory
-            allowed, due = max(frame.sizes) <= most and frame.places == 2, 0
+            allowed, due = max(frame.sizes) <= most and frame.places == self.delivery.places, 0
         else:
             allowed = self.delivery.identities.get(link) is not None
             due = self._payload_size(frame, length)

@@ -12,6 +12,7 @@ none waits in the backend for a slow member, and after it, so that all use its r
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
@@ -122,7 +123,8 @@ class Reducer:
                     result = yield from self._fetch(self.coordinator_answer.holder, message)
                     if result is None:
                         continue
-                    break
+                    self.last = result
+                    return result
                 workers = tuple(self.coordinator_answer.workers)
                 group = CachedGroup(
                     self.coordinator_answer.name,
@@ -142,10 +144,18 @@ class Reducer:
                 self.groups.pop(key, None)
                 self._close_process_groups()
             else:
-                result = AverageResult(f"{group.name} at {self.turn}", group.workers, self.turn, mean)
-                break
-        self.last = result
-        return result
+                self.last = result = AverageResult(f"{group.name} at {self.turn}", group.workers, self.turn, mean)
+                if any(t.dim() == 1 and is_large(len(t)) for t in leaves(mean)):
+                    yield from self._release(result, group)
+                return result
+
+    def _release(self, result: AverageResult, group: CachedGroup) -> Generator[None, None, None]:
+        """Wait until all members have an average, so that it need not be kept for any of them."""
+        nothing = {worker: torch.empty(0, dtype=torch.uint8) for worker in group.workers if worker != self.worker}
+        with contextlib.suppress(GroupBroken):
+            if nothing:
+                yield from self._collect(group, self._post(group, nothing))
+            self.last = result._replace(message=())
 
     def _living(self, members: tuple[int, ...], round: int) -> tuple[tuple[int, int], ...]:
         """The members that take part in an average after ``round``, and their incarnations."""
@@ -387,7 +397,7 @@ class Reducer:
     def answer(self, request: f.AskMean) -> tuple[f.Frame, Payload | None]:
         """The answer to a member that could not take an average, and its payload."""
         last = self.last
-        if last is None or last.turn != (request.round, request.index):
+        if last is None or last.turn != (request.round, request.index) or not leaves(last.message):
             return f.Declined(request.number), None
         return f.Mean(request.number, last.group, list(last.workers)), Form.of(last.message).pack(last.message)
 
