@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from ..kernels import heap
 from ..kernels.blocks import paced
 from ..kernels.home import Home
 from ..kernels.vector import Vector, is_large
@@ -37,7 +39,8 @@ class BlockParameters(Parameters):
         self.home = Home(self._tensor, self._sizes, self.dtype)
         self.held = self.home.lend()
         self._gradients: Home | None = None  # of the last `gradient`, until they are dropped
-        self._fingerprints: list[Tensor] | None = None  # at the last write; None: changes are of no interest
+        self._heap_top: Tensor | None = None  # keeps the memory of dropped gradients for the next ones
+        self._fingerprints: Tensor | None = None  # at the last write; None: changes are of no interest
 
     @property
     def source(self) -> Home:
@@ -83,10 +86,9 @@ class BlockParameters(Parameters):
         if self._fingerprints is None:
             return []
         self._check_places()
-        now = [_fingerprint(self._tensor(k)) for k in paced(range(len(self.tensors)))]
-        if len({t.device for t in now}) == 1 and torch.equal(torch.cat(now), torch.cat(self._fingerprints)):
-            return []
-        return [name for name, a, b in zip(self.names, now, self._fingerprints, strict=True) if not torch.equal(a, b)]
+        now = self._take_fingerprints()
+        changed = (now != self._fingerprints).any(1).tolist()
+        return list(compress(self.names, changed))
 
     def parts(self, x: Tensor) -> list[Tensor]:
         pieces = zip(torch.split(x, self._sizes), self._places, self._shapes, strict=True)
@@ -117,6 +119,8 @@ class BlockParameters(Parameters):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self._recall_gradients()
+        if set_to_none:
+            self._heap_top = heap.top([p.grad for p in self.tensors if p.grad is not None], self._heap_top)
         super().zero_grad(set_to_none)
 
     def _recall_gradients(self) -> None:
@@ -125,21 +129,24 @@ class BlockParameters(Parameters):
             gradients.recall()
 
     def _watch(self, watch: bool) -> None:
-        count = len(self.tensors)
-        self._fingerprints = [_fingerprint(self._tensor(k)) for k in paced(range(count))] if watch else None
+        self._fingerprints = self._take_fingerprints() if watch else None
+
+    def _take_fingerprints(self) -> Tensor:
+        """int64 [parameters, COLUMNS]. Many small tensors that outlive a step would fragment the gradients' heap."""
+        rows = torch.zeros(len(self.tensors), COLUMNS, dtype=torch.int64, device=self._tensor(0).device)
+        for k in paced(range(len(rows))):
+            rows[k] = _fingerprint(self._tensor(k))
+        return rows
 
     def _tensor(self, k: int) -> Tensor:
         return local(self.tensors[k].detach())
 
 
 def _fingerprint(t: Tensor) -> Tensor:
-    """A few hundred whole numbers that change if ``t`` does, computed as fast as its device reads memory."""
+    """Sums that change if ``t`` does, computed as fast as its device reads memory. int64 [COLUMNS]"""
     flat = t.reshape(-1)
-    word = {2: torch.int16, 4: torch.int32, 8: torch.int64}[flat.element_size()]
     row = COLUMNS * 8 // flat.element_size()
     whole = len(flat) // row * row
-    rest = flat[whole:].view(word).to(torch.int64, copy=True)
-    if not whole:
-        return rest
     rows = flat[:whole] if flat.storage_offset() * flat.element_size() % 8 == 0 else flat[:whole].clone()
-    return torch.cat([rows.view(torch.int64).view(-1, COLUMNS).sum(0), rest])
+    rest = torch.cat([flat[whole:], flat.new_zeros(whole + row - len(flat))]).view(torch.int64)
+    return rest + rows.view(torch.int64).view(-1, COLUMNS).sum(0) if whole else rest

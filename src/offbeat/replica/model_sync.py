@@ -88,6 +88,8 @@ class ModelSync:
 
     def begin_step(self) -> None:
         """Record that the worker takes a step. The script's edits have been passed on."""
+        if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
+            self.flat.zero_grad()  # they are used up, and blocks that are made while they exist fragment their heap
         if not self.stepped:
             self.stepped = True
             if isinstance(self.flat, BlockParameters) and self.binding.direct is None:

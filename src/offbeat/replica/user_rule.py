@@ -18,7 +18,8 @@ from ..core.method import GradientServer, Method, ServerMethod
 from ..core.periodic import OuterMethod, PeriodicMethod
 from ..core.server import ParameterServer
 from ..core.tree import finite, leaves, rebuild
-from ..kernels.vector import dense
+from ..kernels import heap
+from ..kernels.vector import dense, is_large
 from ..tasks.flat import local
 from .combined import CombinedOptimizer
 from .edits import StepMonitor
@@ -117,6 +118,8 @@ class UserRule(Rule):
         if state.resets is not cache.resets:  # comparing the numbers would wait for the GPU
             if int(state.resets) != int(cache.resets):
                 self.optimizer.state.clear()
+                if is_large(len(self.flat.held)):
+                    heap.trim()
             cache.resets = state.resets
         if state.loaded is not cache.loaded:
             self._load(state.loaded)

@@ -1,0 +1,31 @@
+"""The heap of glibc, which holds a script's gradients and optimizer state on a CPU.
+
+It returns free memory at its top to the system, so that the next gradients fault in all their pages again. And it keeps
+free memory below the top, even where small objects have left holes that no tensor of the same size fits into.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+
+LARGEST = 1 << 25
+"""Bytes of the largest tensor in the heap. Larger ones are mapped by themselves."""
+
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
+
+
+def top(tensors: Iterable[Tensor], default: Tensor | None) -> Tensor | None:
+    """The one of ``tensors`` that lies highest in the heap. While it exists, the memory of the others stays there."""
+    ordinary = (t for t in tensors if type(t) is Tensor and t.is_cpu and t.layout is torch.strided)
+    return max((t for t in ordinary if t.untyped_storage().nbytes() < LARGEST), key=Tensor.data_ptr, default=default)
+
+
+def trim() -> None:
+    """Return the heap's holes to the system, after many tensors were dropped."""
+    if _malloc_trim is not None:
+        _malloc_trim(0)
