@@ -50,3 +50,14 @@ def test_a_peer_that_cannot_be_reached_is_answered_over_its_own_connection(
     delivery.on_closed("to worker 1", dial.key)
     sent = [(effect.link, effect.frame) for effect in effects if isinstance(effect, Transmit)]
     assert sent[-1] == ("from worker 1", PART)
+
+
+def test_the_bytes_of_a_frame_count_each_time_that_it_is_sent(delivery: Delivery) -> None:
+    before = delivery.sent
+    delivery.send(1, f.PeerMessage(1, None), torch.zeros(16, dtype=torch.uint8))
+    delivery.on_closed(None, (1, 101))
+    for times in 1, 2, 3:
+        delivery.on_opened(times, None, False)
+        delivery.on_greeting(times, f.PeerHello(1, 101))
+        assert delivery.sent - before == 16 * times
+        delivery.on_closed(times, None)

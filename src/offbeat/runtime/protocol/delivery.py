@@ -29,6 +29,7 @@ class PendingFrame:
     frame: Any
     payload: Payload
     message: Any  # what returns to the sender's state if the frame is not taken; None: nothing
+    was_sent: bool = False
 
 
 @dataclass(eq=False)
@@ -132,7 +133,7 @@ class Delivery:
     def send(self, to: int, frame: Any, payload: Payload, message: Any = None) -> None:
         """Send a frame with the number `number` to a listed peer. ``message``: see `PendingFrame`."""
         remote = self.alive[to]
-        remote.pending[frame.number] = PendingFrame(frame, payload, message)
+        remote.pending[frame.number] = PendingFrame(frame, payload, message, remote.link is not None)
         self.sent += payload.numel()
         if remote.link is not None:
             self.emit(Transmit(remote.link, frame, payload))
@@ -242,6 +243,8 @@ class Delivery:
         remote.link, remote.unreachable_since = link, math.inf
         unnumbered, remote.unnumbered = remote.unnumbered, []
         for pending in remote.pending.values():
+            self.sent += pending.payload.numel() if pending.was_sent else 0
+            pending.was_sent = True
             self.emit(Transmit(link, pending.frame, pending.payload))
         for frame, payload in unnumbered:
             self.emit(Transmit(link, frame, payload))

@@ -187,6 +187,7 @@ class IncomingMessages:
         if number <= remote.last_received:
             answer: f.Frame = f.Declined(number) if number in remote.declined else f.Accepted(number)
             if isinstance(frame, f.PeerVisit) and remote.answer is not None and remote.answer[0] == number:
+                self.delivery.sent += self.forms.answer.bytes
                 self._effects.append(Transmit(link, f.Answer(number), remote.answer[1]))
             else:
                 self._effects.append(Transmit(link, answer))
