@@ -179,11 +179,11 @@ class Home:
         while start < stop:
             first, end = self.starts[k], min(stop, self.starts[k + 1])
             if start < end:
-                yield from _views(self.tensor(k), start - first, end - first)
+                yield from views(self.tensor(k), start - first, end - first)
             start, k = end, k + 1
 
 
-def _views(t: Tensor, start: int, stop: int) -> Iterator[Tensor]:
+def views(t: Tensor, start: int, stop: int) -> Iterator[Tensor]:
     """Views of ``t`` with its elements from ``start`` to ``stop`` in row-major order, whatever its strides."""
     if t.dim() <= 1 or t.is_contiguous():
         yield (t if t.dim() == 1 else t.view(-1))[start:stop]
@@ -193,7 +193,7 @@ def _views(t: Tensor, start: int, stop: int) -> Iterator[Tensor]:
         k, offset = divmod(start, row)
         if offset or stop - start < row:
             count = min(row - offset, stop - start)
-            yield from _views(t[k], offset, offset + count)
+            yield from views(t[k], offset, offset + count)
         else:
             count = (stop - start) // row * row
             yield t[k : k + count // row]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Iterator
 from functools import cache
 
 import torch
 from torch import Tensor
 
+from ...kernels.home import views
 from .parcel import view
 from .wire import WORD_MASK
 
@@ -93,21 +93,9 @@ def parts(t: Tensor) -> Iterator[tuple[int, Tensor]]:
     """
     t, size = t.detach(), t.element_size()
     for offset in offsets(t.nbytes):
-        part = as_bytes(_elements(t, offset // size, min(t.numel(), (offset + PART) // size))).cpu()
+        pieces = [as_bytes(piece) for piece in views(t, offset // size, min(t.numel(), (offset + PART) // size))]
+        part = (pieces[0] if len(pieces) == 1 else torch.cat(pieces)).cpu()
         yield offset, part.clone() if part.storage_offset() % 8 else part
-
-
-def _elements(t: Tensor, begin: int, end: int) -> Tensor:
-    """The elements of ``t`` from ``begin`` to before ``end``, counted row by row."""
-    if t.is_contiguous() or t.dim() == 1:
-        return t.reshape(-1)[begin:end]
-    row = math.prod(t.shape[1:])
-    first, last = -(-begin // row), end // row  # the whole rows among them are first, ..., last - 1
-    if first > last:
-        return _elements(t[last], begin % row, end % row)
-    head = [_elements(t[first - 1], begin % row, row)] if begin % row else []
-    tail = [_elements(t[last], 0, end % row)] if end % row else []
-    return torch.cat([*head, t[first:last].reshape(-1), *tail])
 
 
 def as_bytes(t: Tensor) -> Tensor:
