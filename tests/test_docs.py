@@ -301,21 +301,20 @@ def test_the_architecture_page_has_every_request_of_a_loop() -> None:
 
 def test_the_list_of_decisions_has_all_files() -> None:
     folder, listed = DOCS / "decisions", list[str]()
-    for number, path in enumerate(sorted(folder.glob("[0-9]*.md")), 1):
+    for path in {*folder.glob("*.md")} - {folder / "README.md"}:
         text = path.read_text("utf-8")
-        head = re.match(r"# (\d{4})\. (.+)\n\n- Status: (.+)\n- Date: (\d{4}-\d\d-\d\d)\n", text)
-        assert head, f"{path.name} does not begin with number, title, status and date"
-        assert head[1] == path.name[:4] == f"{number:04d}", path.name
+        head = re.match(r"# (.+)\n\n## ", text)
+        assert head, f"{path.name} does not begin with a title and a heading"
         assert re.findall("^## (.+)", text, re.M) == ["Context", "Decision", "Consequences"], path.name
-        listed.append(f"| {head[1]} | [{head[2]}]({path.name}) | {head[3]} | {head[4]} |")
-    assert re.findall(r"^\| \d.*", (folder / "README.md").read_text("utf-8"), re.M) == listed
+        listed.append(f"- [{head[1]}]({path.name})")
+    assert sorted(re.findall("^- .*", (folder / "README.md").read_text("utf-8"), re.M)) == sorted(listed)
 
 
 def test_the_decision_on_dependencies_has_every_package() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     extras = {"core": project["dependencies"], **project["optional-dependencies"]}
     wanted = {re.split(r"[\[<>=]", package)[0] for packages in extras.values() for package in packages}
-    text = (DOCS / "decisions" / "0037-dependencies.md").read_text("utf-8")
+    text = (DOCS / "decisions" / "dependencies.md").read_text("utf-8")
     rows = [line.split("|")[1:3] for line in text.splitlines() if line.startswith("| ")][1:]
     assert {name for _, packages in rows for name in re.findall("`(.+?)`", packages)} == wanted - {"offbeat"}
     assert {extra.strip() for extras, _ in rows for extra in extras.split(",")} == {*extras} - {"all"}
