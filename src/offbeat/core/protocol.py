@@ -187,7 +187,7 @@ def _take_inbox(method: PushGossipMethod, node: Node) -> Loop:
 
 
 def _push(method: PushGossipMethod, node: Node) -> Loop:
-    peer = _neighbour(method, node)
+    peer = neighbour(method, node)
     if peer is not None:
         node.state, msg = method.send(node.state)
         if not (yield Send(peer, msg)):
@@ -204,7 +204,7 @@ def _pair_loop(method: PairGossipMethod, node: Node) -> Loop:
 def _step_with_visit(method: PairGossipMethod, node: Node) -> Loop:
     x = method.params(node.state)
     yield Begin(x)
-    peer = _neighbour(method, node)
+    peer = neighbour(method, node)
     if peer is not None:
         reply = yield Ask(peer, method.offer(node.state))
         if reply is not None:
@@ -310,7 +310,7 @@ def take_back(node: Node, msg: Message) -> None:
         holder.state = method.returned(holder.state, msg)
 
 
-def _neighbour(method: PushGossipMethod | PairGossipMethod, node: Node) -> int | None:
+def neighbour(method: PushGossipMethod | PairGossipMethod, node: Node) -> int | None:
     """The neighbour with which the node exchanges a message in this step, or None."""
     draw = derive(node.seed, node.id, node.step, 1) / (1 << 63)
     if not method.exchanges(node.step, draw):
