@@ -65,7 +65,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "names": (ALL_PARTS, ANY_PACKAGE),
     "cli": (ALL_PARTS, ANY_PACKAGE),
     "__main__": (ALL_PARTS, ANY_PACKAGE),
-    "__init__": ({"api", "methods"}, set()),
+    "__init__": ({"api", "core", "methods"}, set()),
     "api": (ALL_PARTS, {"torch"}),
 }
 

@@ -6,11 +6,16 @@ run = ob.simulate(ob.methods.DanaZero(lr=0.05), ob.tasks.Digits(), ob.Cluster(wo
 print(run.summary())
 """
 
+import sys
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from .core.old_names import OldModules
+
 __version__ = "0.1.0"
+
+sys.meta_path.append(OldModules())
 
 if TYPE_CHECKING:
     from .api import *  # noqa: F403

@@ -29,6 +29,7 @@ from tyro.constructors import (
     StructTypeInfo,
 )
 
+from ..core.old_names import present_flags
 from ..core.values import unknown
 from ..experiment import Grid
 from ..methods import all_methods
@@ -62,6 +63,7 @@ ALIASES = {(Cluster, "workers"): ("--learners",)}
 def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
     """The ``command`` (a subclass of `Command`, called ``name``) with the settings of ``argv``."""
     argv, script = _script(command, argv) if "script" in {f.name for f in fields(command)} else (argv, ())
+    argv = present_flags(argv, {f"--{f.name}" for f in fields(command)})
     if script and script[0] != "-m":  # --import finds the modules beside a script, as the script itself does
         sys.path.append(str(Path(script[0]).resolve().parent))
     with usage_errors():

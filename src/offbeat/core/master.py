@@ -12,14 +12,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
 from .descent import count
 from .method import GradientServer, Message
+from .old_names import OldNames, old_class
 from .schedule import Rate, rate, require_rate
 from .values import require, require_nonnegative
+
+if not TYPE_CHECKING:  # which would accept any name
+    __getattr__ = partial(old_class, __name__)
 
 Number = float | Tensor
 """A float, or a 0-dim tensor."""
@@ -47,7 +51,7 @@ class Stale(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Correction(ABC):
+class Correction(OldNames, ABC):
     """How a stale gradient is corrected before the master moves.
 
     A correction may keep a memory for all workers together (``memory``) and one for each worker (``mine``). Its

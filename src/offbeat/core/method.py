@@ -21,6 +21,7 @@ from torch import Tensor
 
 from .descent import SGD, Rule
 from .fragments import Contiguous, Fragmentation, Fragments, tensors_of
+from .old_names import OldNames
 from .problem import UNNAMED, Shapes
 from .tree import unused
 from .values import require_kind
@@ -30,7 +31,7 @@ Message = Any
 
 
 @dataclass(frozen=True)
-class Method(ABC):
+class Method(OldNames, ABC):
     """The base of all kinds. Workers of every kind have the handlers `init`, `params` and `local`."""
 
     name: ClassVar[str]

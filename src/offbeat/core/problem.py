@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, NamedTuple, Protocol, Self, runtime_checkable
+from typing import Any, NamedTuple, Protocol, Self, TypeGuard, runtime_checkable
 
 import torch
 from torch import Tensor
+
+from .old_names import connect_batched
 
 Shapes = Mapping[str, Sequence[int]]
 """The shapes of a model's tensors by name, in the order in which the tensors lie in the flat vector."""
@@ -124,3 +126,9 @@ class Batched(Problem, Protocol):
     def grads(self, points: Sequence[Point]) -> tuple[Tensor, Tensor]:
         """The gradients ``Tensor[n, d]`` and losses ``Tensor[n]`` at ``points``: those of `grad`, to rounding."""
         ...
+
+
+def is_batched(problem: Problem) -> TypeGuard[Batched]:
+    """Whether ``problem`` has the functions of `Batched`, by their present names or by the old ones."""
+    connect_batched(problem)
+    return isinstance(problem, Batched)

@@ -11,7 +11,8 @@ from typing import Any, cast
 
 from ..core.descent import Rule
 from ..core.method import Method
-from ..core.problem import Batched, Point, Problem
+from ..core.old_names import OldNames
+from ..core.problem import Point, Problem, is_batched
 from ..core.schedule import Rate, Warmup
 from ..core.values import refuse, require, require_count
 from ..methods import find
@@ -51,7 +52,7 @@ def _set_to(name: str, value: Any) -> Callable[[Any], Any]:
 
 
 @dataclass(frozen=True)
-class Grid:
+class Grid(OldNames):
     """Every method with every number of workers and every seed: one cell each, all with the same number of gradients.
 
     ``lr``, ``momentum`` and ``weight_decay`` apply to each method that has such a field, also in its rule or its inner
@@ -152,7 +153,7 @@ class Grid:
 
     def _task(self, seed: int) -> Problem:
         """The task with this seed."""
-        if isinstance(self.task, Batched):
+        if is_batched(self.task):
             return self.task.with_seed(seed)
         return cast(Problem, replace(cast(Any, self.task), seed=seed))
 

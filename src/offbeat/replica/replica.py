@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..core.method import Method
+from ..core.old_names import OldAttribute, old_arguments
 from ..launcher.hosting import host
 from ..log import WORKER, show_by_default
 from ..names import read
@@ -91,6 +92,9 @@ class Replica(Optimizer):
     grad_scale: Tensor | None
     found_inf: Tensor
 
+    team, rule = OldAttribute("ranks"), OldAttribute("the optimizer itself", lambda self: self._binding.rule)
+
+    @old_arguments(place="rendezvous")
     def __init__(
         self,
         model: Model,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
+from ..core.old_names import OldNames
 from ..core.protocol import SERVER
 from ..core.seeds import derive
 from ..core.values import refuse, require
@@ -51,7 +52,7 @@ def _draw(*parts: int) -> float:
 
 
 @dataclass(frozen=True)
-class _Window(Fault):
+class _Window(Fault, OldNames):
     _: KW_ONLY
     start: float = 0.0
     """Beginning of the fault in virtual seconds, at least 0."""

@@ -21,7 +21,7 @@ from typing import Literal, NamedTuple, TypeAlias, TypeVar, cast
 import torch
 from torch import Tensor
 
-from ..core.problem import Batched, Point, Problem
+from ..core.problem import Batched, Point, Problem, is_batched
 
 AUTO: Literal["auto"] = "auto"
 """The number of gradients in one call, or of threads, that is measured to be the fastest."""
@@ -58,7 +58,7 @@ class Gradients:
 
     def __init__(self, problem: Problem, batched: Count, threaded: int, gradients: int) -> None:
         self.problem, self.gradients = problem, gradients
-        self.batched, self.threaded = (batched, threaded) if isinstance(problem, Batched) else (1, 1)
+        self.batched, self.threaded = (batched, threaded) if is_batched(problem) else (1, 1)
         self.largest = 1
         """The largest number that was computed in one call. With ``batched`` set to it, a run makes the same calls."""
         self.threads: GradientThreads | None = None
@@ -154,7 +154,7 @@ def fastest(problem: Problem, points: Sequence[Point], gradients: int) -> tuple[
 
     The trial takes at most a fortieth of the time of ``gradients`` gradients. Its warnings are dropped.
     """
-    if not isinstance(problem, Batched) or len(points) < 2:
+    if not is_batched(problem) or len(points) < 2:
         return 1, 1
     for _ in range(2):  # may give warnings, as the run would
         single, seconds = _timed(lambda: _single(points[0]))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import TYPE_CHECKING
 
-from ..core.problem import Batched, Point
+from ..core.problem import Point, is_batched
 from ..failure import Failure
 from .gradients import Gradients
 from .run import Run
@@ -24,7 +24,7 @@ def run_all(simulations: Sequence[Simulation]) -> list[Run | Failure]:
     results: dict[Simulation, Run | Failure] = {}
     groups: dict[int, list[Simulation]] = {}
     for s in simulations:
-        groups.setdefault(id(s.problem.batch_key() if isinstance(s.problem, Batched) else s), []).append(s)
+        groups.setdefault(id(s.problem.batch_key() if is_batched(s.problem) else s), []).append(s)
     for group in groups.values():
         results |= _run_group(group)
     return [results[simulation] for simulation in simulations]

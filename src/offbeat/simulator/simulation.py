@@ -15,6 +15,7 @@ import torch
 
 from ..core.gossip import PairGossipMethod
 from ..core.method import Local, Message, Method, ServerMethod
+from ..core.old_names import old_arguments
 from ..core.problem import Point, Problem, shapes_of, widened
 from ..core.protocol import SERVER, Ask, Begin, Collect, Gradient, Node, Post, Recv, Reduce, Send, loop, messages
 from ..core.tree import version
@@ -39,6 +40,7 @@ from .transport import Transport
 from .workers import Computed, SimulatedWorker
 
 
+@old_arguments(lanes="batched", abreast="threaded")
 def simulate(
     method: Method,
     problem: Problem,

@@ -14,6 +14,7 @@ from torch import Generator, Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.data import Dataset, IterableDataset
 
+from ..core.old_names import OldNames
 from ..core.problem import Point, Shapes
 from ..core.seeds import derive
 from ..core.values import refuse, require
@@ -34,7 +35,7 @@ _LOCK = threading.RLock()
 
 
 @dataclass(frozen=True, eq=False)
-class Supervised:
+class Supervised(OldNames):
     """A problem made of any ``torch.nn.Module``, a loss and a data set.
 
         problem = Supervised(
