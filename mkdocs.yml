@@ -89,6 +89,6 @@ nav:
       - recipes/huggingface.md
       - recipes/lightning.md
       - recipes/fabric.md
-  - API: [api/index.md]
+  - API: [api/index.md, compatibility.md]
   - Results: [evidence.md, results.md, performance.md]
   - Project: [design.md, protocol.md, contributing.md, security.md, changelog.md]

@@ -174,7 +174,7 @@ def api_pages() -> Iterator[tuple[str, str]]:
     lines.append("| [Methods](../methods/index.md) | `offbeat.methods`: every method and correction. |")
     yield (
         "api/index.md",
-        "# API\n\nAll names are those of `import offbeat as ob`. Other modules may change without notice.\n\n| page | |\n|---|---|\n"
+        "# API\n\nAll names are those of `import offbeat as ob`. [Compatibility](../compatibility.md) lists what else is public.\n\n| page | |\n|---|---|\n"
         + "\n".join(lines)
         + "\n",
     )

@@ -4,6 +4,7 @@ Each release has a folder in ``tests/releases``, which `test_promises.py` checks
 
     programs/NAME.py    written by hand: a program for that release
     train.py            written by hand: the script of its runs
+    imports.txt         written by hand: what its manual and its examples import from other modules than ``offbeat``
     stored.toml         written by hand: the commands whose results are stored
     names.txt           recorded: public names, arguments and flags
     programs/NAME.txt   recorded: what the program printed
@@ -20,14 +21,16 @@ from __future__ import annotations
 import contextlib
 import inspect
 import io
+import pkgutil
 import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -56,6 +59,8 @@ class Stored:
     tolerance: float | None = None
     """How far a resumed model may be from the release's own, as a fraction of the way that it has moved since the
     snapshot. None: it depends on the order of events, and the replay of the trace is the check."""
+    uninterrupted: bool = False
+    """Whether the release's own model is that of one longer run, because it could not continue a complete one."""
 
     @property
     def folder(self) -> Path:
@@ -79,26 +84,40 @@ def stored_by(release: Path) -> list[Stored]:
     return [Stored(release, name, **entry) for name, entry in entries.items()]
 
 
-def public_names() -> set[str]:
-    """All that a program may name: objects, their members, arguments by name and by position, commands and flags."""
+def public_names(more: Iterable[str], inherited: bool = True) -> set[str]:
+    """All that a program may name: objects, their members, arguments by name and by position, commands and flags.
+
+    The objects are those that ``ob``, ``ob.methods`` and ``ob.tasks`` list, the presets, and ``more``. Without
+    ``inherited``, a method or a task has no lines for the members of its public bases, which keeps the record short.
+    """
+    modules = {"ob": ob.__all__, "ob.methods": ob.methods.__all__, "ob.tasks": ob.tasks.__all__}
+    listed = [f"{prefix}.{name}" for prefix, names in modules.items() for name in names]
     names = set[str]()
-    for prefix, module in ("ob", ob), ("ob.methods", ob.methods), ("ob.tasks", ob.tasks):
-        for name in module.__all__:
-            names.update(_with_arguments(f"{prefix}.{name}", value := getattr(module, name)))
-            for member in _members(value) if module is ob else ():
-                names.update(_with_arguments(f"ob.{name}.{member}", getattr(value, member, None)))
+    for name in (*listed, *(f"ob.presets.{preset.__name__}" for preset in ob.presets.PRESETS.values()), *more):
+        value = attrgetter(name[3:])(ob) if name.startswith("ob.") else pkgutil.resolve_name(name)
+        names.update(_with_arguments(name, value))
+        for member in _members(value, inherited):
+            names.update(_with_arguments(f"{name}.{member}", getattr(value, member, None)))
     for command in cli.COMMANDS:
         with contextlib.redirect_stdout(io.StringIO()) as text, contextlib.suppress(SystemExit):
             cli.main([command, "--help"])
-        flags = re.findall(r"(?m)^. (--[a-z][\w.-]*)", text.getvalue())
+        flags = re.findall(r"(?m)(?:^. |[A-Z], )(--[a-z][\w.-]*)", text.getvalue())
         names.update([f"offbeat {command}", *(f"offbeat {command} {flag}" for flag in flags)])
     return names
 
 
-def _members(value: Any) -> set[str]:
+def _members(value: Any, inherited: bool) -> set[str]:
     """The public members that a class has from offbeat."""
-    owners = [owner for owner in getattr(value, "__mro__", ()) if owner.__module__.startswith("offbeat")]
-    return {member for owner in owners for member in vars(owner) if not member.startswith("_")}
+    bases = getattr(value, "__mro__", ())
+    listed = set() if inherited else {ob.tasks.Recipe, *(getattr(ob, name) for name in ob.__all__)}
+    covered = {owner for base in bases[1:] if base in listed and value not in listed for owner in base.__mro__}
+    owners = [owner for owner in bases if owner.__module__.startswith("offbeat") and owner not in covered]
+    return {
+        member
+        for owner in owners
+        for member in (*vars(owner), *inspect.get_annotations(owner))
+        if not member.startswith("_")
+    }
 
 
 def _with_arguments(name: str, value: Any) -> Iterator[str]:
@@ -117,7 +136,8 @@ def _with_arguments(name: str, value: Any) -> Iterator[str]:
 
 def record(release: Path) -> None:
     """Write the recorded files of a release, with the offbeat that this process has imported."""
-    (release / "names.txt").write_text("".join(f"{name}\n" for name in sorted(public_names())), "utf-8")
+    names = public_names((release / "imports.txt").read_text("utf-8").split(), inherited=False)
+    (release / "names.txt").write_text("".join(f"{name}\n" for name in sorted(names)), "utf-8")
     for program in sorted(release.glob("programs/*.py")):
         program.with_suffix(".txt").write_bytes(subprocess.check_output([sys.executable, program]))
     for stored in stored_by(release):
@@ -129,7 +149,10 @@ def record(release: Path) -> None:
                 (copy := stored.folder / path.relative_to(run)).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(path, copy)
             if stored.tolerance is not None:
-                subprocess.run([*offbeat, *stored.words("--resume", *stored.then)], cwd=scratch, check=True)
+                if stored.uninterrupted:
+                    shutil.rmtree(run)
+                resume = () if stored.uninterrupted else ("--resume",)
+                subprocess.run([*offbeat, *stored.words(*resume, *stored.then)], cwd=scratch, check=True)
                 stored.resumed.parent.mkdir(exist_ok=True)
                 shutil.copy(run / "model.pt", stored.resumed)
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import shutil
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from pathlib import Path
+from typing import Any, get_args
 
 import pytest
 import torch
@@ -24,6 +27,8 @@ from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.joining import HostLink
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.handshake import GREETING, NONCE
+from offbeat.runtime.protocol.leases import Opening
+from offbeat.trace import Note, line
 
 
 def test_check_accepts_its_format_refuses_other_versions_and_rejects_the_rest() -> None:
@@ -88,7 +93,7 @@ def renumber(path: Path, number: int) -> None:
     path.write_bytes(content.replace(formats.SNAPSHOT.encode(), f"offbeat snapshot {number}".encode(), 1))
 
 
-@pytest.mark.parametrize("number", [0, 1, 10])
+@pytest.mark.parametrize("number", [0, 4, 10])
 def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: int) -> None:
     """To resume from the one before it, or to start the run again, would silently lose progress."""
     old, new = (snapshot.write(tmp_path, n, {"x": torch.ones(3)}) for n in (1, 2))
@@ -108,6 +113,91 @@ def test_resume_refuses_a_snapshot_of_another_version(tmp_path: Path) -> None:
     renumber(snapshot.write(tmp_path / "snapshots", 1, {"x": torch.ones(3)}), 99)
     host = Host(RunConfig(), "", tmp_path, read, make_logger())
     with pytest.raises(UsageError, match="offbeat snapshot 99"), usage_errors():
+        host.resume()
+    host.close()
+
+
+FIELDS = {
+    "offbeat trace 1": {
+        "Event": "seconds worker step lag gap normalised_gap loss compute waited sent transit",
+        "incident": "seconds worker what lost undone",
+        "evaluation": "seconds gradients figures",
+        "operations": "worker life operations",
+        "load": "seconds worker gradients wall processor exchange queued busy cores machine",
+        "traffic": "seconds worker what sent received",
+    },
+    "offbeat comparison 1": {
+        "": "format task methods workers seeds gradients warmup speed network faults alone parameters provenance "
+        "versions cells",
+        "cell": "label workers seed figures failure message trace",
+    },
+    "offbeat snapshot 3": {
+        "": "method default problem layout parameters whole dtype shard description seed buffers seconds incarnation "
+        "steps joins finished leases version trace",
+        "server": "state members",
+        "coordinator": "x round",
+        "leases": "done passes first over skipped stopped numbered",
+        "pass": "key length order end next returned again failed drained",
+    },
+}
+"""What each format has. An entry never changes after a release: a change needs a new number, and a migration."""
+
+
+def fields(format: str) -> dict[str, set[str]]:
+    return {part: set(names.split()) for part, names in FIELDS[format].items()}
+
+
+def test_a_trace_has_the_fields_of_its_number() -> None:
+    def written(kind: Any) -> dict[str, Any]:
+        return dict(json.loads(line(kind(*({} if name == "extra" else 0 for name in kind._fields)))))
+
+    found = {name: set(content) for kind in get_args(Note) for name, content in written(kind).items()}
+    assert found | {"Event": set(written(ob.Event))} == fields(formats.TRACE)
+
+
+def test_a_comparison_has_the_fields_of_its_number(tmp_path: Path) -> None:
+    ob.compare(ob.Grid(("asgd",), ob.tasks.Quadratic(), (1,), (0,), gradients=2), jobs=1).write(tmp_path)
+    content = json.loads((tmp_path / "comparison.json").read_text("utf-8"))
+    assert {"": set(content), "cell": set(content["cells"][0])} == fields(formats.COMPARISON)
+
+
+@pytest.mark.parametrize("host", ["server", "coordinator"])
+def test_a_snapshot_has_the_fields_of_its_number(host: str, tmp_path: Path) -> None:
+    """The host continues a stored run, so that it needs no worker."""
+    stored = Path(__file__).parent / "releases/754b600/stored" / ("dana-zero" if host == "server" else "diloco")
+    resumed = Host(RunConfig(), "", Path(shutil.copytree(stored, tmp_path / "run")), read, make_logger())
+    assert resumed.resume()
+    resumed.machine.leases.open(0, Opening(0, 9, 5, ""))
+    resumed.close()
+    content, known = snapshot.read(snapshot.list_snapshots(tmp_path / "run/snapshots")[0]), fields(formats.SNAPSHOT)
+    assert set(content) == known[""] | known[host]
+    assert (set(content["leases"]), set(content["leases"]["passes"][-1])) == (known["leases"], known["pass"])
+
+
+def test_the_shared_states_of_methods_are_those_that_snapshots_have() -> None:
+    """A snapshot has the tensors of a state in a row, without their names."""
+    recorded = json.loads(Path(__file__).with_name("server_states.json").read_text("utf-8"))[formats.SNAPSHOT]
+    for text, paths in recorded.items():
+        assert state_paths(read(text).for_probe(64).init_server(torch.zeros(64))) == paths.split(), text
+
+
+def state_paths(tree: Any, path: str = "") -> list[str]:
+    """The place of each tensor in a state, with its number of dimensions."""
+    if isinstance(tree, torch.Tensor):
+        return [f"{path[1:]}:{tree.dim()}"]
+    parts = tree.items() if isinstance(tree, dict) else zip(getattr(tree, "_fields", count()), tree, strict=False)
+    return [found for name, part in parts for found in state_paths(part, f"{path}.{name}")]
+
+
+def test_the_memory_of_a_host_is_checked_before_a_snapshot_takes_any(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = Path(__file__).parent / "releases/754b600/stored/dana-zero/snapshots"
+    content = snapshot.read(snapshot.list_snapshots(stored)[0])
+    snapshot.write(tmp_path / "snapshots", 1, content | {"state": [torch.zeros(1 << 21)], "parameters": 1 << 21})
+    monkeypatch.setattr(snapshot.pages, "empty", lambda *_: pytest.fail("a block was read"))
+    host = Host(RunConfig(memory=0.01), "", tmp_path, read, make_logger())
+    with pytest.raises(ValueError, match=r"this host needs .* and has 10 MB"):
         host.resume()
     host.close()
 

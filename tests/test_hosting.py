@@ -25,7 +25,7 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.log import SERVER, Lines, lines_to
-from offbeat.runtime import host, snapshot, trace_writer
+from offbeat.runtime import host, snapshot, trace_writer, whole_file
 from offbeat.runtime.driver import train
 from offbeat.runtime.host import Host
 from offbeat.runtime.io import network
@@ -94,7 +94,7 @@ class DiskFile:
 @pytest.fixture
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     disk = Disk(tmp_path)
-    for module in (trace_writer, snapshot):
+    for module in (trace_writer, whole_file):
         monkeypatch.setattr(module, "open", disk.open, raising=False)
     monkeypatch.setattr(host, "RETRY_PAUSE", 0.05)
     monkeypatch.setattr(host, "STOP_PATIENCE", 0.2)

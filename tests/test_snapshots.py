@@ -38,7 +38,7 @@ def test_a_snapshot_is_read_as_it_was_written(tmp_path: Path) -> None:
         assert list(loaded["own"]) == [3, 0]
         del loaded["own"], content["own"]
         assert loaded == content
-    (tmp_path / "snapshots/000000000006.part").write_bytes(b"begun")
+    (tmp_path / "snapshots/000000000006.snapshot.part").write_bytes(b"begun")
     assert [int(path.stem) for path in snapshot.list_snapshots(tmp_path / "snapshots")] == [5, 4, 3]
     assert snapshot.newest(tmp_path / "nowhere", make_logger()) is None
 

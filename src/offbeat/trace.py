@@ -4,6 +4,9 @@ On disk a trace is JSON lines: the header, then events and notes in the order in
 not finite are written as null and read as nan. A method's own figures are fields of the event's line. If the name of
 one is already taken there, it is in the object ``extra`` of that line. The line of a `Traffic` note also has empty
 ``operations``: a reader of this format that does not know the note takes it for those.
+
+The first release wrote ``deeds`` for ``operations``, and ``lanes`` and ``abreast`` in the header for ``batched`` and
+``threaded``. They are read under the present names.
 """
 
 from __future__ import annotations
@@ -102,6 +105,7 @@ Note = Incident | Evaluation | Operations | Load | Traffic
 _COLUMNS = {name: k for k, name in enumerate(Event._fields[:-1])}
 _ROW = struct.Struct(f"{len(_COLUMNS)}d")
 _INTEGERS = ("worker", "step", "lag")  # a double holds integers up to 2**53 exactly
+_EARLIER = {"deeds": "operations", "lanes": "batched", "abreast": "threaded"}
 _RESERVED = (
     *Event._fields,
     "incident",
@@ -248,19 +252,22 @@ class Trace(Sequence[Event]):
         """Read the trace in the file ``path``.
 
         A power cut or a full disk can leave a line that is cut or has NUL bytes. The trace then ends before that line;
-        `Trace.cut` and a ``UserWarning`` report it. Raises ``ValueError`` for any other line that is not one of a
-        trace, and `OtherVersion` for another version of the format.
+        `Trace.cut` and a ``UserWarning`` report it. Blank lines are skipped. Raises ``ValueError`` for any other line
+        that is not one of a trace, and `OtherVersion` for another version of the format.
         """
-        trace = cls()
+        trace, has_header = cls(), False
         with open(path, "rb") as file:
             for number, line in enumerate(file, start=1):
+                if not (text := line.decode("utf-8-sig", "surrogateescape").strip()):
+                    continue
                 try:
-                    trace._add_line(json.loads(line.decode("utf-8", "surrogateescape")), first=number == 1)
+                    trace._add_line(json.loads(text), first=not has_header)
+                    has_header = True
                 except formats.OtherVersion as error:
                     raise formats.OtherVersion(f"{path}: {error}") from None
                 except (ValueError, KeyError, TypeError, AttributeError, struct.error) as error:
                     nul, unfinished = b"\0" in line, not line.endswith(b"\n")
-                    if number > 1 and isinstance(error, json.JSONDecodeError) and (nul or unfinished):
+                    if has_header and isinstance(error, json.JSONDecodeError) and (nul or unfinished):
                         trace.cut = (
                             f"{path}: line {number} {'has NUL bytes' if nul else 'is cut'}, as after a power cut, on a "
                             f"full disk, or while a run writes it; the {len(trace)} gradients before it are read, this "
@@ -285,7 +292,7 @@ class Trace(Sequence[Event]):
             writer = str(versions.get("offbeat", "")) if isinstance(versions, dict) else ""
             if not formats.check(line.pop("format", None), formats.TRACE, "it", writer):
                 raise ValueError(f"the header does not name the format {formats.TRACE!r}")
-            self.header = line
+            self.header = _renamed(line)
         elif "incident" in line:
             self.note(Incident(**line["incident"]))
         elif "evaluation" in line:
@@ -297,10 +304,17 @@ class Trace(Sequence[Event]):
             self.note(Traffic(**line["traffic"]))
         elif "operations" in line:
             self.note(Operations(**line["operations"]))
+        elif "deeds" in line and "step" not in line:  # else it is a method's own figure
+            self.note(Operations(**_renamed(line["deeds"])))
         else:
             extra = line.pop("extra", {}) | {name: line.pop(name) for name in list(line) if name not in _COLUMNS}
             values: dict[str, Any] = numbers(line) | {name: line[name] for name in _INTEGERS}  # which must not be null
             self.add(Event(**values, extra=numbers(extra)))
+
+
+def _renamed(fields: dict[str, Any]) -> dict[str, Any]:
+    """``fields`` with the present names for those of the first release."""
+    return {_EARLIER.get(name, name): value for name, value in fields.items()}
 
 
 def file_in(folder: Path) -> Path:

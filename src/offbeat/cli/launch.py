@@ -201,11 +201,11 @@ class LaunchCommand(Command):
             default = Path("runs") / "launch"
             folder, lock = claim(self.out, default, "launch", writable, self.resume)
             check_shards(folder, max(self.shards, self.ranks))
+            before = len(_read_trace(folder)) if self.resume else 0
         if self.out is None and folder != default:
             reason = "it has the last run" if self.resume else "the folders before it have earlier runs"
             err.print(f"offbeat: the run's folder is {shown(folder)}: {reason}")
         hosts = max(self.shards, self.ranks)
-        before = len(_read_trace(folder)) if self.resume else 0
         with lock, watcher(folder) as forward_log, board() as show_status:
             run = LocalRun(
                 folder,
@@ -243,7 +243,7 @@ class LaunchCommand(Command):
             out.print(table([self.method or "launch", f"workers: {self.workers}"], figures))
         if end.whole:
             _show_model(folder)
-        else:
+        elif done > before or end.ending is not Ending.FAILED:  # else the same resume would fail in the same way
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
         if end.failed and end.ending is Ending.OVER:
             err.print(

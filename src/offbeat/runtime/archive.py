@@ -82,9 +82,9 @@ class Archive:
         self.number += 1
         return True
 
-    def newest(self) -> tuple[Path, dict[str, Any]] | None:
-        """The path and the content of the newest intact snapshot. None if there is none."""
-        found = snapshot.newest(self.snapshots, self.log)
+    def newest(self, check: snapshot.Check) -> tuple[Path, dict[str, Any]] | None:
+        """The path and the content of the newest intact snapshot, after its ``check``. None if there is none."""
+        found = snapshot.newest(self.snapshots, self.log, check)
         if found is not None:
             self.number = int(found[0].stem)
         return found

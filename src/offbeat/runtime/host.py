@@ -45,6 +45,7 @@ from .protocol.host import HostMachine
 from .protocol.needs import MIN_STAGING
 from .protocol.server import ServerMachine
 from .shutdown import SAME_SIGNAL, SIGNAL_SKEW
+from .snapshot_format_1 import is_format_1, migrated
 from .trace_writer import WriteReporter
 from .traffic import TrafficCounter, carried
 
@@ -416,13 +417,12 @@ class Host(Actor):
         The workers of the snapshot count as crashed and join again. Gradients since the snapshot are lost; the log has
         their number. ``restarted``: all workers were started again, so none has ended its loop.
         """
-        found = self.archive.newest()
+        found = self.archive.newest(self._require_fit)
         if found is None:
             self.machine.resumed = (self.folder / "trace.jsonl").exists()  # then all its gradients are lost
             return False
         path, content = found
-        if self.config.method is None:  # the first worker had named it; it determines the kind of machine
-            self._create_machine(replace(self.config, method=self.parse(content["method"])))
+        content = self._present(content)
         self.machine.model_state = self.archive.read_state()
         effects = self.machine.resume(content, str(path), self.network.now(), restarted)
         lost, seconds = self.archive.open(content["trace"], self._header())
@@ -432,6 +432,18 @@ class Host(Actor):
             f"{max(0.0, seconds - content['seconds']):.1f} s"
         )
         return True
+
+    def _require_fit(self, path: Path, outline: dict[str, Any]) -> None:
+        """Raise ``ValueError`` if a snapshot is of another run, or too large. Its ``outline`` has no numbers."""
+        outline = self._present(outline)
+        if self.config.method is None:  # the first worker had named it; it determines the kind of machine
+            self._create_machine(replace(self.config, method=self.parse(outline["method"])))
+        self.machine.require_fit(outline, str(path))
+
+    def _present(self, content: dict[str, Any]) -> dict[str, Any]:
+        """The ``content`` of a snapshot in the present format."""
+        trace = self.folder / "trace.jsonl"
+        return migrated(content, trace, self.parse, self.config.method) if is_format_1(content) else content
 
     def flush(self) -> None:
         """Write the recorded entries to the trace file."""

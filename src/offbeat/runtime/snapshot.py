@@ -2,8 +2,8 @@
 
 A snapshot has a line with the name of its format, and a line with the SHA-256 of the rest. In format 3 the rest is the
 length of a description in 8 bytes, the description, and the bytes of the large vectors. The description is the content
-as ``torch.save`` writes it, with a tensor on the meta device in the place of each large vector. In format 2 the rest is
-the whole content as ``torch.save`` writes it.
+as ``torch.save`` writes it, with a tensor on the meta device in the place of each large vector. In formats 1 and 2 the
+rest is the whole content as ``torch.save`` writes it. The content of format 1 has other entries: see `snapshot_format_1`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import io
 import logging
 import os
 import pickle
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -27,11 +27,14 @@ from ..kernels import blocks, pages
 from ..kernels.blocks import Block
 from ..kernels.vector import Vector, is_large
 from .protocol.parcel import aligned_bytes, view
+from .whole_file import whole_file
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
-MAGIC_2 = b"offbeat snapshot 2\n"
+EARLIER = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
 HEAD = len(MAGIC) + 65
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
+Check = Callable[[Path, dict[str, Any]], None]
+"""May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta device."""
 
 
 class Damaged(ValueError):
@@ -63,8 +66,9 @@ def write(
 
     Each `Vector` in it gives up its blocks as they are written, and cannot be used afterwards. ``written`` is called
     then, before anything waits for the disk. The file gets its name only when it is complete and synced to the disk, so
-    a kill at any moment leaves no damaged snapshot. The newest ``keep`` snapshots are kept. Raises ``OSError``, and
-    leaves nothing behind, if writing fails.
+    a kill at any moment leaves no damaged snapshot. The newest ``keep`` snapshots are kept, and the newest of an
+    earlier format, from which its release can still resume. Raises ``OSError``, and leaves nothing behind, if writing
+    fails.
     """
     folder.mkdir(parents=True, exist_ok=True)
     path, large = folder / f"{number:012d}.snapshot", list[list[Block]]()
@@ -78,7 +82,7 @@ def write(
         return torch.empty(len(vector), dtype=vector.dtype, device="meta")
 
     torch.save(tree_map_only(Tensor, described, content), description := io.BytesIO())
-    with _published(path) as file:
+    with whole_file(path) as file:
         file.write(bytes(HEAD) + description.tell().to_bytes(8, "little"))
         file.write(description.getbuffer())
         for rest in large:
@@ -89,15 +93,22 @@ def write(
         digest = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
         file.seek(0)
         file.write(MAGIC + digest.encode() + b"\n")
-    for old in list_snapshots(folder)[keep:]:
+    paths = list_snapshots(folder)
+    for old in set(paths[keep:]) - {next(filter(_is_earlier, paths), None)}:
         old.unlink(missing_ok=True)
     return path
+
+
+def _is_earlier(path: Path) -> bool:
+    with suppress(FileNotFoundError), open(path, "rb") as file:
+        return file.read(len(MAGIC)) in EARLIER
+    return False
 
 
 def write_whole(path: Path, content: dict[str, Any]) -> None:
     """Write ``content`` to the file ``path``, for ``torch.load``. The file is never left incomplete. Raises
     ``OSError``."""
-    with _published(path) as file:
+    with whole_file(path) as file:
         watched = _WatchedFile(file)
         try:
             torch.save(content, watched)  # type: ignore[arg-type]
@@ -107,46 +118,37 @@ def write_whole(path: Path, content: dict[str, Any]) -> None:
             raise
 
 
-@contextmanager
-def _published(path: Path) -> Iterator[BinaryIO]:
-    """A new file, which is synced to the disk and gets the name ``path`` at the end of ``with``."""
-    part = path.with_suffix(".part")
-    try:
-        with open(part, "w+b") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(part, path)
-    except BaseException:
-        part.unlink(missing_ok=True)
-        raise
-    _sync_folder(path.parent)
-
-
-def read(path: Path) -> dict[str, Any]:
+def read(path: Path, check: Check | None = None) -> dict[str, Any]:
     """The content of a snapshot. This never runs code that the file may contain.
 
-    Raises `Damaged` for a file that is not an intact snapshot, and `OtherVersion` for another version of the format.
+    Raises `Damaged` for a file that is not an intact snapshot, and `OtherVersion` for an unknown version of the format.
     """
     with open(path, "rb") as file:
         head = file.read(HEAD)
-        if not head.startswith(MAGIC_2):
+        earlier = head.startswith(EARLIER)
+        if not earlier:
             formats.check(head.partition(b"\n")[0].decode("latin-1"), formats.SNAPSHOT, str(path))
-        if not head.startswith((MAGIC, MAGIC_2)) or not file.read(1):
+        if not (earlier or head.startswith(MAGIC)) or not file.read(1):
             raise Damaged(f"{path} is not a snapshot")
         file.seek(HEAD)
         if hashlib.file_digest(file, "sha256").hexdigest().encode() != head[len(MAGIC) : -1]:
             raise Damaged(f"{path} does not match its hash: it was cut short or changed")
-        file.seek(HEAD)
-        try:
-            content: dict[str, Any] = torch.load(file, weights_only=True) if head.startswith(MAGIC_2) else _load(file)
-        except (pickle.UnpicklingError, RuntimeError, EOFError) as error:
-            raise Damaged(f"{path} cannot be read ({str(error).splitlines()[0]})") from None
+
+        def load(device: str) -> Any:
+            file.seek(HEAD)
+            try:
+                return torch.load(file, device, weights_only=True) if earlier else _load(file, device == "meta")
+            except (pickle.UnpicklingError, RuntimeError, EOFError) as error:
+                raise Damaged(f"{path} cannot be read ({str(error).splitlines()[0]})") from None
+
+        if check is not None:
+            check(path, load("meta"))
+        content: dict[str, Any] = load("cpu")
     return content
 
 
-def _load(file: io.BufferedReader) -> Any:
-    """The content in a file of format 3, from its description on."""
+def _load(file: io.BufferedReader, outline: bool) -> Any:
+    """The content in a file of format 3, from its description on. An ``outline`` is the description alone."""
 
     def block(size: int, dtype: torch.dtype) -> Tensor:
         values = pages.empty(size, dtype)
@@ -155,7 +157,7 @@ def _load(file: io.BufferedReader) -> Any:
         return values
 
     def filled(t: Tensor) -> Tensor:
-        if not t.is_meta:
+        if outline or not t.is_meta:
             return t
         sizes = (min(blocks.BLOCK, len(t) - start) for start in range(0, len(t), blocks.BLOCK))
         return Vector.stored((block(size, t.dtype) for size in sizes), t.dtype)
@@ -174,24 +176,14 @@ def list_snapshots(folder: Path) -> list[Path]:
     return sorted(folder.glob("*.snapshot"), reverse=True)
 
 
-def newest(folder: Path, log: logging.Logger) -> tuple[Path, dict[str, Any]] | None:
+def newest(folder: Path, log: logging.Logger, check: Check | None = None) -> tuple[Path, dict[str, Any]] | None:
     """The path and the content of the newest intact snapshot, or None. Damaged ones are logged.
 
-    Raises `OtherVersion` for a snapshot of another version: to take an older one instead would lose a part of the run.
+    Raises `OtherVersion` for a snapshot of an unknown version: to take an older one instead would lose a part of the run.
     """
     for path in list_snapshots(folder):
         try:
-            return path, read(path)
+            return path, read(path, check)
         except Damaged as damaged:
             log.warning(f"{damaged}; trying the previous one")
     return None
-
-
-def _sync_folder(folder: Path) -> None:
-    """Sync the names in a folder to the disk, so that a new file survives a power cut."""
-    if os.name == "posix":
-        fd = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)

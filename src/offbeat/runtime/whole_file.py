@@ -11,11 +11,11 @@ from typing import BinaryIO
 
 @contextmanager
 def whole_file(path: Path) -> Iterator[BinaryIO]:
-    """A file to write to. It gets the name ``path`` when the block has ended and all is on the disk. After an error,
+    """A file to write to, which can be read back. It gets the name ``path`` when the block has ended and all is on the disk. After an error,
     nothing is left of it, and an earlier file of that name is unchanged."""
     part = path.with_name(f"{path.name}.part")
     try:
-        with open(part, "wb") as file:
+        with open(part, "w+b") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())

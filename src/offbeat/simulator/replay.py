@@ -11,10 +11,25 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..core.gossip import GossipMethod, PairGossipMethod
+from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from ..core.method import Message, Method, ServerMethod
 from ..core.problem import Problem, shapes_of, widened
-from ..core.protocol import Ask, Begin, Collect, Gradient, Inbox, Loop, Node, Post, Recv, Reduce, Send, loop, take_back
+from ..core.protocol import (
+    Ask,
+    Begin,
+    Collect,
+    Gradient,
+    Inbox,
+    Loop,
+    Node,
+    Post,
+    Recv,
+    Reduce,
+    Send,
+    loop,
+    neighbour,
+    take_back,
+)
 from ..core.rates import Dial, M, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
 from ..trace import Event, Incident, Operations, Trace
@@ -136,6 +151,24 @@ def _lr_of(event: Event) -> float | None:
     return lr if math.isfinite(lr) else None
 
 
+def _loop_with_step_first(method: PushGossipMethod | PairGossipMethod, node: Node) -> Loop:
+    """The loop of these peers in the first release, for its traces. All messages of a step followed its gradient."""
+    while True:
+        g = yield Gradient(method.params(node.state), True)
+        node.state = method.local(node.state, g)
+        if isinstance(method, PushGossipMethod):
+            for _, msg in (yield Inbox()):
+                node.state = method.receive(node.state, msg)
+            if (peer := neighbour(method, node)) is not None:
+                node.state, msg = method.send(node.state)
+                if not (yield Send(peer, msg)):
+                    node.state = method.returned(node.state, msg)
+        elif (peer := neighbour(method, node)) is not None:
+            reply = yield Ask(peer, method.offer(node.state))
+            node.state = node.state if reply is None else method.settle(node.state, reply)
+        node.step += 1
+
+
 IncarnationKey = tuple[int, int]
 """A worker, and the number of its incarnation."""
 MessageKey = tuple[int, int, int]
@@ -225,7 +258,11 @@ class _PeerReplay:
             seed = int(self.trace.header.get("seed", 0))
             method, peer.dial = _with_dial(self.method)
             peer.node = Node(incarnation[0], method, state, step, first_round=step, seed=seed, view=peer.view)
-            peer.loop = loop(method, peer.node)
+            first = next((name for name, *_ in peer.operations if name in ("step", "took", "went")), "")
+            if isinstance(method, PushGossipMethod | PairGossipMethod) and first == "step":
+                peer.loop = _loop_with_step_first(method, peer.node)
+            else:
+                peer.loop = loop(method, peer.node)
             peer.request = next(peer.loop)
         else:
             assert peer.node is not None

@@ -57,7 +57,7 @@ class Follower:
         """
         lines = self._tail.read()
         self.restarted = self._tail.restarted
-        return list(_entries([line for line in lines if not line.startswith(b'{"operations"')]))
+        return list(_entries([line for line in lines if not line.startswith((b'{"operations"', b'{"deeds"'))]))
 
 
 def _entries(lines: list[bytes]) -> Iterator[dict[str, Any]]:

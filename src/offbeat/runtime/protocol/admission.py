@@ -59,6 +59,7 @@ class Admission:
         self.default = False  # whether the run began with the default method of its script
         self.default_expected = False  # whether workers get a warning if they have another default
         self.layout: Layout = []
+        self.layout_open = False  # whether the run was resumed without its layout, which the next worker tells
         self.parameters = 0  # of this host's part of the model
         self.whole = 0  # parameters of the model of which that part is a share (`core.fragments`); 0: it is none
         self.dtype = torch.float32
@@ -93,7 +94,7 @@ class Admission:
                 f"the worker's model has {parameters:,} parameters of {dtype}, the run's has {self.parameters:,} of "
                 f"{self.dtype}: start the same script everywhere"
             )
-        if self.parameters and (different := difference(layout, self.layout)):
+        if self.parameters and not self.layout_open and (different := difference(layout, self.layout)):
             raise Refusal(
                 f"{different}: names, shapes and order must be the same everywhere, so start the same script, and make "
                 "no modules in the order of a set, which differs between processes"
@@ -107,6 +108,8 @@ class Admission:
         if not self.parameters:
             self.parameters, self.dtype, self.layout, self.problem = parameters, dtype, layout, hello.problem
             self.whole, self.default = hello.parameters if hello.whole else 0, is_default
+        if self.layout_open:
+            self.layout, self.layout_open = layout, False
         if not self.description.dtypes or (description.names and not self.description.names):  # see `resume`
             self.description = description
         if self.default_expected and hello.default and not (hello.method or is_default):
@@ -185,7 +188,7 @@ class Admission:
             "method": repr(self.method),
             "default": self.default,
             "problem": self.problem,
-            "layout": [tuple(entry) for entry in self.layout],
+            "layout": None if self.layout_open else [tuple(entry) for entry in self.layout],
             "parameters": self.parameters,
             "whole": self.whole,
             "dtype": DTYPES.index(self.dtype),
@@ -207,7 +210,8 @@ class Admission:
         if not isinstance(method, self.kind):
             raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
         self.method, self.problem, self.default = method, content["problem"], content["default"]
-        self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"]]
+        self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]
+        self.layout_open = content["layout"] is None
         self.parameters, self.whole = content["parameters"], content["whole"]
         self.dtype = torch.promote_types(DTYPES[content["dtype"]], torch.float32)  # format 2 may have half precision
         # Earlier releases stored no description, and had one dtype. The next worker to join tells the rest.

@@ -471,6 +471,12 @@ class HostMachine(StateTransfers, ABC):
             "leases": self.leases.state(),
         }
 
+    def require_fit(self, content: dict[str, Any], where: str) -> Method:
+        """The first part of `resume`, which needs none of the snapshot's tensors. Returns the method."""
+        method = self.admission.resume(content, where)
+        self._require_memory(self.config.workers, True)
+        return method
+
     def resume(self, content: dict[str, Any], where: str, now: float, restarted: bool = False) -> list[Effect]:
         """Resume the run from a snapshot. Workers that were joined then count as crashed.
 
@@ -478,8 +484,7 @@ class HostMachine(StateTransfers, ABC):
         loop. Raises ``ValueError`` if the snapshot is of another run, or needs more memory than the host has.
         """
         self.now, self._effects = now, []
-        self.resumed, method = True, self.admission.resume(content, where)
-        self._require_memory(self.config.workers, True)
+        self.resumed, method = True, self.require_fit(content, where)
         self.admission.default_expected = restarted and self.admission.default
         self.config = replace(self.config, seed=content["seed"])  # the order of the data follows from it
         self.model_state.changed = dict(content["buffers"])

@@ -116,6 +116,20 @@ class Grant(NamedTuple):
     """A warning for the worker's log, or empty."""
 
 
+class Numbered(NamedTuple):
+    """The place of a run that has numbered the minibatches of all its passes in a row, as in snapshots of format 1."""
+
+    issued: int  # those before this number were leased
+    returned: list[int]  # and these were not used
+
+    def advance(self, pass_: Pass, number: int) -> None:
+        """Bring the new pass with this ``number`` to that place."""
+        if pass_.length:
+            start = number * pass_.length
+            pass_.next = min(max(self.issued - start, 0), pass_.length)
+            pass_.returned = [k - start for k in self.returned if start <= k < start + pass_.length]
+
+
 class Leases:
     """The passes of a run and the leases of its workers. At most ``total`` minibatches are used, over all passes."""
 
@@ -123,6 +137,7 @@ class Leases:
         self.total, self.used, self.leased = total, 0, 0  # minibatches: the limit, those used, those leased now
         self.stopped = False  # whether a worker has ended the run for all: then nothing is leased
         self.skipped = 0  # minibatches that were used before the run
+        self.numbered: Numbered | None = None
         self.epochs: int | None = None  # for which the scripts train, if a worker has reported it
         self.lengths: dict[int, int] = {}  # by series: minibatches in the last pass that was opened, for epochs only
         self.passes: dict[Key, Pass] = {}  # the unfinished ones
@@ -171,6 +186,9 @@ class Leases:
                 self.passes[key] = Pass(opening.length, opening.order)
                 if opening.length is not None and series >= 0:
                     self.lengths[series] = opening.length
+                if self.numbered is not None and series in (COUNTED, 0):
+                    self.numbered.advance(self.passes[key], number)
+                    self._close(key)
                 self._close_old(series, number)
             elif (pass_.length, pass_.order) != (opening.length, opening.order):
                 if pass_.length != opening.length or len(self.held) > 1:
@@ -361,12 +379,14 @@ class Leases:
             "over": {series: sorted(numbers) for series, numbers in self.over.items()},
             "skipped": self.skipped,
             "stopped": self.stopped,
+            "numbered": self.numbered and tuple(self.numbered),
         }
 
     def load(self, state: dict[str, Any]) -> None:
         """Continue from a `state`, without any worker."""
         self.used, self.first = state["done"], dict(state["first"])
         self.skipped, self.stopped = state.get("skipped", 0), state.get("stopped", False)
+        self.numbered = Numbered(*state["numbered"]) if state.get("numbered") else None
         self.over = {series: set(numbers) for series, numbers in state["over"].items()}
         for saved in state["passes"]:
             pass_ = self.passes[saved["key"][0], saved["key"][1]] = Pass(saved["length"], saved["order"])
