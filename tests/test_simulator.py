@@ -739,12 +739,21 @@ DAMAGES: dict[str, tuple[int, Callable[[list[str]], None]]] = {
         5,
         lambda lines: lines.__setitem__(4, lines[4].replace('"worker": ', '"worker": "x", "w": ')),
     ),
-    "an empty line": (5, lambda lines: lines.__setitem__(4, "")),
+    "a word after a blank line": (6, lambda lines: lines.__setitem__(4, "\nword")),
     "no header": (1, lambda lines: lines.pop(0)),
     "another format": (1, lambda lines: lines.__setitem__(0, '{"format": "something else 9"}')),
     "no text": (1, lambda lines: lines.__setitem__(0, "\udcff\udcfe\x00")),
     "a bad incident": (5, lambda lines: lines.__setitem__(4, '{"incident": {"when": 3}}')),
 }
+
+
+@pytest.mark.parametrize(("start", "end"), [("", "\n\n"), ("\n", "\n \t\n"), ("\ufeff", "\r\n"), ("", "\r\n\r\n")])
+def test_blank_lines_and_the_marks_of_windows_do_not_change_a_trace(
+    trace_with_incidents: ob.Trace, tmp_path: Path, start: str, end: str
+) -> None:
+    trace_with_incidents.write(path := tmp_path / "run.jsonl")
+    path.write_bytes((start + path.read_text("utf-8").replace("\n", end)).encode())
+    assert ob.Trace.read(path) == trace_with_incidents
 
 
 @pytest.mark.parametrize("case", DAMAGES)
