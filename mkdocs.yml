@@ -70,6 +70,8 @@ nav:
       - gpus.md
       - guide/faults.md
       - guide/resources.md
+      - watching.md
+      - predict.md
       - troubleshooting.md
   - Methods: [methods/index.md]
   - Recipes:
@@ -90,5 +92,5 @@ nav:
       - recipes/lightning.md
       - recipes/fabric.md
   - API: [api/index.md, compatibility.md]
-  - Results: [evidence.md, results.md, performance.md]
+  - Results: [evidence.md, performance.md]
   - Project: [design.md, protocol.md, contributing.md, security.md, changelog.md]

@@ -64,8 +64,9 @@ def on_files(files: Files, config: Any) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
-    """Change links to examples and to files in the root folder, so that they lead to pages of the site."""
+    """Change links to methods, examples and files in the root folder, so that they lead to pages of the site."""
     up = "../" * page.file.src_uri.count("/")
+    markdown = re.sub(r"\[(\w+)\]\((?:\.\./)+src/offbeat/methods/\w+\.py\)", rf"[\1]({up}methods/\1.md)", markdown)
     markdown = re.sub(rf"\]\((?:\.\./)+({EXAMPLE})\)", rf"]({up}\1.md)", markdown)
     return re.sub(r"\]\((?:\.\./)+([A-Z]+)\.md\)", lambda found: f"]({up}{found[1].lower()}.md)", markdown)
 
@@ -191,16 +192,18 @@ def navigation(nav: list[Any], pages: set[str]) -> list[Any]:
         "recipes": "Recipes",
         "api": "API",
         "guide": "Learn",
+        "evidence": "Tables",
         "examples": "Examples",
         "decisions": "Decisions",
         "": "Learn",
     }
     sections = {title: content for entry in nav for title, content in entry.items() if isinstance(content, list)}
-    sections["Examples"], sections["Decisions"] = [], []
+    sections["Examples"], sections["Tables"], sections["Decisions"] = [], [], []
     for page in sorted(pages - named, key=lambda page: (not page.endswith("README.md"), page.lower())):
         folder = "examples" if page.startswith(("examples/", "Dockerfile")) else page.rpartition("/")[0]
         sections[folders[folder]].append(page)
     sections["Recipes"].append({"Examples": sections["Examples"]})
+    sections["Results"].append({"Tables": sections["Tables"]})
     sections["Project"].append({"Decisions": sections["Decisions"]})
     return nav
 

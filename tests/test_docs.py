@@ -38,7 +38,7 @@ from offbeat.runtime.protocol.sessions import DUE, State
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
 PAGES = sorted([*DOCS.rglob("*.md"), *(ROOT / name for name in ("README.md", "SECURITY.md", "CONTRIBUTING.md"))])
-UNCHECKED_PAGES = {"evidence.md", "performance.md", "results.md", "CONTRIBUTING.md"}
+UNCHECKED_PAGES = {"performance.md", "CONTRIBUTING.md"}
 """Pages whose blocks are not checked: they are diagrams, tables and pieces of files."""
 OTHER_COMMANDS = {
     *[
@@ -203,15 +203,10 @@ def test_messages_in_troubleshooting_exist() -> None:
 
 
 def test_links_between_pages_work() -> None:
-    generated = {"methods/index.md", "api/index.md", "changelog.md", "contributing.md", "security.md", "index.md"}
-    generated |= {f"methods/{name}.md" for name in ob.methods.__all__}
+    """Links work on a git host too, so none may lead to a page that only the built site has."""
     for path in PAGES:
         for target in re.findall(r"\]\(([^)#:]+?)(?:#[\w-]+)?\)", path.read_text("utf-8")):
-            linked = (path.parent / target).resolve()
-            page = linked.relative_to(DOCS) if linked.is_relative_to(DOCS) else None
-            assert linked.exists() or str(page) in generated, (
-                f"{path.relative_to(ROOT)} links to {target}, which does not exist"
-            )
+            assert (path.parent / target).exists(), f"{path.relative_to(ROOT)} links to {target}, which does not exist"
 
 
 def test_blocks_and_commands_of_a_page_are_found(tmp_path: Path) -> None:

@@ -177,7 +177,12 @@ def test_synchronous_methods_wait_for_a_slow_worker(tmp_path: Path, monkeypatch:
 def test_the_evidence_page_matches_the_stored_findings() -> None:
     from docs import evidence
 
-    assert evidence.page() == evidence.PAGE.read_text("utf-8"), "run python -m docs.evidence"
+    stored = {path: path.read_text("utf-8") for path in evidence.RESULTS.glob("*.md")}
+    assert stored == evidence.pages(), "run python -m docs.evidence"
+    verdicts = evidence.PAGE.read_text("utf-8")
+    for path in stored:
+        assert f"](evidence/{path.name})" in verdicts
+        assert f"](images/evidence-{path.stem}.png)" in verdicts
 
 
 def test_dana_learns_but_momentum_at_the_server_fails() -> None:

@@ -28,7 +28,7 @@ class Candidate:
     staleness: int
     """A rank: 0 if it learns like one worker with a larger minibatch, and higher the staler its gradients are."""
     highest_lag: float
-    """The highest mean lag, in updates, at which it or a part of it has trained in docs/results.md. Infinite for
+    """A mean lag, in updates, up to which it or a part of it has trained in docs/evidence.md. Infinite for
     methods without lag."""
     rule: str
     """A rule of thumb about how well it learns."""

@@ -52,7 +52,7 @@ class Goodput(Study):
     claim = "if learners do not wait for each other, a fleet trains most of the time, although chips fail constantly"
     setting: ClassVar[dict[Scale, str]] = {
         "laptop": "no model is trained; each chip is interrupted once a year; three times describe the cost of an "
-        "interruption, and are fitted to the four published figures of a single learner; the figures of several "
+        "interruption, and are fitted to the four reported figures of a single learner; the figures of several "
         "learners follow from them",
         "paper": "as at laptop scale",
     }
