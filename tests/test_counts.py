@@ -21,6 +21,8 @@ from torch import nn
 import offbeat as ob
 from offbeat.names import read
 from offbeat.runtime.host import machine_kind
+from offbeat.runtime.io.connection import Connection
+from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.needs import Needs
 
@@ -154,6 +156,22 @@ def test_a_host_announces_its_formula(name: str) -> None:
     machine.admission.parameters = size
     needs = Needs.of(method, size, torch.float32, machine.staging_bytes)
     assert (needs.shared, needs.per_worker, needs.staging) == tuple(4 * size * part for part in CASES[name].host)
+
+
+def test_a_host_takes_one_last_model_at_a_time_although_the_frames_after_them_are_late(
+    start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = Connection.send
+
+    def late(link: Connection, frame: f.Frame, payload=None) -> None:
+        if isinstance(frame, f.Leaving):
+            link.reactor.call_later(0.5, lambda: send(link, frame))
+        else:
+            send(link, frame, payload)
+
+    monkeypatch.setattr(Connection, "send", late)
+    host = count(start_run, CASES["local-sgd"].method, workers=3).host
+    assert host.peak["cpu"] / M <= sum(CASES["local-sgd"].host) + SLACK
 
 
 @pytest.mark.parametrize("case", cases("local-sgd", "dana-zero"))

@@ -40,7 +40,7 @@ from .parts import model_content, write_model
 from .protocol.config import RunConfig
 from .protocol.coordinator import CoordinatorMachine
 from .protocol.events import Effect, Event, Received, Record, Save, Transmit
-from .protocol.frames import Hello
+from .protocol.frames import Hello, Model
 from .protocol.host import HostMachine
 from .protocol.needs import MIN_STAGING
 from .protocol.server import ServerMachine
@@ -199,6 +199,10 @@ class Host(Actor):
             self._handle_payload(event)
         else:
             super().handle(event)
+        if not self.machine.holds_payload:
+            self.network.staging.pause(0.0)
+        elif isinstance(event, Received) and isinstance(event.frame, Model):
+            self.network.staging.pause(self.config.timeout)
         if isinstance(event, Received) and isinstance(event.frame, Hello):
             self.network.staging.limit = max(MIN_STAGING, self.machine.staging_bytes)
         # the first worker's method needs the other kind of `HostMachine`; the worker will join again

@@ -12,7 +12,7 @@ class Staging:
     def __init__(self) -> None:
         self.limit = math.inf
         """Bytes that are being received and sent at once. One payload always fits."""
-        self._held_until = -math.inf
+        self._held_until = self._paused_until = -math.inf
         self.receiving: dict[object, int] = {}  # bytes, by connection
         self.sending: dict[object, int] = {}  # bytes that are not sent yet, by connection
         self.waiting: dict[object, None] = {}  # connections that were not admitted, the first one first
@@ -21,11 +21,16 @@ class Staging:
         """Whether ``link`` may begin to receive ``length`` bytes now. Connections are admitted in turn."""
         self.waiting[link] = None
         used = sum(self.receiving.values()) + sum(self.sending.values())
-        if next(iter(self.waiting)) is not link or (used and used + length > self.limit):
+        is_full = (used and used + length > self.limit) or time.monotonic() < self._paused_until
+        if is_full or next(iter(self.waiting)) is not link:
             return False
         del self.waiting[link]
         self.receiving[link] = length
         return True
+
+    def pause(self, seconds: float) -> None:
+        """Admit no connection for so many ``seconds`` from now on."""
+        self._paused_until = time.monotonic() + seconds
 
     def hold(self, seconds: float) -> None:
         """Hand no large payload to its owner for so many ``seconds`` from now on."""

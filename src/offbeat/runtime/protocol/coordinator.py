@@ -79,6 +79,10 @@ class CoordinatorMachine(HostMachine):
         return 0 if self.models is None else sum(t.nbytes for t in self.models.sums)
 
     @property
+    def holds_payload(self) -> bool:
+        return bool(self._parting)
+
+    @property
     def staging_bytes(self) -> int:
         return self.model_form.bytes
 

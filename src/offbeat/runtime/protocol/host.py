@@ -103,6 +103,11 @@ class HostMachine(StateTransfers, ABC):
     def staging_bytes(self) -> int:
         """Bytes of large payloads that may be under way at once."""
 
+    @property
+    def holds_payload(self) -> bool:
+        """Whether a model has arrived that cannot be used, and freed, before its sender's next frame."""
+        return False
+
     @abstractmethod
     def _begin_run(self, x: Tensor) -> None:
         """Begin the run with the model ``x`` [d]."""
