@@ -35,6 +35,8 @@ PROOF_TIMEOUT = 10.0
 """Seconds within which a process that has dialled must prove that it knows the token."""
 CLOSE_TIMEOUT = 5.0
 """Seconds for which a closing connection waits for a sign that the other end takes its last frames."""
+MAX_KEEPALIVE = 32_767
+"""The most seconds that Linux accepts in the options of keepalive."""
 BUDGET = 1 << 22
 """Bytes that one connection reads or sends before the others are served."""
 RETRY_PAUSE = 0.01
@@ -546,11 +548,11 @@ def prepare(sock: socket.socket, timeout: float) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (("TCP_KEEPIDLE", timeout / 2), ("TCP_KEEPINTVL", timeout / 8), ("TCP_KEEPCNT", 4)):
         if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), max(1, int(value)))
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), min(max(1, int(value)), MAX_KEEPALIVE))
     limit_silence(sock, timeout)
 
 
 def limit_silence(sock: socket.socket, seconds: float) -> None:
     """Have the kernel close a connection whose other end has taken no data for so many ``seconds``."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * seconds))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, min(int(1000 * seconds), 2**31 - 1))

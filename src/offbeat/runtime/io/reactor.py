@@ -37,6 +37,8 @@ GRACE = 2e-3
 After a short gradient it checks again, and two threads that compete for the interpreter's lock would take longer."""
 SIGN_INTERVAL = 0.2
 """Seconds between two signs of life, to the other end and to the owner of a connection, while frames cannot pass."""
+SUSPENDED = 1.0
+"""Seconds by which a deadline is missed without any work in the meantime, if this process was suspended."""
 
 
 class Owner(Protocol):
@@ -76,6 +78,7 @@ class Reactor:
         self._waiting = 0  # threads in `wait`, which run the loop
         self._last_check = -math.inf  # when a thread in `wait` last checked for events
         self._last_select = time.monotonic()  # when any thread last did
+        self._timers_ran = time.monotonic(), time.process_time()
         self._beat = partial(_beat, weakref.ref(self))
         self._thread: threading.Thread | None = None
         self._locked = _Locked(self)
@@ -168,12 +171,20 @@ class Reactor:
             for key, events in self._select(0.0):
                 if events & selectors.EVENT_READ and key.data in self.links:
                     self.guarded(key.data.show_life)
+        if self._was_suspended(now):  # perhaps together with the others, whose silence then says nothing
+            for link in list(self.links):
+                self.guarded(link.show_life)
         while self._timers and self._timers[0][0] <= now:
             for call in heapq.heappop(self._timers)[2]:
                 self.guarded(call)
         for owner in list(self.owners):
             if owner.deadline <= now:
                 self.guarded(partial(owner.handle, DeadlinePassed()))
+
+    def _was_suspended(self, now: float) -> bool:
+        """Whether this process has not run for a while since the last call, although something was due."""
+        (then, worked), self._timers_ran = self._timers_ran, (now, time.process_time())
+        return now - max(then, self._next_deadline()) - (self._timers_ran[1] - worked) > SUSPENDED
 
     def wake(self) -> None:
         """Have the waiting thread check its condition again. A signal handler may call this."""
