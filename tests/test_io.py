@@ -9,6 +9,7 @@ import os
 import selectors
 import socket
 import threading
+import time
 from array import array
 from collections.abc import Callable
 from pathlib import Path
@@ -22,7 +23,7 @@ from ends import PAYLOAD_BYTES, TOKEN, Endpoint, connected_pair, each_transport,
 
 from offbeat.runtime.io import connection, reactor
 from offbeat.runtime.io.memory import SEALS, Memory
-from offbeat.runtime.io.network import MAX_STRANGERS
+from offbeat.runtime.io.network import MAX_STRANGERS, any_host, listen
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import DeadlinePassed, Event, PartReceived
 from offbeat.runtime.protocol.handshake import GREETING
@@ -532,3 +533,80 @@ def test_too_little_room_for_shared_memory_is_reported_with_the_size(monkeypatch
     with pytest.raises(OSError, match=r"there is no room for [0-9,]+ bytes of shared memory"):
         Memory.make((1 << 60, 0), 1)
     assert open_files() == before
+
+
+# ---------------------------------------------------------------- addresses, long time-outs and pauses
+
+
+def resolve_as(monkeypatch: pytest.MonkeyPatch, *hosts: str) -> None:
+    """Let every name have these addresses."""
+    resolve = socket.getaddrinfo
+
+    def addresses(name: str, port: int, **more: Any) -> list[Any]:
+        return [entry for host in hosts for entry in resolve(host, port, **more)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", addresses)
+
+
+@each_transport
+def test_the_addresses_of_a_name_are_dialled_in_turn(
+    local: bool, make_endpoint: Callable[..., Endpoint], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = make_endpoint(local), make_endpoint(local)
+    listener = a.network.listen("127.0.0.1", 0, a)
+    resolve_as(monkeypatch, "::1", "127.0.0.1")
+    b.network.dial(f"localhost:{listener.port}", "the other", b)
+    serve_until(a, b, condition=lambda: a.links and b.links)
+    a.links[0].send(f.Heartbeat())
+    serve_until(a, b, condition=lambda: b.frames)
+    assert (b.closed, b.links[0].is_local) == ([], local)
+    listener.close()
+    b.network.dial(f"localhost:{listener.port}", "the other", b, "again")
+    serve_until(b, condition=lambda: b.closed)
+    assert [(event.key, event.reason[:27]) for event in b.closed] == [("again", "cannot connect to localhost")]
+
+
+@pytest.mark.skipif(any_host() != "::", reason="this machine has no IPv6")
+@each_transport
+def test_a_listener_at_the_wildcard_of_ipv6_accepts_ipv4(local: bool, make_endpoint: Callable[..., Endpoint]) -> None:
+    a, b = make_endpoint(local), make_endpoint(local)
+    listener = a.network.listen("::", 0, a)
+    b.network.dial(f"127.0.0.1:{listener.port}", "the other", b)
+    serve_until(a, b, condition=lambda: (a.links and b.links) or b.closed)
+    listener.close()
+    assert [link.is_local for link in b.links] == [local]
+
+
+def test_a_listener_skips_addresses_that_its_machine_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve_as(monkeypatch, "198.51.100.1", "127.0.0.1")
+    with listen("a name") as sock:
+        assert sock.getsockname()[0] == "127.0.0.1"
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="this system has no such option")
+@pytest.mark.parametrize("timeout", [86_400.0, 1e9])
+def test_any_time_out_fits_the_options_of_a_socket(timeout: float) -> None:
+    with socket.socket() as sock:
+        connection.prepare(sock, timeout)
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 32_767
+
+
+@pytest.mark.parametrize(("due", "worked", "excused"), [(1, 0, True), (1, 100, False), (100, 0, False)])
+def test_a_suspension_of_this_process_is_no_silence_of_others(
+    due: float, worked: float, excused: bool, make_endpoint: Callable[..., Endpoint], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """100 s pass. They count if the process has worked meanwhile, or if it had nothing to do."""
+    a, _ = connected_pair(make_endpoint, False)
+    clock = SimpleNamespace(now=time.monotonic(), worked=time.process_time())
+    monkeypatch.setattr(
+        reactor, "time", SimpleNamespace(monotonic=lambda: clock.now, process_time=lambda: clock.worked)
+    )
+    a.network._timers.clear()
+    a.network.poll(0.0)
+    a.events.clear()
+    a.deadline, clock.now, clock.worked = clock.now + due, clock.now + 100, clock.worked + worked
+    a.network.owners.append(a)
+    a.network.poll(0.0)
+    a.network.owners.clear()
+    monkeypatch.undo()
+    assert [type(event) for event in a.events] == [PartReceived] * excused + [DeadlinePassed]

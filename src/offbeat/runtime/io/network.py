@@ -4,7 +4,9 @@ methods."""
 from __future__ import annotations
 
 import contextlib
+import errno
 import ipaddress
+import math
 import os
 import socket
 import struct
@@ -12,10 +14,11 @@ import threading
 import time
 from collections.abc import Callable, Hashable
 from selectors import EVENT_READ
+from typing import Any
 
 import torch
 
-from ..protocol.events import Closed
+from ..protocol.events import Closed, Event, Opened
 from .collectives import Collectives, join
 from .connection import Connection
 from .memory import AVAILABLE
@@ -89,12 +92,16 @@ class Listener:
                     return
                 self._accept(sock, address)
 
-    def _accept(self, sock: socket.socket, address: object) -> None:
+    def _accept(self, sock: socket.socket, address: Any) -> None:
         is_local = not isinstance(address, tuple)
         if is_local and _peer_user(sock) != os.getuid():
             sock.close()
             return
-        name = "a process of this machine" if is_local else f"the process at {address[0]}:{address[1]}"  # type: ignore[index]
+        name = (
+            "a process of this machine"
+            if is_local
+            else f"the process at {address[0].removeprefix('::ffff:')}:{address[1]}"
+        )
         link = Connection(
             self.reactor, sock, name, self.owner, self.token, self.timeout, False,
             proven=lambda link: self._forget_stranger(link), encrypted=self.encrypted and not is_local,
@@ -136,11 +143,24 @@ class Listener:
         self.close()
 
 
+def any_host() -> str:
+    """The host at which a listener is reached by all addresses of this machine, of IPv4 and IPv6."""
+    return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+
+
 def listen(host: str, port: int = 0) -> socket.socket:
-    """A socket that listens at ``host`` and ``port`` (0: any free port). Raises ``OSError`` if that fails."""
+    """A socket that listens at ``port`` (0: any free port) and at the first address of ``host`` that this machine has.
+    Raises ``OSError`` if that fails."""
     try:
-        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-        return socket.create_server(address[:2], family=family, backlog=256, reuse_port=False)
+        found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        while True:
+            family, _, _, _, address = found.pop(0)
+            both = address[0] == "::" and socket.has_dualstack_ipv6()
+            try:
+                return socket.create_server(address[:2], family=family, backlog=256, dualstack_ipv6=both)
+            except OSError as error:
+                if not found or error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                    raise
     except OSError as error:
         raise OSError(
             f"cannot listen at {host}:{port} ({error.strerror or error}): choose another host or port"
@@ -200,31 +220,70 @@ class ProcessNetwork(Reactor):
     def dial(self, address: str, name: str, owner: Owner, key: Hashable = None) -> None:
         """Connect to the process at ``address`` (HOST:PORT or tls://HOST:PORT), which messages call ``name``.
 
-        ``owner`` gets `Opened` or `Closed` with ``key``. Raises ``ValueError`` for a malformed address.
+        The addresses of a name are tried in turn. ``owner`` gets `Opened` or `Closed` with ``key``. Raises
+        ``ValueError`` for a malformed address.
         """
         host, _, port = address.removeprefix(TLS).rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65536:
             raise ValueError(
                 f"OFFBEAT_SERVER = {address!r}: must be HOST:PORT or tls://HOST:PORT, with a port from 1 to 65535"
             )
-        name = f"{name} at {address}"
+        dialling = _Dialling(self, address, f"{name} at {address}", owner, key)
         try:
-            family, _, _, _, target = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
-            sock = _connect_locally(family, target) if self.local and LOCAL else None
-            if sock is None:
-                sock = socket.socket(family, socket.SOCK_STREAM)
-                sock.setblocking(False)
-                with contextlib.suppress(BlockingIOError):
-                    sock.connect(target)
+            found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
         except OSError as error:
-            reason = f"cannot connect to {address} ({error.strerror or error})"
-            with self.lock:
-                self.call_later(0.0, lambda: owner.handle(Closed(None, reason, key)))
+            dialling.fail(error)
             return
-        with self.locked():
-            encrypted = address.startswith(TLS) and sock.family != getattr(socket, "AF_UNIX", None)
-            link = Connection(self, sock, name, owner, self.token, self.timeout, True, key, encrypted=encrypted)
+        dialling.targets = list(dict.fromkeys((family, target) for family, _, _, _, target in found))
+        dialling.try_next()
+
+
+class _Dialling:
+    """Dials the ``targets`` of an address in turn. It owns each connection until that is open, or the last has failed."""
+
+    deadline = math.inf
+
+    def __init__(self, network: ProcessNetwork, address: str, name: str, owner: Owner, key: Hashable) -> None:
+        self.network, self.address, self.name, self.owner, self.key = network, address, name, owner, key
+        self.admit = owner.admit
+        self.targets: list[tuple[int, tuple[Any, ...]]] = []  # each with its family
+
+    def try_next(self) -> None:
+        network, (family, target) = self.network, self.targets.pop(0)
+        try:
+            sock = (_connect_locally(family, target) if network.local and LOCAL else None) or _connect(family, target)
+        except OSError as error:
+            self.fail(error)
+            return
+        with network.locked():
+            encrypted = self.address.startswith(TLS) and sock.family != getattr(socket, "AF_UNIX", None)
+            link = Connection(
+                network, sock, self.name, self, network.token, network.timeout, True, self.key, encrypted=encrypted
+            )
             link.dialled_host = str(target[0]) if link.is_local else ""
+
+    def fail(self, error: OSError) -> None:
+        closed = Closed(None, f"cannot connect to {self.address} ({error.strerror or error})", self.key)
+        with self.network.lock:
+            self.network.call_later(0.0, lambda: self.handle(closed))
+
+    def handle(self, event: Event) -> None:
+        if isinstance(event, Closed) and event.error is None and self.targets:  # an error is the answer of a process
+            self.try_next()
+            return
+        if isinstance(event, Opened):
+            event.link.owner = self.owner
+        self.owner.handle(event)
+
+
+def _connect(family: int, target: tuple[Any, ...]) -> socket.socket:
+    """A socket that has begun to connect to ``target``."""
+    sock = socket.socket(family, socket.SOCK_STREAM)
+    sock.setblocking(False)
+    if (code := sock.connect_ex(target)) not in (0, errno.EINPROGRESS):
+        sock.close()
+        raise OSError(code, os.strerror(code))
+    return sock
 
 
 def _connect_locally(family: int, target: tuple[object, ...]) -> socket.socket | None:
@@ -234,8 +293,8 @@ def _connect_locally(family: int, target: tuple[object, ...]) -> socket.socket |
         probe.connect(target)  # sends nothing, but chooses the address to send from
         if probe.getsockname()[0] != target[0]:
             return None
-    wildcard = "::" if family == socket.AF_INET6 else "0.0.0.0"
-    for host in (str(target[0]), wildcard):
+    wildcards = ("::",) if family == socket.AF_INET6 else ("0.0.0.0", any_host())
+    for host in (str(target[0]), *wildcards):
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         sock.setblocking(False)  # it connects at once, or fails because the listener's queue is full
         try:
