@@ -20,6 +20,7 @@ import pytest
 import torch
 from conftest import matrix_except, same
 from crew import make_logger, wait_until
+from ends import Endpoint, serve_until
 from peers import (
     PROBLEM,
     Run,
@@ -38,6 +39,8 @@ from offbeat.runtime.driver import train
 from offbeat.runtime.entry import enter
 from offbeat.runtime.io.collectives import Backend, Gloo, Nccl
 from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.protocol.events import GroupSum
+from offbeat.runtime.rank_group import collective_device
 from offbeat.runtime.rendezvous import Rendezvous
 
 __all__ = ["start_run"]  # a fixture
@@ -162,14 +165,47 @@ def test_a_backend_that_cannot_be_used_is_refused(start_run: Callable[..., Run])
 def test_the_error_handling_of_a_scripts_own_nccl_groups_stays(
     before: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def group(*arguments: Any) -> str:
-        return os.environ[Nccl.ERROR_HANDLING]
+    """Our group has no watchdog, and an error in it ends no process."""
+    names = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_BLOCKING_WAIT"
+
+    def group(*arguments: Any) -> list[str]:
+        return [os.environ[name] for name in names]
 
     group.Options = lambda: SimpleNamespace(config=SimpleNamespace())
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", group, raising=False)
-    monkeypatch.setattr(os, "environ", {Nccl.ERROR_HANDLING: before} if before else {})
-    assert object.__new__(Nccl).create(None, 0, 2, timedelta(seconds=1)) == Nccl.NO_HANDLING
-    assert os.environ.get(Nccl.ERROR_HANDLING) == before
+    monkeypatch.setattr(os, "environ", dict.fromkeys(names, before) if before else {})
+    assert object.__new__(Nccl).create(None, 0, 2, timedelta(seconds=1)) == ["0", "1"]
+    assert [os.environ.get(name) for name in names] == [before, before]
+
+
+def test_the_first_all_reduce_of_a_group_gets_time_to_form_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits: list[float] = []
+    monkeypatch.setattr(Gloo, "forming", 60.0)
+    monkeypatch.setattr(Gloo, "sum", lambda self, group, data, timeout: limits.append(timeout.total_seconds()))
+    end = Endpoint()
+    groups = end.network.collectives("gloo", torch.device("cpu"), "127.0.0.1", end)
+    for count in 1, 2:
+        with end.network.locked():
+            groups.all_reduce(GroupSum(7, 0, 1, ("127.0.0.1", groups.endpoint.port), torch.ones(1), 30.0))
+        serve_until(end, condition=lambda count=count: len(end.events) == count)
+    groups.close()
+    end.network.close()
+    assert (limits, [event.error for event in end.events]) == ([90.0, 30.0], ["", ""])
+
+
+@pytest.mark.parametrize(
+    ("config", "model", "expected"),
+    [
+        ("cuda:nccl", "cuda:3", "cuda:3"),  # also without a backend, on a machine with GPUs
+        ("cpu:gloo,cuda:nccl", "cuda:1", "cuda:1"),
+        ("cpu:gloo,cuda:nccl", "cpu", "cpu"),
+        ("cpu:gloo,cuda:gloo", "cuda:1", "cpu"),
+        ("cuda:nccl", "cpu", "cuda"),  # FSDP2 with its parameters in main memory
+        ("xpu:xccl", "xpu:0", "xpu:0"),
+    ],
+)
+def test_the_ranks_of_a_worker_use_a_device_that_their_group_serves(config: str, model: str, expected: str) -> None:
+    assert collective_device(config, torch.device(model)) == torch.device(expected)
 
 
 # ---------------------------------------------------------------- on a device

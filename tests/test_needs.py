@@ -99,3 +99,8 @@ def test_a_launch_ends_with_the_refusal_and_restarts_no_worker(processes: Proces
 def test_a_limit_must_be_positive() -> None:
     with pytest.raises(ValueError, match=r"memory = 0.*above 0 GB"):
         RunConfig(memory=0)
+
+
+def test_a_server_refuses_a_device_without_float64() -> None:
+    with pytest.raises(ValueError, match=r"RunConfig\.device = 'mps': it has no float64 for counts: take cpu"):
+        RunConfig(device="mps")

@@ -41,18 +41,34 @@ class AgreedRejection(Agreed, MessageRejected):
     """Raised at all ranks if the part of a message that one of them has sent was refused as not finite."""
 
 
+def collective_device(config: str, model_device: torch.device) -> torch.device:
+    """The device for the tensors of a process group whose backends are ``config``, such as ``cpu:gloo,cuda:nccl``.
+
+    It is the model's if that has a backend of its own. gloo would only copy them to main memory.
+    """
+    backends = {kind: backend for kind, _, backend in (entry.partition(":") for entry in config.split(","))}
+    if backends.get(model_device.type, "gloo") != "gloo":
+        return model_device
+    if "cpu" in backends:
+        return blocks.CPU
+    return model_device if model_device.type in backends else torch.device(next(iter(backends)))
+
+
 class RankGroup:
     """The ranks of the process group ``group``, which form one worker; None: this process alone.
 
-    ``whole`` says that each rank has the whole model. All ranks must call the same methods in the same order.
+    ``whole`` says that each rank has the whole model, and ``model_device`` is where. All ranks must call the same
+    methods in the same order.
     """
 
-    def __init__(self, group: dist.ProcessGroup | None = None, whole: bool = True) -> None:
+    def __init__(
+        self, group: dist.ProcessGroup | None = None, whole: bool = True, model_device: torch.device = blocks.CPU
+    ) -> None:
         self.group, self.whole = group, whole
         self.rank, self.size, self.device = 0, 1, torch.device("cpu")
         if group is not None:
             self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
-            self.device = torch.device("cuda" if dist.get_backend(group) == "nccl" else "cpu")
+            self.device = collective_device(dist.get_backend_config(group), model_device)
 
     def part(self, parameters: int) -> slice:
         """The part of a vector of ``parameters`` elements that this rank exchanges."""
@@ -112,7 +128,7 @@ class RankGroup:
         if self.size == 1:
             return value
         box = [value]
-        dist.broadcast_object_list(box, group_src=0, group=self.group)
+        dist.broadcast_object_list(box, group_src=0, group=self.group, device=self.device)
         return box[0]
 
     def maximum(self, number: int) -> int:

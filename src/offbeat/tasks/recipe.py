@@ -104,9 +104,14 @@ class OnDevice(Recipe):
 
     def __post_init__(self) -> None:
         try:
-            torch.empty(0, device=self.device)
-        except (RuntimeError, AssertionError) as error:
-            refuse(self, "device", self.device, f"choose one that this machine has ({str(error).splitlines()[0]})")
+            torch.empty(0, dtype=torch.float64, device=self.device)  # that of a method's counts; Apple's MPS has none
+        except (RuntimeError, AssertionError, TypeError) as error:
+            refuse(
+                self,
+                "device",
+                self.device,
+                f"choose one that this machine has, with float64 ({str(error).splitlines()[0]})",
+            )
 
     def build(self) -> Supervised:
         problem: Supervised = replace(cast(Any, self.task), seed=self.seed).build()

@@ -32,6 +32,8 @@ class Backend(ABC):
 
     exclusive = ""
     """The name of the device, if no two members of a group may share it."""
+    forming = 0.0
+    """Seconds that the first all-reduce of a group gets in addition, because it connects the members."""
 
     def __init__(self, device: torch.device, address: str) -> None:
         self.device, self.address = device, address
@@ -66,7 +68,10 @@ class Gloo(Backend):
 class Nccl(Backend):
     """Sums vectors on GPUs directly. Raises ``ValueError`` unless ``device`` is one, and NCCL can be aborted."""
 
-    ERROR_HANDLING, NO_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"
+    forming = 60.0
+    VARIABLES = (("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"), ("TORCH_NCCL_BLOCKING_WAIT", "1"))
+    """What torch reads when it creates a group. By default an error in the group ends the process at once. And a
+    watchdog that sees the error has the process aborted eight minutes later; with blocking waits there is none."""
 
     def __init__(self, device: torch.device, address: str) -> None:
         super().__init__(device, address)
@@ -82,13 +87,14 @@ class Nccl(Backend):
         options.config.blocking = 0  # else forming a group with a dead member has no time-out
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))
         options._timeout = 10 * timeout  # `Collectives` aborts it long before
-        before = os.environ.get(self.ERROR_HANDLING)
-        os.environ[self.ERROR_HANDLING] = self.NO_HANDLING  # by default, an error in a group ends the process
+        before = {name: os.environ[name] for name, _ in self.VARIABLES if name in os.environ}
+        os.environ.update(self.VARIABLES)
         try:
             return nccl(store, rank, size, options)
-        finally:
-            del os.environ[self.ERROR_HANDLING]
-            os.environ.update({} if before is None else {self.ERROR_HANDLING: before})
+        finally:  # for the script's own groups
+            for name, _ in self.VARIABLES:
+                os.environ.pop(name, None)
+            os.environ.update(before)
 
 
 BACKENDS: dict[str, type[Backend]] = {"gloo": Gloo, "nccl": Nccl}
@@ -127,8 +133,9 @@ class Collectives:
 
     def all_reduce(self, request: GroupSum) -> None:
         """Start an all-reduce. The first one of a group forms it."""
-        group, timeout = self.groups.setdefault(request.group, _Group()), timedelta(seconds=request.timeout)
-        name = request.group
+        name, group = request.group, self.groups.setdefault(request.group, _Group())
+        forming = self.backend.forming if group.handle is None else 0.0
+        timeout = timedelta(seconds=request.timeout + forming)
 
         def report(error: str) -> None:
             # only the first report counts: a time-out closes the group, and the thread cancels the timer
@@ -153,7 +160,8 @@ class Collectives:
             self.reactor.wake()
 
         too_late = f"it has not ended within the run's timeout of {request.timeout:g} s"
-        cancel_timer = self.reactor.call_later(request.timeout, lambda: report(too_late))
+        too_late += f", and {forming:g} s to form the group" if forming else ""
+        cancel_timer = self.reactor.call_later(request.timeout + forming, lambda: report(too_late))
         self._start(run)
 
     def keep(self, names: Collection[int]) -> None:

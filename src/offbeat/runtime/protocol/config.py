@@ -45,6 +45,7 @@ class RunConfig:
             require_count(self, "gradients")
         require_count(self, "workers")
         require(self, "transport", self.transport in TRANSPORTS, f"choose one of {', '.join(TRANSPORTS)}")
+        require(self, "device", not self.device.startswith("mps"), "it has no float64 for counts: take cpu")
         require(self, "linger", self.linger >= 0, "must be 0 seconds or more")
         require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         for name in ("timeout",) if self.every is None else ("timeout", "every"):
