@@ -276,10 +276,12 @@ def start(
     token = secrets.token_urlsafe(32)
     host = create_host(most, method, gradients, every, token, out, server or {}, resume, imports, patience)
     defaults = {"num_cpus": 1, "max_retries": restarts, "retry_exceptions": [LinkLost], "scheduling_strategy": "SPREAD"}
-    task = ray.remote(_work).options(**{**defaults, **(worker or {})})
-    method_text = "" if method is None else repr(method)
+    # A process that is reused keeps the GPU of its first task. Only ``remote`` itself takes max_calls.
+    task = ray.remote(**{**defaults, "max_calls": 1, **(worker or {})})(_work)
+    method_text, variables = "" if method is None else repr(method), shared_variables()
     return RayRun(
-        host, [task.remote(train, host, token, k, method_text, patience, least, imports) for k in range(most)]
+        host,
+        [task.remote(train, host, token, k, method_text, patience, least, imports, variables) for k in range(most)],
     )
 
 
@@ -314,10 +316,24 @@ def launch(
     return start(train, workers, method, **options).wait(watch)
 
 
+def shared_variables() -> dict[str, str]:
+    """The settings in this process's environment that hold for all workers. Ray's tasks do not inherit them."""
+    return {name: os.environ[name] for name in ("OFFBEAT_BACKEND", "OFFBEAT_GRACE") if name in os.environ}
+
+
 def _work(
-    train: TRAIN, host: Any, token: str, number: int, method: str, patience: float, least: int, imports: Sequence[str]
+    train: TRAIN,
+    host: Any,
+    token: str,
+    number: int,
+    method: str,
+    patience: float,
+    least: int,
+    imports: Sequence[str],
+    variables: dict[str, str],
 ) -> Any:
-    """Run one worker. It leaves the run at the end of this function, because Ray reuses the process."""
+    """Run one worker. It leaves the run at the end of this function, because Ray ends the process by itself."""
+    os.environ.update(variables)
     for module in imports:
         importlib.import_module(module)
     while least > 1 and not ray.get(host.may_begin.remote(number, least, patience), timeout=patience):
@@ -350,6 +366,7 @@ class RayExecutor:
 
     def submit(self, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
         if function not in self.remotes:
-            self.remotes[function] = ray.remote(function).options(**self.options)
+            # not by ``options``: then a process would be reused, with the GPU of its first task
+            self.remotes[function] = ray.remote(**self.options)(function)
         future: Future[Any] = self.remotes[function].remote(*arguments).future()
         return future

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -12,10 +13,11 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
-from crew import wait_until
+from crew import is_alive, wait_until
 from gate import Gate
 
 import offbeat as ob
@@ -154,6 +156,32 @@ def test_a_run_continues_after_ray_has_given_up_a_worker(cluster: Any, tmp_path:
     result = ob.ray.launch(train_or_fail, 2, out=tmp_path / "run")
     assert len(result.trace) == PASSES * PASS
     assert result.failed == {1: "ValueError: this script is wrong"}
+
+
+def test_each_worker_has_a_new_process_with_the_settings_of_the_run(
+    cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def describe() -> tuple[int, str | None]:
+        train(tmp_path)
+        return os.getpid(), os.environ.get("OFFBEAT_BACKEND")
+
+    monkeypatch.setenv("OFFBEAT_BACKEND", "gloo")
+    ((process, backend),) = ob.ray.launch(describe, 1, out=tmp_path / "run").returned
+    assert backend == "gloo"
+    wait_until(lambda: not is_alive(process), "the end of the worker's process")
+
+
+def test_a_task_with_a_gpu_ends_its_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ray.remote_function.RemoteFunction._remote", Mock())  # no cluster here has a GPU
+    executor = ob.ray.RayExecutor(num_gpus=1)
+    executor.submit(train, Path())
+    assert executor.remotes[train]._max_calls == 1
+
+
+def test_ray_train_without_replica_groups_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("ray.train.backend.Backend.has_replica_groups")
+    with pytest.raises(ImportError, match=r"has no replica groups, .*>=2\.56"):
+        runpy.run_path(str(Path(ob.__file__).parent / "integrations/ray_train.py"), {}, "offbeat.integrations.again")
 
 
 def test_a_run_begins_with_the_least_number_of_workers_and_grows(cluster: Any, tmp_path: Path, gate: Gate) -> None:

@@ -1,5 +1,7 @@
 """A backend for Ray Train. Each worker is a replica group of its own, so that Ray restarts only a worker that dies.
 
+    from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
+
     DataParallelTrainer(
         train_loop,
         backend_config=OffbeatConfig(workers=4, out="/shared/run"),
@@ -14,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -27,7 +30,13 @@ from ray.train import get_context
 from ray.train.backend import Backend, BackendConfig
 
 from ..core.method import Method
-from ..ray import create_host, joined_run
+from ..ray import create_host, joined_run, shared_variables
+
+if not hasattr(Backend, "has_replica_groups"):
+    raise ImportError(
+        f"Ray {ray.__version__} has no replica groups, so Ray Train would restart all workers when one dies: "
+        "pip install 'ray[default,train]>=2.56'"
+    )
 
 
 @dataclass
@@ -50,6 +59,8 @@ class OffbeatConfig(BackendConfig):
     """The secret that all processes of the run share."""
     name: str = field(default_factory=lambda: f"offbeat-{secrets.token_hex(4)}")
     """The name of the actor, by which a restarted group finds the run."""
+    variables: dict[str, str] = field(default_factory=shared_variables)
+    """Environment variables for the workers. The default has ``OFFBEAT_BACKEND`` and ``OFFBEAT_GRACE`` of the driver."""
 
     @property
     def backend_cls(self) -> type[Backend]:
@@ -73,7 +84,8 @@ class OffbeatBackend(Backend):
             config.workers, config.method, None, config.every, config.token, config.out, options, config.resume,
             linger=math.inf,
         )  # fmt: skip
-        worker_group.execute(_set_run, self.host, config.token, "" if config.method is None else repr(config.method))
+        method = "" if config.method is None else repr(config.method)
+        worker_group.execute(_set_run, self.host, config.token, method, config.variables)
 
     def on_shutdown(self, worker_group: Any, backend_config: OffbeatConfig) -> None:
         """Ray calls this for a single worker that it replaces, and for all workers at the end."""
@@ -86,8 +98,9 @@ _run: tuple[Any, str, str] | None = None
 """In a worker's process: the actor that hosts the run, the token, and the method as text."""
 
 
-def _set_run(host: Any, token: str, method: str) -> None:
+def _set_run(host: Any, token: str, method: str, variables: dict[str, str]) -> None:
     global _run
+    os.environ.update(variables)
     _run = host, token, method
 
 
