@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import gzip
+import os
 import signal
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
@@ -20,6 +21,8 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.replica.exit import _process
+
+os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, stopped workers would have another exit status
 
 TOLERANCE = 1e-9  # relative, in float64: rounding stays far below it, a wrong term far above
 

@@ -55,7 +55,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
         },
         {"msgspec", "torch"},
     ),
-    "launcher": ({"launcher", "log", "plain", "runtime"}, {"fsspec"}),
+    "launcher": ({"launcher", "log", "plain", "runtime", "watch"}, {"fsspec"}),
     "replica": ({"core", "kernels", "launcher", "log", "names", "replica", "runtime", "tasks"}, {"torch"}),
     "experiment": (ALL_PARTS, ANY_PACKAGE),
     "reproduce": (ALL_PARTS, {"matplotlib", "torch"}),

@@ -447,6 +447,37 @@ def test_an_invalid_grace_period_is_refused_when_the_replica_is_made(monkeypatch
         ob.Replica(torch.nn.Linear(1, 1), ob.methods.ASGD())
 
 
+@pytest.mark.parametrize(
+    ("variables", "status"),
+    [
+        ({}, 0),
+        ({"KUBERNETES_SERVICE_HOST": "10.0.0.1"}, 143),
+        ({"KUBERNETES_SERVICE_HOST": "10.0.0.1", "SLURM_JOB_ID": "7"}, 0),
+        ({"KUBERNETES_SERVICE_HOST": "10.0.0.1", "OFFBEAT_STOP_STATUS": "0"}, 0),
+        ({"OFFBEAT_STOP_STATUS": "75"}, 75),
+    ],
+)
+def test_the_status_of_a_stopped_worker_makes_its_engine_replace_it(
+    variables: dict[str, str], status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    model = nn.Linear(1, 1)
+    replica = ob.Replica(model, ob.methods.ASGD())
+    monkeypatch.setattr(replica._guard, "terminating", lambda: True)
+    for _ in ("the step that leaves", "a later one"):
+        model(torch.ones(1)).backward()
+        with pytest.raises(SystemExit) as end:
+            replica.step()
+        assert end.value.code == status
+
+
+def test_an_invalid_stop_status_is_refused_when_the_replica_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OFFBEAT_STOP_STATUS", "256")
+    with pytest.raises(ValueError, match="OFFBEAT_STOP_STATUS = '256': must be a whole number from 0 to 255"):
+        ob.Replica(torch.nn.Linear(1, 1), ob.methods.ASGD())
+
+
 def test_a_worker_that_takes_no_steps_leaves_after_sigterm(processes: Processes, serve: Serve) -> None:
     """Without a next step the worker still leaves in good order, and then the signal ends the process."""
     run = start_server(serve)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import socket
 from pathlib import Path
 
 import pytest
 from crew import Processes
 
+from offbeat.launcher import hosting
 from offbeat.runtime.errors import LinkLost
-from offbeat.runtime.jobs import PORT, PORTS, Job, hosts
+from offbeat.runtime.jobs import PORT, PORTS, Job, find_job, hosts
 from offbeat.runtime.rendezvous import AddressFile, Rendezvous, own_address, resolve
+from offbeat.watch import status
 
 SECRET = "a secret of sixteen bytes or more"
 TORCHRUN = {"RANK": "2", "WORLD_SIZE": "4", "MASTER_ADDR": "10.0.0.1", "MASTER_PORT": "5000"}
@@ -57,6 +60,55 @@ def test_all_processes_of_a_job_join_one_run(environment: dict[str, str], server
     assert Rendezvous.read(environment, launchers=False) == Rendezvous()
 
 
+@pytest.mark.parametrize(
+    ("job", "name", "values"),
+    [
+        (OPEN_MPI, "PMIX_NAMESPACE", ("prterun-node1-4711@1", "prterun-node1-4712@1")),  # of Open MPI 5
+        (OPEN_MPI, "PMIX_NAMESPACE", ("95944705", "95944706")),
+        (MPICH | {"MPI_LOCALNRANKS": "2", "MASTER_ADDR": "n1"}, "PBS_JOBID", ("7.head", "8.head")),
+    ],
+)
+def test_each_job_of_mpi_has_its_own_port_and_secret(job: dict[str, str], name: str, values: tuple[str, str]) -> None:
+    first, second = (Rendezvous.read(job | {name: value, "OFFBEAT_TOKEN": SECRET}) for value in values)
+    rank_0 = {"OMPI_COMM_WORLD_RANK": "0", "PMI_RANK": "0"}
+    other_rank = Rendezvous.read(job | rank_0 | {name: values[0], "OFFBEAT_TOKEN": SECRET})
+    assert first.servers == other_rank.servers != second.servers
+    assert first.token == other_rank.token != second.token
+
+
+@pytest.mark.skipif(not hasattr(socket, "SO_PEERCRED"), reason="only Linux names the other end of a socket")
+def test_a_job_of_mpich_on_one_machine_is_known_by_its_launcher() -> None:
+    launcher, rank = socket.socketpair()
+    with launcher, rank:
+        job = find_job(MPICH | {"PMI_FD": str(rank.fileno())})
+    assert job is not None
+    assert (job.key, job.port) == (str(os.getpid()), PORT + os.getpid() % PORTS)
+
+
+@pytest.mark.parametrize(
+    ("complete", "changes", "resumed"),
+    [(False, {}, True), (True, {"restarted": True}, True), (True, {"reusable": False}, True), (True, {}, False)],
+)
+def test_a_new_job_with_the_id_of_a_complete_run_is_refused(
+    complete: bool, changes: dict[str, bool], resumed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A name that the user has chosen may be used again. That of SLURM returns only with the same job."""
+    monkeypatch.setenv("OFFBEAT_OUT", str(tmp_path))
+    monkeypatch.setattr(hosting, "_is_running", lambda run: False)
+    run = Rendezvous.read(TORCHRUN | {"RANK": "0", "LOCAL_WORLD_SIZE": "4", "TORCHELASTIC_RUN_ID": "mine"})
+    job = run.job._replace(**changes)
+    (tmp_path / "trace.jsonl").touch()
+    (tmp_path / hosting.NAME).write_text(job.name)
+    status.write(tmp_path, {"over": True, "complete": complete})
+    if resumed:
+        _, lock, resumes = hosting._claim_folder(run, job)
+        lock.close()
+        assert resumes
+    else:
+        with pytest.raises(ValueError, match="holds a run already: set OFFBEAT_OUT to another folder"):
+            hosting._claim_folder(run, job)
+
+
 def test_a_job_with_a_loopback_address_is_on_one_machine() -> None:
     rendezvous = Rendezvous.read(TORCHRUN | {"MASTER_ADDR": "localhost"})
     assert (rendezvous.servers, rendezvous.host) == (("127.0.0.1:5001",), "")
@@ -78,6 +130,8 @@ def test_rank_0_hosts_the_run_of_its_job() -> None:
     ("environment", "cure"),
     [
         ({"SLURM_PROCID": "0", "SLURM_NTASKS": "3", "SLURM_JOB_ID": "1"}, "write srun before python"),
+        (SLURM | {"SLURM_STEP_ID": "4294967290"}, "write srun before python"),
+        (SLURM | {"SLURM_STEP_ID": "-6"}, "write srun before python"),
         (OPEN_MPI | {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, "mpirun -x MASTER_ADDR=HOST"),
         (KUBEFLOW | {"PET_NPROC_PER_NODE": "8"}, "start the script with torchrun"),
         (TORCHRUN, "set OFFBEAT_TOKEN to the same 16 bytes or more for all of them"),

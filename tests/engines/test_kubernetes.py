@@ -69,6 +69,10 @@ def test_the_train_job_is_valid() -> None:
     read = models.TrainerV1alpha1TrainJob.from_dict(job).to_dict()
     assert read["spec"].keys() == job["spec"].keys()
     assert read["spec"]["trainer"].keys() == job["spec"]["trainer"].keys()
+    assert read["spec"]["runtimePatches"] == job["spec"]["runtimePatches"]
+    variables = {variable["name"]: variable.get("value") for variable in job["spec"]["trainer"]["env"]}
+    assert f"'mountPath': '{Path(variables['OFFBEAT_OUT']).parent}'" in str(job["spec"]["runtimePatches"])
+    assert variables["OFFBEAT_RESUME"] == "1"
 
 
 def pod_command(manifest: dict[str, Any], index: int, folder: Path) -> tuple[list[str], dict[str, str]]:
@@ -76,7 +80,7 @@ def pod_command(manifest: dict[str, Any], index: int, folder: Path) -> tuple[lis
     container = manifest["spec"]["template"]["spec"]["containers"][0]
     mounts = {mount["mountPath"]: str(folder) for mount in container["volumeMounts"]}
     arguments = [mounts.get(argument, argument) for argument in container["args"]]
-    variables = {"PATH": PATH}
+    variables = {"PATH": PATH, "KUBERNETES_SERVICE_HOST": "10.96.0.1"}
     for variable in container["env"]:
         source = variable.get("valueFrom", {})
         secret = "a secret of the whole cluster" if "secretKeyRef" in source else str(index)
@@ -114,7 +118,7 @@ def test_the_pods_form_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         *workers, removed = map(start_worker, range(worker["spec"]["completions"]))
         trace = run / "trace.jsonl"
         wait_until(lambda: gradient_counts(trace)[3] >= 20, "20 steps of worker 3")
-        delete_pod(removed)
+        assert delete_pod(removed) == 143, "a pod that ends with 0 is never replaced"
         machines.crash("offbeat-server")
         machines.boot("offbeat-server")
         workers.append(start_worker(4))

@@ -29,6 +29,7 @@ from ..watch.background import prepare_watcher
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import board, err, shown
 from .flags import ModuleNames, load
+from .unblocked import drain, unblocked_output
 
 if TYPE_CHECKING:
     from ..runtime.host import Host
@@ -97,13 +98,15 @@ class Serve(Command):
     ] = None
     """The folder for trace, snapshots and model. Without --resume it must not hold a run."""
 
+    @unblocked_output()
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:
         from ..launcher.folder import claim
         from ..runtime.host import Host
+        from ..runtime.io.network import any_host
         from ..runtime.protocol.config import RunConfig
         from ..runtime.rendezvous import FILE, AddressFile, own_address
-        from ..runtime.shutdown import LEAVING
+        from ..runtime.shutdown import LEAVING, stop_status
 
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(1)
@@ -124,13 +127,13 @@ class Serve(Command):
                 self.linger,
                 self.memory,
             )
-            default = Path("runs/server")
+            default, stopped = Path("runs/server"), stop_status()
             folder, lock = claim(self.out, default, "server", writable, self.resume or self.again)
             address_file = None if self.where is None else AddressFile(self.where)
             token = os.environ.get("OFFBEAT_TOKEN") or (
                 "" if address_file is None else address_file.token or secrets.token_hex(32)
             )
-            host = self.host or ("127.0.0.1" if address_file is None else "0.0.0.0")
+            host = self.host or ("127.0.0.1" if address_file is None else any_host())
             watcher = prepare_watcher(self.page, self.track, token)
             server = Host(config, token, folder, _read, SERVER, host, self.port, self.tls)
             if self.resume or self.again:
@@ -161,6 +164,7 @@ class Serve(Command):
                     f"{address if address_file is None else f'{FILE}{self.where}'}"
                 )
             complete = server.run(_reporter(server, show_status, forward_log), self.evaluations)
+            is_over = not server.stop_requested
             _reporter(server, show_status, over=True)()  # tells a launcher which workers have left
             if self.stay and complete and not server.stop_requested:
                 SERVER.info(f"the run is over, and its files are in {folder}; this process stays until it is stopped")
@@ -169,7 +173,7 @@ class Serve(Command):
         lock.close()
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
-        return _exit_if_busy(server, 0 if complete else FAILED)
+        return _exit_if_busy(server, FAILED if not complete else 0 if is_over else stopped)
 
 
 @dataclass(frozen=True)
@@ -219,8 +223,8 @@ class Work(Command):
         from ..runtime.rendezvous import Rendezvous
 
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
-        guard = ExitGuard(WORKER)
         with usage_errors():
+            guard = ExitGuard(WORKER)
             load(self.imports)
             problem, place = widened(read(self.problem)), Rendezvous.read()
             method = launched_method(place.method)
@@ -233,7 +237,7 @@ class Work(Command):
                 return FAILED
             finally:
                 guard.forget()
-        return 0
+        return guard.stop_status if guard.terminating() else 0
 
 
 def _reporter(
@@ -259,7 +263,7 @@ def _reporter(
         try:
             current = server.status()
             with contextlib.suppress(OSError):  # the disk is full
-                status.write(server.folder, {**current, "over": over})
+                status.write(server.folder, {**current, "over": over, "complete": over and not server.stop_requested})
             show_status(current)
         except BrokenPipeError:  # the launcher is dead
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115
@@ -278,9 +282,7 @@ def _exit_if_busy(server: Host, status: int) -> int:
     """
     if server.running_threads:
         SERVER.info(f"ended without waiting for {', '.join(server.running_threads)}")
-        for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError, ValueError):
-                stream.flush()
+        drain()
         os._exit(status)
     return status
 

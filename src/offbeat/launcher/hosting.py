@@ -16,9 +16,11 @@ from typing import IO, Any
 
 from ..log import SERVER
 from ..runtime.errors import LinkLost
+from ..runtime.io.network import any_host
 from ..runtime.jobs import Job
 from ..runtime.joining import connected
 from ..runtime.rendezvous import Rendezvous
+from ..watch.status import RunStatus
 from .folder import FolderInUse, claim, holds_run
 
 NAME = "job.txt"
@@ -40,8 +42,8 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
     ends. A job that was restarted under the same name resumes its run. At exit, ``failed`` returns whether this process
     ends with an error, and ``interrupted`` whether it ends with an error or by a signal.
 
-    Raises ``ValueError`` if the folder that ``OFFBEAT_OUT`` names holds another run (``OFFBEAT_RESUME=1`` resumes it),
-    and `LinkLost` if the server does not start, for example because its port is in use.
+    Raises ``ValueError`` if the folder of the job or of ``OFFBEAT_OUT`` holds another run (``OFFBEAT_RESUME=1`` resumes
+    it), and `LinkLost` if the server does not start, for example because its port is in use.
     """
     job = run.job
     if job is None:
@@ -54,7 +56,7 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
         return
     out, lock, resumed = claimed
     command = [sys.executable, "-m", "offbeat", "server", "--status", "--port", str(job.port)]
-    command += ["--host", "0.0.0.0" if job.address else "127.0.0.1", "--out", str(out)]
+    command += ["--host", any_host() if job.address else "127.0.0.1", "--out", str(out)]
     command += ["--workers", str(job.size), "--linger", f"{LINGER:g}"]
     command += ["--method", run.method] if run.method else []
     command += ["--resume"] if resumed else []
@@ -82,6 +84,8 @@ def _claim_folder(run: Rendezvous, job: Job) -> tuple[Path, IO[Any], bool] | Non
     cure = "set OFFBEAT_OUT to another folder, or OFFBEAT_RESUME=1 to go on with it"
 
     def same(folder: Path) -> bool:
+        if job.reusable and RunStatus.read(folder).content.get("complete"):
+            return False  # this is a new job, or else it is `Job.restarted`
         with contextlib.suppress(OSError):
             return bool(job.name) and (folder / NAME).read_text(encoding="utf-8") == job.name
         return False

@@ -158,7 +158,7 @@ class LocalRun:
                 process.kill()
 
     def _start(self, name: str, process: Process) -> None:
-        environment = {**os.environ, **self.environment, "OFFBEAT_TOKEN": self._token}
+        environment = {**os.environ, **self.environment, "OFFBEAT_TOKEN": self._token, "OFFBEAT_STOP_STATUS": "0"}
         number = name.split()[1]
         if name in self._servers:
             folder = self.folder if self.shards == 1 else self.folder / f"shard-{number}"

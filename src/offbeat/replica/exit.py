@@ -32,7 +32,7 @@ from multiprocessing.util import Finalize
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace
+from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
 
 if TYPE_CHECKING:
@@ -76,6 +76,8 @@ class ExitGuard:
     def __init__(self, log: logging.Logger) -> None:
         """Installs a handler for SIGTERM if this is the main thread and the signal would end the process."""
         self.log = log
+        self.stop_status = stop_status()
+        """The exit status after the worker has left because of SIGTERM."""
         self.driver: Driver | None = None
         self.steps = 0
         self.unfinished: bool | None = None
@@ -129,7 +131,7 @@ class ExitGuard:
             )
         if self.driver.left:
             if self.terminating():
-                raise SystemExit(0)
+                raise SystemExit(self.stop_status)
             raise RuntimeError("this replica has left its run: call leave() only after the last step")
 
     def stepped(self) -> None:

@@ -130,7 +130,7 @@ class Replica(Optimizer):
             raise ValueError(f'buffers = {buffers!r}: must be "fresh", "average", "first" or "own"')
         rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
         self.model, self.flat = module, parameters_of(module)
-        self.ranks = RankGroup(group, self.flat.whole)
+        self.ranks = RankGroup(group, self.flat.whole, self.flat.tensors[0].device)
         if group is None and not self.ranks.whole:
             raise ValueError("the model is sharded: name the process group of its ranks, as in group=dist.group.WORLD")
         method = choose_method(method, default, rendezvous, self.ranks.size)
@@ -325,7 +325,7 @@ class Replica(Optimizer):
             if self.ranks.any(self._guard.terminating()) and self.worker.free:
                 WORKER.info(f"worker {self.id} leaves because of SIGTERM")
                 self.leave(done=False)
-                raise SystemExit(0)
+                raise SystemExit(self._guard.stop_status)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Drop the gradients, as any optimizer does. `step` does it too."""

@@ -7,7 +7,12 @@ train a model of its own.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
+import socket
+import struct
+import zlib
 from collections.abc import Iterator, Mapping
 from itertools import product
 from typing import NamedTuple
@@ -17,6 +22,10 @@ from ..exposure import is_loopback
 PORT, PORTS = 29_400, 3_000
 """The ports for jobs whose launcher sets none: `PORTS` ports from `PORT` on. The ID of a job decides which one it
 gets."""
+RESERVED_STEPS = 0xFFFF_FFF0
+"""SLURM's step IDs from this one on are not those of ``srun``, but of a batch script, or of the shell of ``salloc``."""
+JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
+"""The variables with the ID of a job of SLURM, PBS, LSF and Grid Engine."""
 
 
 class Job(NamedTuple):
@@ -36,6 +45,10 @@ class Job(NamedTuple):
     """Whether the launcher has restarted the job."""
     other: str = ""
     """The name or address of another machine of the job; empty if none is known."""
+    key: str = ""
+    """For a job without a name: a text that tells it from others that run at the same time; empty if there is none."""
+    reusable: bool = False
+    """Whether the user chooses the name, so that a later job may have it too."""
 
 
 def find_job(environment: Mapping[str, str]) -> Job | None:
@@ -61,6 +74,7 @@ def torchrun(environment: Mapping[str, str]) -> Job | None:
         number(environment, "MASTER_PORT", PORT - 1) + 1,
         "" if name == "none" else f"torchrun-{name}",
         number(environment, "TORCHELASTIC_RESTART_COUNT") > 0,
+        reusable=True,
     )
 
 
@@ -77,11 +91,27 @@ def mpi(environment: Mapping[str, str]) -> Job | None:
                 f"mpirun has started {size} processes on several machines, and nothing says where rank 0 is: name its "
                 "machine with mpirun -x MASTER_ADDR=HOST (Open MPI) or mpirun -genv MASTER_ADDR HOST (MPICH)"
             )
-        port = PORT + number(environment, "PMIX_NAMESPACE") % PORTS
-        return Job(
-            number(environment, f"{prefix}RANK"), size, address, number(environment, "MASTER_PORT", port - 1) + 1
-        )
+        key = environment.get("PMIX_NAMESPACE") or _hydra_key(environment, on_one_machine=not address)
+        port = PORT + (int(key) if key.isdecimal() else zlib.crc32(os.fsencode(key))) % PORTS  # Open MPI 5 gives a text
+        rank, port = number(environment, f"{prefix}RANK"), number(environment, "MASTER_PORT", port - 1) + 1
+        return Job(rank, size, address, port, key=key)
     return None
+
+
+def _hydra_key(environment: Mapping[str, str], on_one_machine: bool) -> str:
+    """The `Job.key` under the launcher of MPICH and Intel MPI, which names no job.
+
+    It has the ID that a scheduler has given. On one machine it also has that of the launcher's process, which is at the
+    other end of the socket ``PMI_FD``. (The parent may be a shell, and then differs between the ranks.)
+    """
+    parts = [environment[name] for name in JOB_IDS if name in environment]
+    if on_one_machine and hasattr(socket, "SO_PEERCRED"):
+        with (
+            contextlib.suppress(OSError),
+            socket.fromfd(number(environment, "PMI_FD", -1), socket.AF_UNIX, socket.SOCK_STREAM) as sock,
+        ):
+            parts.append(str(struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]))
+    return "-".join(parts)
 
 
 def slurm(environment: Mapping[str, str]) -> Job | None:
@@ -90,11 +120,11 @@ def slurm(environment: Mapping[str, str]) -> Job | None:
     if "SLURM_PROCID" not in environment:
         return None
     size = number(environment, "SLURM_NTASKS", 1)
-    if "SLURM_STEP_ID" not in environment:
+    if not 0 <= number(environment, "SLURM_STEP_ID", -1) < RESERVED_STEPS:
         if size > 1:
             raise ValueError(
-                f"SLURM has given this job {size} tasks, and its batch script has started one process: write srun "
-                "before python, or srun --ntasks 1 for a run of one worker"
+                f"SLURM has given this job {size} tasks, and its batch script or shell has started one process: write "
+                "srun before python, or srun --ntasks 1 for a run of one worker"
             )
         return None
     job, step = number(environment, "SLURM_JOB_ID"), number(environment, "SLURM_STEP_ID")

@@ -118,7 +118,7 @@ class Rendezvous:
         return replace(
             run,
             servers=(f"{job.address or '127.0.0.1'}:{job.port}",),
-            token=_job_token(run.token, job.name),
+            token=_job_token(run.token, job.name or job.key),
             worker=job.rank,
             job=job,
             host=run.host or (own_address(job.address, job.other) if job.address else ""),
@@ -214,7 +214,7 @@ def _address(text: str) -> Address:
 
 
 def _job_token(token: str, job: str) -> str:
-    """The secret of the job with the name ``job``; ``token`` itself for a job without a name.
+    """The secret of the job with the name or the key ``job``; ``token`` itself for a job that has neither.
 
     Each job has its own secret, so a host refuses processes of another job that dial the same port.
     """

@@ -1,9 +1,10 @@
-"""Time limits for the end of servers, workers and launchers."""
+"""Time limits and exit statuses for the end of servers, workers and launchers."""
 
 from __future__ import annotations
 
 import math
 import os
+import signal
 
 GRACE = 10.0
 """The default of `grace`."""
@@ -29,3 +30,18 @@ def grace() -> float:
     if not 0 < seconds < math.inf:
         raise ValueError(f"OFFBEAT_GRACE = {text!r}: must be a number of seconds above 0")
     return seconds
+
+
+def stop_status() -> int:
+    """The exit status of a worker or a server that SIGTERM stops before the end of the run: ``OFFBEAT_STOP_STATUS``.
+
+    Its default is 0, by which a batch script of SLURM tells a time limit from a failure. Kubernetes would take that for
+    the end of the pod's work, and never replace it, so there the default is that of a process which SIGTERM has killed.
+    Raises ``ValueError`` if the variable is no exit status.
+    """
+    if text := os.environ.get("OFFBEAT_STOP_STATUS", ""):
+        if not text.isdecimal() or int(text) > 255:
+            raise ValueError(f"OFFBEAT_STOP_STATUS = {text!r}: must be a whole number from 0 to 255")
+        return int(text)
+    is_pod = "KUBERNETES_SERVICE_HOST" in os.environ and "SLURM_JOB_ID" not in os.environ
+    return 128 + signal.SIGTERM if is_pod else 0
