@@ -48,6 +48,7 @@ from offbeat.tasks import (
     language,
     translation,
 )
+from offbeat.tasks.data import Source
 from offbeat.tasks.resnet import convnet, resnet18, resnet20, resnet50, wrn_16_4
 from offbeat.tasks.transformer import BOS, EOS, PAD, UNK, LanguageModel, Translator, next_token_loss, trim
 
@@ -993,3 +994,13 @@ def test_a_smaller_vocabulary_has_the_most_frequent_words() -> None:
     small = language.most_frequent(language.Corpus(("<eos>", "<unk>", "rare", "the"), *texts, {}), 3)
     assert " ".join(small.vocabulary[k] for k in small.test) == "<unk> the <unk> <eos> <eos> <unk>"
     assert small.train.max() == 2
+
+
+@pytest.mark.parametrize("is_published", [False, True])
+def test_a_text_from_windows_has_the_words_of_the_original(is_published: bool, tmp_path: Path) -> None:
+    """If that is the published one, so is the copy."""
+    text = "First Citizen:\nBefore we proceed\n\n"
+    (tmp_path / "input.txt").write_bytes(text.replace("\n", "\r\n").encode("utf-8-sig"))
+    digest = hashlib.sha256(text.encode() if is_published else b"another").hexdigest()
+    file = Source("A text", "", ("",), {"input.txt": digest}).read(tmp_path)["input.txt"]
+    assert (file.text(), file.note == "official") == (text, is_published)

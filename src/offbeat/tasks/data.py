@@ -14,6 +14,7 @@ folder (on Linux ``~/.cache/offbeat``). Each file's content, after decompression
 
 from __future__ import annotations
 
+import codecs
 import gzip
 import hashlib
 import os
@@ -107,9 +108,9 @@ class File:
         return f"{'differs' if self.official else 'unchecked'}: sha256 {self.sha256}"
 
     def text(self) -> str:
-        """The content as UTF-8 text. Raises `DataCorrupt` if it is not UTF-8, or is blank."""
+        """The content as UTF-8 text with the line ends of Unix. Raises `DataCorrupt` if it is not UTF-8, or is blank."""
         try:
-            text = self.content.decode("utf-8")
+            text = _without_windows_marks(self.content).decode("utf-8")
         except UnicodeDecodeError as error:
             raise self.corrupt(f"it is no UTF-8 text ({error})") from None
         if not text.strip():
@@ -178,12 +179,25 @@ class Source:
             )
         stored = path.read_bytes()
         if path.suffix != ".gz":
-            return File(str(path), stored, self.files[name])
+            return self._file(path, stored, name)
         try:
-            return File(str(path), gzip.decompress(stored), self.files[name])
+            return self._file(path, gzip.decompress(stored), name)
         except (EOFError, zlib.error, gzip.BadGzipFile) as error:
             damaged = File(str(path), stored, self.files[name])
             raise damaged.corrupt(f"cannot be decompressed ({error}), so it was hashed as it is stored") from None
+
+    def _file(self, path: Path, content: bytes, name: str) -> File:
+        """The file with this ``content``, or with the published one if only a checkout on Windows has changed it."""
+        file = File(str(path), content, self.files[name])
+        if not file.note.startswith("differs"):
+            return file
+        plain = File(file.path, _without_windows_marks(content), file.official)
+        return plain if plain.note == "official" else file
+
+
+def _without_windows_marks(text: bytes) -> bytes:
+    """``text`` without a byte order mark, and without the carriage returns of line ends."""
+    return text.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
 
 
 def folder() -> Path:
@@ -196,7 +210,5 @@ def folder() -> Path:
     try:
         from platformdirs import user_cache_path
     except ImportError as error:
-        raise ImportError(
-            "where is the data? Set OFFBEAT_DATA to its folder, or pip install 'offbeat[tasks]'"
-        ) from error
+        raise ImportError("where is the data? Set OFFBEAT_DATA to its folder, or pip install platformdirs") from error
     return user_cache_path("offbeat", appauthor=False)
