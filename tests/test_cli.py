@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -23,6 +24,7 @@ import offbeat.cli.launch
 import offbeat.cli.run
 import offbeat.cli.simulate
 from offbeat import cli
+from offbeat.__main__ import main as entry_point
 from offbeat.cli.attach import _displayed
 from offbeat.cli.display import headline
 from offbeat.core.values import parse
@@ -202,12 +204,12 @@ def test_without_matplotlib_only_the_page_is_missing(
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     for module in [name for name in sys.modules if name.startswith("offbeat.report")]:
         monkeypatch.delitem(sys.modules, module)
-    monkeypatch.delattr(ob, "report", raising=False)
+    monkeypatch.delitem(vars(ob), "report", raising=False)
     assert cli.main(["simulate", *QUICK, "--out", "x"]) == 0
-    assert "pip install 'offbeat[report]', then offbeat report x" in capsys.readouterr().err
+    assert "pip install matplotlib, then offbeat report x" in capsys.readouterr().err
     assert sorted(path.name for path in Path("x").iterdir()) == ["summary.json", "trace.jsonl"]
     assert cli.main(["report", "x"]) == 2
-    assert "pip install 'offbeat[report]'" in capsys.readouterr().err
+    assert "pip install matplotlib" in capsys.readouterr().err
 
 
 # compare and report
@@ -565,11 +567,18 @@ def test_bad_input_ends_the_process_with_status_2(fork_server: ForkServer) -> No
     assert done.stderr.startswith("offbeat: unknown method 'dana-zer': did you mean dana-zero")
 
 
-def test_without_tyro_the_command_line_says_how_to_install_it() -> None:
-    code = "import sys; sys.modules['tyro'] = None; from offbeat.__main__ import main; main()"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=240, check=False)
-    assert done.returncode == 1
-    assert done.stderr == "offbeat's command line needs tyro: pip install 'offbeat[cli]'\n"
+@pytest.mark.parametrize("buffering", [1, 1 << 20], ids=["by lines", "at the end"])
+def test_help_for_a_reader_that_has_ended_gives_no_traceback(buffering: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    read_end, write_end = os.pipe()
+    os.close(read_end)
+    monkeypatch.setattr(sys, "argv", ["offbeat", "compare", "--help"])
+    with (
+        open(write_end, "w", buffering) as output,
+        contextlib.redirect_stdout(output),
+        pytest.raises(SystemExit) as end,
+    ):
+        entry_point()
+    assert end.value.code == 141
 
 
 # a new method

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 import offbeat as ob
+from offbeat import __version__
 
 ROOT = Path(__file__).parent.parent
 PROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
@@ -70,3 +72,27 @@ def test_the_workflow_uses_targets_files_and_versions_that_exist() -> None:
     assert f'python: "{PROJECT["requires-python"].removeprefix(">=")}", torch: "=={lowest}.*"' in workflow
     for version in re.findall(r'python: "(3\.\d+)"', workflow):
         assert f"Programming Language :: Python :: {version}" in PROJECT["classifiers"]
+
+
+def test_no_hint_asks_an_index_for_offbeat() -> None:
+    files = [*ROOT.glob("src/**/*.py"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.py"), ROOT / "README.md"]
+    hint = re.compile(r"(?<![/\w])offbeat\[|pip install '?offbeat")
+    assert [path.name for path in files if hint.search(path.read_text("utf-8"))] == []
+
+
+def test_the_command_line_imports_only_dependencies() -> None:
+    """A real run needs it, so it must work without extras."""
+    source = "".join(path.read_text("utf-8") for path in ROOT.glob("src/offbeat/cli/*.py"))
+    imported = set(re.findall(r"(?m)^(?:from (?=\S+ import )|import )(\w+)", source)) - sys.stdlib_module_names
+    assert "tyro" in imported
+    assert imported <= {re.split("[<>=]", requirement)[0] for requirement in PROJECT["dependencies"]}
+
+
+def test_the_ci_script_lints_and_tests() -> None:
+    assert {"make lint", "make test"} <= set(read_text(".ci/run").splitlines())
+
+
+def test_the_manifests_name_the_image_of_this_version() -> None:
+    """Kubernetes would pull an image with the tag ``latest`` from a registry, even if the node has it."""
+    text = "".join(path.read_text("utf-8") for path in ROOT.glob("examples/kubernetes/*"))
+    assert set(re.findall(r"image: (\S+)", text)) == {f"offbeat:{__version__}"}

@@ -6,11 +6,15 @@ import csv
 import json
 import logging
 import math
+import os
 import struct
+import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ClassVar
+from unittest.mock import Mock
 
 import pytest
 from crew import wait_until
@@ -20,6 +24,7 @@ from offbeat.cli import main
 from offbeat.trace import Evaluation, Event, Incident, line
 from offbeat.tracking import Tracker, feed, find
 from offbeat.tracking.feed import Feed, Rows
+from offbeat.tracking.wandb import WandB
 
 PARAMETERS = {"method": "DanaZero(lr=0.05)", "workers": 2, "seed": 3}
 ENTRIES: list[dict[str, Any]] = [
@@ -173,6 +178,31 @@ def test_the_mlflow_tracker_writes_a_finished_run(tmp_path: Path) -> None:
     assert (history[0].step, history[0].value) == (1, 1.0)
 
 
+@pytest.mark.matrix(shown="test_tracking.py::test_the_mlflow_tracker_writes_a_finished_run")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+def test_a_deleted_experiment_of_mlflow_is_refused_with_the_cure(tmp_path: Path) -> None:
+    client = pytest.importorskip("mlflow").MlflowClient(f"sqlite:///{tmp_path / 'mlflow.db'}")
+    client.delete_experiment(number := client.create_experiment("offbeat"))
+    with pytest.raises(ValueError, match=f"'offbeat' is deleted: .* restore --experiment-id {number}$"):
+        find("mlflow")(tmp_path, "a run", {})
+
+
+@pytest.mark.parametrize("way", ["no", "key", "token", "login", "earlier login"])
+def test_wandb_is_online_with_any_credentials(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def login(prompt: bool = True, verify: bool = True) -> bool:
+        assert (prompt, verify) == (False, False)
+        return way == "login"
+
+    wandb = SimpleNamespace(login=login, init=Mock(), Settings=dict)  # later versions have no ``api``
+    if way == "earlier login":
+        wandb.login, wandb.api = lambda: None, SimpleNamespace(api_key="a key")
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    variable = {"key": "WANDB_API_KEY", "token": "WANDB_IDENTITY_TOKEN_FILE"}.get(way, "OTHER")
+    monkeypatch.setattr(os, "environ", {variable: "x"})
+    WandB(tmp_path, "a run", {})
+    assert wandb.init.call_args.kwargs["mode"] == ("offline" if way == "no" else None)
+
+
 def records(data: bytes) -> Iterator[bytes]:
     """The records in the file of an offline run, which has the format of a LevelDB log.
 
@@ -240,7 +270,7 @@ def test_an_unknown_or_uninstalled_tracker_is_refused(monkeypatch: pytest.Monkey
     with pytest.raises(ValueError, match="must be a class derived from"):
         find("pathlib:Path")
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(ImportError, match=r"--track wandb needs wandb: pip install 'offbeat\[wandb\]'"):
+    with pytest.raises(ImportError, match=r"--track wandb needs wandb: pip install wandb"):
         find("wandb")
 
 

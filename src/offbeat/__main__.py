@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import sys
+
+from . import cli
 
 
 def main() -> None:
-    """Run the command in ``sys.argv`` and exit with its status, or print which package the command line needs."""
+    """Run the command in ``sys.argv`` and exit with its status."""
     try:
-        from .cli import main as command
-    except ModuleNotFoundError as missing:
-        if (missing.name or "").partition(".")[0] not in ("tyro", "rich", "docstring_parser"):
-            raise
-        print(f"offbeat's command line needs {missing.name}: pip install 'offbeat[cli]'", file=sys.stderr)
-        sys.exit(1)
-    sys.exit(command(sys.argv[1:]))
+        try:
+            sys.exit(cli.main(sys.argv[1:]))
+        finally:
+            sys.stdout.flush()
+    except BrokenPipeError:  # the reader has ended, as in ``offbeat compare --help | head``
+        with open(os.devnull, "w") as nowhere:  # for the rest of the buffer, which Python writes at its exit
+            os.dup2(nowhere.fileno(), sys.stdout.fileno())
+        sys.exit(141)  # that of a process which SIGPIPE has ended
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def connect() -> None:
     """Connect to the cluster that this machine is part of. Raises `UsageError` if there is none."""
     if importlib.util.find_spec("ray") is None:
-        raise UsageError("--on ray: Ray is not installed: pip install 'offbeat[ray]'")
+        raise UsageError("--on ray: Ray is not installed: pip install 'ray[default]' fsspec")
     import ray
 
     try:

@@ -6,7 +6,7 @@ Other modules of the library import this package only when they need it, because
 try:
     import matplotlib  # noqa: F401
 except ImportError as error:
-    raise ImportError("pictures need matplotlib: pip install 'offbeat[report]'") from error
+    raise ImportError("pictures need matplotlib: pip install matplotlib") from error
 
 from .drawing import label_ends
 from .pages import Single, load, page

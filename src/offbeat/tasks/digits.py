@@ -96,7 +96,7 @@ def table() -> tuple[Tensor, Tensor]:
     """Pixels ``float64 Tensor[n, 64]`` and labels ``float64 Tensor[n]``, in scikit-learn's order."""
     package = find_spec("sklearn")
     if package is None or package.origin is None:
-        raise ImportError("Digits needs scikit-learn's images: pip install 'offbeat[tasks]'")
+        raise ImportError("Digits needs scikit-learn's images: pip install scikit-learn")
     path = Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz"
     if not path.exists():
         from sklearn.datasets import load_digits

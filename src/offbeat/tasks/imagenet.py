@@ -224,7 +224,7 @@ def _pillow() -> Any:
     try:
         from PIL import Image
     except ImportError as error:
-        raise ImportError("ImageNet needs Pillow to decode images: pip install 'offbeat[tasks]'") from error
+        raise ImportError("ImageNet needs Pillow to decode images: pip install pillow") from error
     return Image
 
 

@@ -251,7 +251,7 @@ def bleu(translations: Sequence[str], references: Sequence[str], tokenised: bool
     try:
         from sacrebleu.metrics.bleu import BLEU
     except ImportError as error:
-        raise ImportError("BLEU needs sacrebleu: pip install 'offbeat[tasks]', or set eval_sentences=0") from error
+        raise ImportError("BLEU needs sacrebleu: pip install sacrebleu, or set eval_sentences=0") from error
     # force: no warning that the text looks tokenised, because ours is
     metric = BLEU(tokenize="none" if tokenised else "13a", force=True)
     return float(metric.corpus_score(list(translations), [list(references)]).score)

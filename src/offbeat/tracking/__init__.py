@@ -30,7 +30,7 @@ class Tracker(ABC):
     needs: ClassVar[str] = ""
     """The module that must be installed for this tracker, if any."""
     extra: ClassVar[str] = ""
-    """The extra of offbeat that installs it; empty if it has the name of the module."""
+    """The package that has this module; empty if it has the same name."""
 
     @abstractmethod
     def __init__(self, folder: Path, name: str, parameters: Mapping[str, Any]) -> None:
@@ -68,8 +68,5 @@ def find(name: str) -> type[Tracker]:
     if not (isinstance(tracker, type) and issubclass(tracker, Tracker)):
         raise ValueError(f"--track {name}: {cls} must be a class derived from offbeat.tracking.Tracker")
     if tracker.needs and importlib.util.find_spec(tracker.needs) is None:
-        extra = (
-            f"pip install 'offbeat[{tracker.extra or tracker.needs}]'" if name in KNOWN else f"install {tracker.needs}"
-        )
-        raise ImportError(f"--track {name} needs {tracker.needs}: {extra}")
+        raise ImportError(f"--track {name} needs {tracker.needs}: pip install {tracker.extra or tracker.needs}")
     return tracker

@@ -37,6 +37,11 @@ class MLflow(Tracker):
         self._client = MlflowClient(uri or f"sqlite:///{absolute / 'mlflow.db'}")
         experiment = os.environ.get("MLFLOW_EXPERIMENT_NAME", "offbeat")
         found = self._client.get_experiment_by_name(experiment)
+        if found and found.lifecycle_stage == "deleted":
+            raise ValueError(
+                f"the experiment {experiment!r} is deleted: name another one in MLFLOW_EXPERIMENT_NAME, or run "
+                f"mlflow experiments restore --experiment-id {found.experiment_id}"
+            )
         artifacts = None if uri else (absolute / "mlartifacts").as_uri()
         experiment_id = found.experiment_id if found else self._client.create_experiment(experiment, artifacts)
         self._run = self._client.create_run(experiment_id, run_name=name).info.run_id

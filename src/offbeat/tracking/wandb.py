@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,7 +14,7 @@ from . import Tracker
 class WandB(Tracker):
     """Records a run in Weights & Biases, with its files in ``wandb/`` in the run's folder.
 
-    ``WANDB_MODE`` sets whether it is online. If it is not set, the run is online if there is an API key; otherwise it
+    ``WANDB_MODE`` sets whether it is online. If it is not set, the run is online if there are credentials; otherwise it
     is offline, and ``wandb sync`` uploads it later. ``WANDB_PROJECT`` names the project; the default is "offbeat".
     """
 
@@ -22,13 +23,12 @@ class WandB(Tracker):
     def __init__(self, folder: Path, name: str, parameters: Mapping[str, Any]) -> None:
         import wandb
 
-        key = os.environ.get("WANDB_API_KEY") or wandb.api.api_key
         self._run = wandb.init(
             project=os.environ.get("WANDB_PROJECT", "offbeat"),
             dir=folder,
             name=name,
             config=dict(parameters),
-            mode=None if "WANDB_MODE" in os.environ or key else "offline",
+            mode=None if "WANDB_MODE" in os.environ or _has_credentials() else "offline",
             settings=wandb.Settings(silent=True, console="off"),
         )
         self._run.define_metric("*", step_metric="gradients")
@@ -38,3 +38,14 @@ class WandB(Tracker):
 
     def close(self) -> None:
         self._run.finish()
+
+
+def _has_credentials() -> bool:
+    """Whether wandb has an API key or an identity token. This asks neither the user nor a server."""
+    import wandb
+
+    if os.environ.get("WANDB_API_KEY") or os.environ.get("WANDB_IDENTITY_TOKEN_FILE"):
+        return True
+    if "prompt" in inspect.signature(wandb.login).parameters:
+        return bool(wandb.login(prompt=False, verify=False))
+    return bool(wandb.api.api_key)  # which later versions do not have
