@@ -27,7 +27,7 @@ try:
     from transformers.trainer_callback import DefaultFlowCallback
     from transformers.trainer_utils import has_length
 except ImportError as error:
-    raise ImportError(f"{error}: the integration of Trainer needs pip install 'offbeat[hf]'") from error
+    raise ImportError(f"{error}: the integration of Trainer needs pip install transformers accelerate") from error
 
 T = TypeVar("T", bound=transformers.Trainer)
 

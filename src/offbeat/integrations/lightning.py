@@ -37,7 +37,7 @@ else:
         SingleDeviceStrategy = import_module(f"{package}.strategies").SingleDeviceStrategy
         rank_zero_only = import_module(f"{package}.utilities.rank_zero").rank_zero_only
     except ImportError as error:
-        raise ImportError(f"{error}: this strategy needs pip install 'offbeat[lightning]'") from error
+        raise ImportError(f"{error}: this strategy needs pip install lightning") from error
 
 
 class OffbeatStrategy(SingleDeviceStrategy):
