@@ -830,7 +830,7 @@ def test_the_error_without_sacrebleu_names_the_extra_to_install(small_data, monk
     monkeypatch.setitem(sys.modules, "sacrebleu.metrics.bleu", None)
     x = task.x0()
     task.grad(x, 0, 0)
-    with pytest.raises(ImportError, match=r"offbeat\[tasks\]"):
+    with pytest.raises(ImportError, match="pip install sacrebleu"):
         task.evaluate(x)
 
 
@@ -881,7 +881,7 @@ def test_damaged_images_and_folders_are_refused(data_folder):
 
 def test_the_error_without_pillow_names_the_extra_to_install(small_data, monkeypatch):
     monkeypatch.setitem(sys.modules, "PIL", None)
-    with pytest.raises(ImportError, match=r"offbeat\[tasks\]"):
+    with pytest.raises(ImportError, match="pip install pillow"):
         ImageNet().x0()
 
 

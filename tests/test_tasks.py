@@ -626,7 +626,7 @@ def test_the_error_without_scikit_learn_names_the_extra_to_install(monkeypatch):
 
     digits.load.cache_clear()
     monkeypatch.setattr(digits, "find_spec", lambda name: None)
-    with pytest.raises(ImportError, match=r"offbeat\[tasks\]"):
+    with pytest.raises(ImportError, match="pip install scikit-learn"):
         Digits().x0()
 
 
