@@ -33,7 +33,7 @@ MIN_GRADIENTS = 20
 SHORT_RECORD = 30.0
 """Length in seconds below which a real record is called uncertain."""
 BEGINNING = 0.25
-"""Share of a record that is ignored, because workers start and kernels are compiled then."""
+"""Share of a record that is ignored, because workers start then."""
 LONGEST_BEGINNING = 15.0
 """The highest number of seconds of a real record that are ignored, unless its speed still rises."""
 BINS, RISING = 40, 0.2
@@ -120,9 +120,7 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
     if real and span < SHORT_RECORD:
         notes.append(f"the record is short ({span:.0f} s after its beginning): a minute is more certain")
     if not steady:
-        notes.append(
-            "the record's speed still rose in its second half: record for longer, because kernels are compiled at first"
-        )
+        notes.append("the record's speed still rose in its second half: record for longer")
     if workers == 1:
         notes.append("one worker was recorded: the record does not show how workers slow each other down; record two")
     if lost:
@@ -232,8 +230,7 @@ def _windows(trace: Trace, begin: float) -> tuple[int, list[tuple[float, float]]
 def _steady_part(trace: Trace) -> tuple[float, bool]:
     """The second at which a real run reaches its final speed, and whether it does so in its first half.
 
-    At first it is slower: workers start, and the server of a large model looks for its fastest handler for half a
-    minute.
+    At first it is slower: workers start, and all processes use their memory for the first time.
     """
     moments = trace.column("seconds")
     end = float(moments[-1])
