@@ -389,6 +389,19 @@ def test_a_worker_that_has_lost_its_run_exits_quietly(serve: Serve, method: ob.M
     assert replica.worker.left
 
 
+def test_a_child_ends_if_it_gets_sigterm_at_once_after_its_fork() -> None:
+    with ob.Replica(nn.Linear(1, 1), ob.methods.ASGD()):
+        for _ in range(5):
+            child = multiprocessing.get_context("fork").Process(target=signal.pause)
+            child.start()
+            child.terminate()
+            child.join(30)
+            status = child.exitcode
+            child.kill()
+            assert status == -signal.SIGTERM
+        assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+
 def test_a_forked_child_cannot_use_the_replica() -> None:
     """It has neither the handler for SIGTERM nor a usable replica. The replica goes on in the parent."""
     model = nn.Linear(2, 1)

@@ -312,6 +312,21 @@ def _on_sigterm(number: int, frame: FrameType | None) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
+_forking = threading.local()
+
+
+def _hold_sigterm() -> None:
+    """Block SIGTERM during a fork. Python drops a signal that a child gets while it still has the parent's handler."""
+    _forking.holds = bool(_process.guards) and signal.SIGTERM not in signal.pthread_sigmask(
+        signal.SIG_BLOCK, {signal.SIGTERM}
+    )
+
+
+def _release_sigterm() -> None:
+    if getattr(_forking, "holds", False):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+
+
 class _ExitRecorder:
     """Records the status that the script exits with. Python does not reveal it to ``atexit`` functions, so
     ``sys.exit``, ``exit`` and ``quit`` are wrapped."""
@@ -366,3 +381,4 @@ _process = _Process()
 atexit.register(_process.settle)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_process.forked)
+    os.register_at_fork(before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm)
