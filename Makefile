@@ -24,9 +24,15 @@ demo: install
 test: install
 	$(BIN)/python -m pytest $(PARALLEL) -m "not matrix"
 
-# And every method over every transport, each port under each method.
+# And every method over every transport, each port under each method, the trainers of other libraries, and both Trainers
+# at the lowest versions that the extras allow.
+OLDEST := transformers==5.19.0 accelerate==1.3.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0
 test-all: install
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[trainers]'
 	$(BIN)/python -m pytest $(PARALLEL)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target build/oldest $(OLDEST)
+	PYTHONPATH=build/oldest $(BIN)/python -m pytest $(PARALLEL) -W ignore::DeprecationWarning \
+		tests/test_huggingface.py tests/test_lightning.py -k "not another_library"
 
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.
 test-engines: install

@@ -32,7 +32,10 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "provenance": ({"__version__"}, {"torch"}),
     "log": (set(), set()),
     "watch": ({"exposure", "log", "plain", "tracking", "watch"}, set()),
-    "integrations": ({"core", "ray", "replica", "runtime"}, {"lightning", "ray", "torch", "transformers"}),
+    "integrations": (
+        {"core", "integrations", "ray", "replica", "runtime"},
+        {"lightning", "ray", "torch", "transformers"},
+    ),
     "ray": ({"core", "launcher", "log", "names", "replica", "runtime", "trace"}, {"ray", "torch"}),
     "tracking": ({"log", "tracking", "watch"}, {"mlflow", "torch", "wandb"}),
     "kernels": ({"core", "kernels"}, {"torch"}),

@@ -137,6 +137,8 @@ def test_a_method_holds_and_sends_what_its_formulas_say(
     has_server = isinstance(case.method, ob.ServerMethod)
     models = 1 if has_server else 3  # they are equal, so only the first worker sends its own; and peers their last
     exchanged = 2 * case.exchanges * case.sent * (2 if has_server else 1)  # with the replies
+    if has_server and case.method.hands_in:  # all fragments but the one that has just been sent
+        exchanged += 2 * case.sent * (case.method.fragments - 1)
     begun = 2 * case.sent * isinstance(case.method, methods.ADPSGD)  # a visit begins before its gradient
     carried = sum(link.sent_bytes for link in links)
     assert exchanged <= round(carried / M - models, 2) <= exchanged + begun

@@ -136,8 +136,8 @@ FIELDS = {
         "steps joins finished leases version trace",
         "server": "state members",
         "coordinator": "x round",
-        "leases": "done passes first over skipped stopped numbered",
-        "pass": "key length order end next returned again failed drained",
+        "leases": "done passes first over skipped stopped numbered notes",
+        "pass": "key length order end next returned again failed drained first streamed",
     },
 }
 """What each format has. An entry never changes after a release: a change needs a new number, and a migration."""

@@ -10,16 +10,29 @@ from typing import Any
 
 import pytest
 import torch
+from conftest import matrix_except
 from crew import ServerThread
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import offbeat as ob
+from offbeat.integrations.trainers import Steps
+from offbeat.replica.passes import Plan
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.rendezvous import Rendezvous
 
 L = pytest.importorskip("lightning")
-from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint  # noqa: E402
+from lightning.pytorch.callbacks import (  # noqa: E402
+    Callback,
+    EarlyStopping,
+    GradientAccumulationScheduler,
+    ModelCheckpoint,
+    StochasticWeightAveraging,
+)
+from lightning.pytorch.loggers import CSVLogger  # noqa: E402
+from lightning.pytorch.plugins import MixedPrecision  # noqa: E402
+from lightning.pytorch.tuner import Tuner  # noqa: E402
 
 from offbeat.integrations.lightning import OffbeatStrategy  # noqa: E402
 
@@ -43,7 +56,9 @@ class Module(L.LightningModule):  # type: ignore[misc,name-defined]
     def training_step(self, batch: list[Tensor], index: int) -> Tensor:
         (x,) = batch
         self.rates.append(self.optimizers().param_groups[0]["lr"])
-        return (self.net(x) - x.sum(1, keepdim=True)).square().mean()
+        loss = (self.net(x) - x.sum(1, keepdim=True)).square().mean()
+        self.log("training", loss, on_epoch=True)
+        return loss
 
     def validation_step(self, batch: list[Tensor], index: int) -> None:
         (x,) = batch
@@ -119,47 +134,125 @@ def decay(optimizer: Any) -> Any:
     return torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
 
 
+class Finite(IterableDataset):  # type: ignore[type-arg]
+    def __iter__(self) -> Iterator[Any]:
+        return ([x] for x in X[:14])
+
+
+class ByEpoch(torch.utils.data.Sampler[int]):
+    epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __len__(self) -> int:
+        return len(X)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(torch.randperm(len(X), generator=torch.Generator().manual_seed(self.epoch)).tolist())
+
+
+class Normed(Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.net[1] = nn.Sequential(nn.BatchNorm1d(8), nn.Dropout(0.2))
+
+
+class Estimating(Module):
+    def configure_optimizers(self) -> Any:
+        steps = self.trainer.estimated_stepping_batches
+        self.scheduler = lambda optimizer: torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.05, total_steps=steps)
+        return super().configure_optimizers()
+
+
+class ByHand(Module):
+    """Steps its optimizer, and its scheduler after every ``interval`` minibatches."""
+
+    def __init__(self, interval: int) -> None:
+        super().__init__(scheduler=linear, interval="epoch")
+        self.automatic_optimization, self.every = False, interval
+
+    def training_step(self, batch: list[Tensor], index: int) -> None:  # type: ignore[override]
+        self.optimizers().zero_grad()
+        self.manual_backward(super().training_step(batch, index))
+        self.optimizers().step()
+        if (index + 1) % self.every == 0:
+            self.lr_schedulers().step()
+
+
+class Facts(Callback):  # type: ignore[misc]
+    """Records what a callback sees."""
+
+    def __init__(self) -> None:
+        self.seen: list[Any] = []
+
+    def on_train_batch_end(self, trainer: Any, module: Any, output: Any, batch: Any, index: int) -> None:
+        counts = index, trainer.global_step, trainer.current_epoch, trainer.num_training_batches
+        self.seen.append((*counts, trainer.is_last_batch, type(trainer.train_dataloader)))
+
+    def on_before_optimizer_step(self, trainer: Any, module: Any, optimizer: Any) -> None:
+        stepped = optimizer.param_groups[0]["params"]
+        self.seen.append([str(p.grad.norm().item()) for p in stepped if p.grad is not None])
+
+
+def stream() -> DataLoader[Any]:
+    return DataLoader(Finite(), 2)
+
+
+BY_HAND = {"gradient_clip_val": None}
+CASES: dict[str, Callable[[], dict[str, Any]]] = {
+    "usual": dict,
+    "accumulate": lambda: {"module": Module(scheduler=one_cycle), "accumulate_grad_batches": 3},
+    "epochs": lambda: {"module": Module(scheduler=decay, interval="epoch"), "max_epochs": 3},
+    "plateau": lambda: {"module": Module(scheduler=torch.optim.lr_scheduler.ReduceLROnPlateau, interval="epoch")},
+    "max_steps": lambda: {"max_epochs": None, "max_steps": 17, "accumulate_grad_batches": 2},
+    "limit": lambda: {"limit_train_batches": 7, "val_check_interval": 3, "accumulate_grad_batches": 2},
+    "fractions": lambda: {"limit_train_batches": 0.5, "val_check_interval": 0.25},
+    "across epochs": lambda: {"val_check_interval": 20, "check_val_every_n_epoch": None},
+    "estimated": lambda: {"module": Estimating(), "accumulate_grad_batches": 2},
+    "set_epoch": lambda: {"data": loader(sampler=ByEpoch()), "max_epochs": 3},
+    "reload": lambda: {"reload_dataloaders_every_n_epochs": 1},
+    "endless": lambda: {"data": DataLoader(Endless(), 2, collate_fn=lambda xs: [torch.stack(xs)]), "max_steps": 9},
+    "stream": lambda: {"data": stream(), "max_epochs": None, "max_steps": 10, "accumulate_grad_batches": 2},
+    "stream to its end": lambda: {"data": stream(), "max_epochs": None, "max_steps": 14},
+    "swa": lambda: {"module": Normed(), "max_epochs": 4, "callbacks": [StochasticWeightAveraging(0.01, 2, 2)]},
+    "16-mixed": lambda: {"plugins": [MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))]},
+    "early stop": lambda: {"max_epochs": 9, "callbacks": [EarlyStopping("loss", min_delta=1e3, patience=1)]},
+    "other steps": lambda: {"max_epochs": 9, "max_steps": 40, "callbacks": [GradientAccumulationScheduler({1: 4})]},
+    "two optimizers": lambda: {"module": Pair(), **BY_HAND},
+    "by hand": lambda: {"module": ByHand(1), **BY_HAND},
+    "by hand, epochs": lambda: {"module": ByHand(25), **BY_HAND},
+}
+
+
+@pytest.mark.filterwarnings("ignore:The lr scheduler dict contains")
+@pytest.mark.usefixtures("each_size")
 @pytest.mark.parametrize(
-    ("module", "options"),
-    [
-        (Module, {}),
-        (lambda: Module(scheduler=one_cycle), {"accumulate_grad_batches": 3}),
-        (lambda: Module(scheduler=decay, interval="epoch"), {"max_epochs": 3}),
-        (lambda: Module(scheduler=torch.optim.lr_scheduler.ReduceLROnPlateau, interval="epoch"), {}),
-        (Module, {"max_epochs": None, "max_steps": 17, "accumulate_grad_batches": 2}),
-        (Module, {"limit_train_batches": 7, "val_check_interval": 3}),
-        (Pair, {"gradient_clip_val": None}),
-    ],
-    ids=["usual", "accumulate", "epochs", "plateau", "max_steps", "limit", "by hand"],
+    "name", matrix_except(CASES, "limit", "estimated", "set_epoch", "stream", "swa", "16-mixed", "two optimizers")
 )
-def test_one_worker_trains_like_the_plain_trainer(
-    module: Callable[[], Any], options: dict[str, Any], tmp_path: Path
-) -> None:
-    """Parameters, learning rates and validation losses are equal, with the module's own optimizer."""
-    plain, ours = module(), module()
-    validation = [] if module is Pair else [loader(10)]
-    make_trainer(tmp_path, **options).fit(plain, loader(), *validation)
-    trainer = make_trainer(tmp_path, OffbeatStrategy(ob.methods.LocalSGD(period=1)), **options)
-    trainer.fit(ours, loader(), *validation)
-    assert torch.equal(weights(ours), weights(plain))
-    if module is not Pair:
-        assert ours.rates == plain.rates
-        assert ours.validated[: len(plain.validated)] == plain.validated
-        assert len(ours.validated) == len(plain.validated) + 5 * ("max_steps" in options), (
-            "only with max_steps a validation follows the end"
-        )
-    assert trainer.is_global_zero
-
-
-def test_one_worker_trains_on_a_stream_like_the_plain_trainer(tmp_path: Path) -> None:
-    plain, ours = Module(), Module()
-    data, options = (
-        DataLoader(Endless(), 2, collate_fn=lambda xs: [torch.stack(xs)]),
-        {"max_epochs": None, "max_steps": 9},
-    )
-    make_trainer(tmp_path, **options).fit(plain, data)
-    make_trainer(tmp_path, OffbeatStrategy(ob.methods.LocalSGD(period=1)), **options).fit(ours, data)
-    assert torch.equal(weights(ours), weights(plain))
+def test_one_worker_trains_like_the_plain_trainer(name: str, tmp_path: Path) -> None:
+    """Weights, logs, checkpoints and what callbacks see are equal, with the module's own optimizer."""
+    results = []
+    for folder, strategy in (
+        (tmp_path / "plain", "auto"),
+        (tmp_path / "ours", OffbeatStrategy(ob.methods.LocalSGD(period=1))),
+    ):
+        options, facts = CASES[name](), Facts()
+        module, data = options.pop("module", None) or Module(), options.pop("data", loader())
+        saving = [ModelCheckpoint(folder, save_top_k=-1), ModelCheckpoint(folder, "{step}", every_n_train_steps=9)]
+        options |= {"callbacks": [*options.get("callbacks", ()), facts, *saving], "enable_checkpointing": True}
+        trainer = make_trainer(folder, strategy, logger=CSVLogger(folder), log_every_n_steps=3, **options)
+        torch.manual_seed(0)
+        trainer.fit(module, data, *([] if isinstance(module, Pair) else [loader(10)]))
+        saved = {path.name: torch.load(path, weights_only=False) for path in folder.glob("*.ckpt")}
+        parts = ("epoch", "global_step", "state_dict", "optimizer_states")
+        states = module.state_dict(), {name: [content[part] for part in parts] for name, content in saved.items()}
+        logs = [path.read_text("utf-8") for path in folder.rglob("metrics.csv")]
+        numbers = torch.utils._pytree.tree_map_only(Tensor, Tensor.tolist, states)
+        results.append((facts.seen, getattr(module, "rates", None), logs, *numbers))
+        assert saved
+    for plain, ours in zip(*results, strict=True):
+        assert ours == plain
 
 
 def test_a_server_uses_the_learning_rate_and_schedule_of_the_module(tmp_path: Path) -> None:
@@ -232,6 +325,7 @@ def test_early_stopping_ends_the_run(serve: Serve, tmp_path: Path) -> None:
     run.join()
     assert len(run.trace()) == 50, "the run has not stopped after two of fifty epochs"
     assert [sorted(p.name for p in (tmp_path / str(i)).glob("*")) != [] for i in (0, 1)] == [True, False]
+    assert Path(best.best_model_path).parent == tmp_path / "0", "worker 1 does not know the best checkpoint"
 
 
 def test_a_checkpoint_has_the_parameters_that_would_be_shipped(tmp_path: Path) -> None:
@@ -276,6 +370,117 @@ def test_a_trainer_resumes_from_its_checkpoint(step: int, tmp_path: Path) -> Non
         results.append(weights(module))
         assert trainer.global_step == 50
     assert torch.equal(*results)
+
+
+class Overtake(Callback):  # type: ignore[misc]
+    """After the third step, worker 1 takes all steps that it can get."""
+
+    def __init__(self, run: ServerThread, data: Any, epochs: int, stop: int | None) -> None:
+        self.data, self.epochs, self.stop = data, epochs, stop
+        self.other = ob.Replica(Module(), rendezvous=run.rendezvous(1))
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        if trainer.global_step == 3:
+            for epoch in range(self.epochs):
+                for ((x,),) in Steps(self.other, self.data, epoch, 1, Plan(stop=self.stop)):
+                    self.other.model.net(x).square().mean().backward()
+                    self.other.step()
+            self.other.leave()
+
+
+@pytest.mark.parametrize(
+    ("data", "epochs", "stop", "steps"),
+    [(loader, 4, None, 100), (loader, 1, 20, 20), (stream, 2, 10, 10)],
+    ids=["epochs", "max_steps", "stream"],
+)
+def test_a_slow_worker_0_validates_and_saves_the_result(
+    data: Any, epochs: int, stop: int | None, steps: int, serve: Serve, tmp_path: Path
+) -> None:
+    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=50), workers=2, beat=0.05, timeout=20.0))
+    saving = [ModelCheckpoint(tmp_path, "epoch"), ModelCheckpoint(tmp_path, "steps", every_n_train_steps=10)]
+    options = {"max_epochs": epochs} if stop is None else {"max_epochs": None, "max_steps": stop}
+    options |= {"val_check_interval": 5, "check_val_every_n_epoch": None, "enable_checkpointing": True}
+    module, strategy = Module(), OffbeatStrategy(rendezvous=run.rendezvous(0))
+    trainer = make_trainer(tmp_path, strategy, callbacks=[Overtake(run, data(), epochs, stop), *saving], **options)
+    trainer.fit(module, data(), loader(2))
+    run.join()
+    assert trainer.global_step < len(run.trace()) == steps
+    result = torch.load(run.folder / "model.pt")
+    for state in module.state_dict(), *(torch.load(one.best_model_path)["state_dict"] for one in saving):
+        torch.testing.assert_close(dict(state), dict(result), rtol=0, atol=0)
+    assert module.validated[-1] == (module.net(X[:2]) - X[:2].sum(1, keepdim=True)).square().mean().item()
+
+
+def test_a_restarted_worker_0_continues_its_callbacks_and_steps(serve: Serve, tmp_path: Path) -> None:
+    """The best checkpoint is that of the first epoch. The restart has another version of the logger."""
+    run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=1, beat=0.05, timeout=20.0))
+
+    class Crash(Callback):  # type: ignore[misc]
+        def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+            if trainer.global_step == 60:
+                raise ConnectionAbortedError
+
+    def start(*callbacks: Any) -> Any:
+        callbacks += ModelCheckpoint(monitor="loss", mode="max"), EarlyStopping("loss", mode="max", patience=3)
+        options = {"max_epochs": 9, "enable_checkpointing": True, "callbacks": list(callbacks)}
+        return make_trainer(
+            tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(0)), logger=CSVLogger(tmp_path), **options
+        )
+
+    with pytest.raises(ConnectionAbortedError):
+        start(Crash()).fit(Module(), loader(), loader())
+    trainer = start()
+    trainer.fit(Module(), loader(), loader())
+    assert (trainer.current_epoch, trainer.global_step) == (4, 100)
+    assert [str(path) for path in tmp_path.rglob("*.ckpt")] == [trainer.checkpoint_callback.best_model_path]
+    assert trainer.checkpoint_callback.best_model_path.endswith("epoch=0-step=25.ckpt")
+
+
+def test_a_search_is_left_to_a_script_alone(serve: Serve, tmp_path: Path) -> None:
+    results = []
+    for strategy in ("auto", OffbeatStrategy(ob.methods.LocalSGD(period=2))):
+        module, trainer = Module(), make_trainer(tmp_path, strategy)
+        module.lr, module.optimizer = 0.01, lambda p, module=module: torch.optim.SGD(p, module.lr)
+        Tuner(trainer).lr_find(module, loader(), max_lr=0.1, num_training=20)
+        trainer.fit(module, loader())
+        results.append((module.rates, weights(module).tolist()))
+    assert results[0] == results[1]
+    assert trainer.strategy.replica.passes.position == 50
+    run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2))
+    with pytest.raises(ValueError, match=r"Tuner.lr_find .* would find another value at each worker"):
+        Tuner(make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(0)))).lr_find(module, loader())
+
+
+def test_loggers_open_only_when_the_worker_has_its_number(serve: Serve, tmp_path: Path) -> None:
+    run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2, beat=0.05, timeout=20.0))
+    ob.Replica(Module(), rendezvous=run.rendezvous(0)).leave()
+    trainer = make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous()), logger=CSVLogger(tmp_path / "logs"))
+    trainer.fit(Module(), loader())
+    assert trainer.global_rank == 1
+    assert not (tmp_path / "logs").exists()
+
+
+def test_a_trainer_is_made_in_a_slurm_job_of_several_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"NTASKS": "8", "PROCID": "0", "LOCALID": "0", "JOB_NAME": "train"}.items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    monkeypatch.delenv("SLURM_NTASKS_PER_NODE", raising=False)
+    with pytest.raises(RuntimeError, match="ntasks"):
+        make_trainer(tmp_path)
+    assert make_trainer(tmp_path, OffbeatStrategy(rendezvous=Rendezvous())).world_size == 1
+
+
+def test_the_device_is_one_that_the_trainer_has_chosen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No GPU is needed: the Trainer only passes devices on, until it fits."""
+    strategy = OffbeatStrategy()
+    make_trainer(tmp_path, strategy)
+    assert strategy.parallel_devices == [strategy.root_device] == [torch.device("cpu")]
+    monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 2)
+    for indices, chosen in ([1], 1), ([0, 1, 2], 2), ([1, 3], 1):
+        strategy.parallel_devices = [torch.device("cuda", k) for k in indices]
+        assert strategy.root_device == torch.device("cuda", chosen)
+    strategy.parallel_devices = [torch.device("mps", 0)]
+    with pytest.raises(ValueError, match=r'mps, which has no float64: give it accelerator="cpu"'):
+        strategy.setup_environment()
 
 
 def test_the_strategy_belongs_to_the_package_that_the_script_imports(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -119,8 +119,8 @@ def logs(folder: Path) -> str:
     return "".join(f"\n{file.name}:\n{file.read_text()}" for file in sorted(folder.glob("run/logs/*")))
 
 
-def train_on_one_rank(method: ob.Method, optimizer: str) -> Tensor:
-    """The parameters after the same training by one worker of one rank."""
+def train_on_one_rank(method: ob.Method, optimizer: str, finish: bool = False) -> Tensor:
+    """The parameters after the same training by one worker of one rank; with ``finish``, the result of its run."""
     model = net()
     own_optimizer = torch.optim.AdamW(model.parameters(), lr=0.01) if optimizer == "AdamW" else None
     replica = ob.Replica(model, method, optimizer=own_optimizer)
@@ -128,6 +128,8 @@ def train_on_one_rank(method: ob.Method, optimizer: str) -> Tensor:
         for x, y in replica.shard(DataLoader(data(), batch_size=8)):
             (model(x) - y).square().mean().backward()
             replica.step()
+    if finish:
+        replica.finish()
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
@@ -164,7 +166,8 @@ def assert_ends_like_one_rank(wrapper: str, method: str, optimizer: str, process
     expected = train_on_one_rank(eval(method, {"ob": ob}), optimizer)
     for rank in range(2):
         torch.testing.assert_close(torch.load(processes.folder / f"0-{rank}.pt"), expected, rtol=0, atol=1e-12)
-    torch.testing.assert_close(shipped(processes.folder), expected, rtol=0, atol=1e-12)
+    result = train_on_one_rank(eval(method, {"ob": ob}), optimizer, finish=True)
+    torch.testing.assert_close(shipped(processes.folder), result, rtol=0, atol=1e-12)
 
 
 def shipped(folder: Path) -> Tensor:

@@ -64,7 +64,7 @@ class Evaluation(NamedTuple):
 
 
 class Operations(NamedTuple):
-    """What a peer of a real run did and received, in order. `simulator.replay` repeats it."""
+    """What a peer of a real run did and received, in order, or a worker's last message. `simulator.replay` repeats it."""
 
     worker: int
     life: int  # the number of its incarnation

@@ -320,6 +320,13 @@ class ServerMethod(Method):
         """The worker's state after a `late` reply has arrived, for which `pull` got None."""
         return w
 
+    hands_in: ClassVar[bool] = False
+    """Whether a worker whose script has ended sends a last message for each fragment: see `parting`."""
+
+    def parting(self, w: Any) -> Any:
+        """The state from which `push` makes a last message. It gets no reply, so `pull` is then called with None."""
+        return w
+
     gated: ClassVar[bool] = False
     """Whether the server may hold back a reply until `ready` returns True."""
 

@@ -8,7 +8,7 @@ a gradient, none of its variables refers to an earlier gradient or message, whos
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from functools import singledispatch
 from typing import Any, NamedTuple, Protocol
@@ -170,6 +170,14 @@ def _collect(method: ServerMethod, node: Node) -> Loop:
         yield from _step(method, node, free=False)
         node.step += 1
     node.state = method.arrived(node.state, reply)
+
+
+def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Message]:
+    """What a worker sends when its loop has ended, if the method `hands_in`. ``free``: see `Gradient.free`."""
+    for _ in range(method.fragments - free):  # no step has followed the message of the last one
+        node.state = method.parting(node.state)
+        yield method.push(node.state)
+        node.state = method.pull(node.state, None)
 
 
 @loop.register

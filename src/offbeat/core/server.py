@@ -177,6 +177,13 @@ class ParameterServer:
         self.waiting[worker] = (-1 if self.method.timed else self.version, reply)
         return self.release()
 
+    def hand_in(self, worker: int, msg: Message, *sums: Tensor) -> dict[int, Message]:
+        """Like `visit`, for a last message of ``worker``, which gets no reply."""
+        replies = self.visit(worker, msg, *sums)
+        self.waiting.pop(worker, None)
+        replies.pop(worker, None)
+        return replies
+
     @property
     def due(self) -> float:
         """When `elapse` must be called if no worker visits before, in seconds since the start of the run."""

@@ -74,6 +74,13 @@ class MethodWrapper(KeepsShare, StopsWaiting):
         return self.method.arrived(w, reply)
 
     @property
+    def hands_in(self) -> bool:  # type: ignore[override]
+        return self.method.hands_in
+
+    def parting(self, w: Any) -> Any:
+        return self.method.parting(w)
+
+    @property
     def gated(self) -> bool:  # type: ignore[override]
         return self.method.gated
 
@@ -169,6 +176,9 @@ class StatefulWrapper(MethodWrapper):
     def counted(self, w: Any, tokens: float) -> Any | None:
         state = self.method.counted(w.state, tokens)
         return None if state is None else w._replace(state=state)
+
+    def parting(self, w: Any) -> Any:
+        return w._replace(state=self.method.parting(w.state))
 
     def length(self, w: Any) -> int:
         return self.method.length(w.state)

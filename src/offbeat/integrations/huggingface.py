@@ -3,33 +3,43 @@
     trainer = Trainer(model=model, args=args, train_dataset=train, eval_dataset=valid)
     distribute(trainer, ob.methods.DiLoCo(period=50)).train()
 
-`distribute` changes an existing trainer, of any subclass, so that a script changes in one place only. It puts a class
-before the trainer's own one, as ``fully_shard`` does with a module. A callback cannot do this, because it can neither
-deal out minibatches nor take a step. Neither can an optimizer, which cannot begin at the epoch of the run.
+`distribute` changes an existing trainer, of any subclass, so that a script changes in one place only. The trainer keeps
+its loop, arguments, loader and samplers. It gets the minibatches that the run deals to this worker, a `Replica` as its
+optimizer, and the run's count of steps. A callback could do none of this.
 """
 
 from __future__ import annotations
 
 import contextlib
-import math
+import json
+import sys
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
+from pathlib import Path
 from typing import Any, TypeVar
 
+import torch
+
 from ..core.method import Method
-from ..replica.optimizer import OptionalOptimizer
+from ..replica.passes import Plan
 from ..replica.replica import Replica
+from ..replica.result import Result
 from ..replica.schedulers import RunScheduler, advance
 from ..runtime.rendezvous import Rendezvous
+from .trainers import Steps, extend, join
 
 try:
     import transformers
-    from transformers.trainer_callback import DefaultFlowCallback
+    from transformers.trainer_callback import DefaultFlowCallback, ExportableState
     from transformers.trainer_utils import has_length
 except ImportError as error:
     raise ImportError(f"{error}: the integration of Trainer needs pip install transformers accelerate") from error
 
 T = TypeVar("T", bound=transformers.Trainer)
+OLDEST = (5, 19)
+"""The first version of transformers that has the inner methods and attributes which are used here."""
+FILLER: Any = object()
+"""Stands for a minibatch that a short step lacks. The trainer steps after a fixed number of them."""
 
 
 def distribute(
@@ -48,10 +58,16 @@ def distribute(
       saving count the steps of all workers together.
     - *Worker 0* logs, evaluates and saves, with the parameters that the run would ship. If it stops early, the run ends
       for all workers. ``trainer.is_world_process_zero()`` is True for this worker only.
+    - *End.* ``train`` returns when all workers have ended. Each then has the run's result, or its best checkpoint.
 
     Raises ``ValueError`` for settings of the trainer that do not allow this.
     """
     args = trainer.args
+    if tuple(map(int, transformers.__version__.split(".")[:2])) < OLDEST:
+        oldest = ".".join(map(str, OLDEST))
+        raise ValueError(f"transformers {transformers.__version__} is too old: pip install 'transformers>={oldest}'")
+    if args.device.type == "mps":
+        raise ValueError("the Trainer has chosen the device mps, which has no float64: set use_cpu=True")
     if args.world_size > 1:
         raise ValueError(
             f"the Trainer has found {args.world_size} processes, which it would keep in lockstep: start the script "
@@ -62,11 +78,9 @@ def distribute(
     for name in ("deepspeed", "fsdp", "auto_find_batch_size"):
         if getattr(args, name, None):
             raise ValueError(f"TrainingArguments({name}=...) cannot be combined with distribute: leave it out")
-    kind = type(trainer)
-    if issubclass(kind, _Distributed):
+    if isinstance(trainer, _Distributed):
         raise ValueError("this trainer is distributed already")
-    trainer.__class__ = type(kind.__name__, (_Distributed, kind), {"__module__": kind.__module__})
-    distributed: Any = trainer
+    distributed: Any = extend(trainer, _Distributed)
     distributed._replica_options = {
         "method": method,
         "default": default,
@@ -74,129 +88,186 @@ def distribute(
         "buffers": buffers,
     }
     trainer.remove_callback(DefaultFlowCallback)
-    trainer.callback_handler.callbacks.insert(0, _RunFlow(trainer))
+    extend(trainer.callback_handler, _Handler).callbacks.insert(0, _RunFlow(trainer))
     return trainer
 
 
 class _Distributed:
-    """The class that `distribute` puts before that of a trainer.
-
-    What the trainer takes for one minibatch is a list of all minibatches that are accumulated for a step.
-    """
+    """The class that `distribute` puts before that of a trainer."""
 
     args: Any
     state: Any
     control: Any
-    accelerator: Any
     model: Any
     optimizer: Any
     lr_scheduler: Any
+    callback_handler: Any
     current_gradient_accumulation_steps: int
-    _replica_options: dict[str, Any]
-    _loader: _StepLoader
-    _own_optimizer: Any
     replica: Replica | None = None
     """None until ``train`` is called."""
-    accumulate = 1  # minibatches for each step
+    _replica_options: dict[str, Any]
+    _own_optimizer: Any
+    _own_checkpoint: str | None  # the newest one of this run, if this is worker 0 and was restarted
+    _plan: Plan
+    _steps: Steps  # of the present epoch
+    _epoch_length: int  # its minibatches, as the trainer counts them
+    _step_length: int  # the minibatches of the present step
+    _ending: contextlib.ExitStack
+    _result: Result | None
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         this: Any = super()
-        accumulate = self.args.gradient_accumulation_steps
-        self.accumulate, self.args.gradient_accumulation_steps = accumulate, 1
-        ignore_data_skip, self.args.ignore_data_skip = self.args.ignore_data_skip, True  # `_StepLoader` skips data
-        try:
+        self._result = None
+        with contextlib.ExitStack() as self._ending:
             return this.train(*args, **kwargs)
-        finally:
-            self.args.gradient_accumulation_steps, self.args.ignore_data_skip = accumulate, ignore_data_skip
 
-    def get_total_train_batch_size(self, args: Any) -> Any:
+    # the beginning
+
+    def _init_training_state(
+        self, max_steps: int, steps_per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
+    ) -> tuple[int, int]:
+        """Join the run. ``checkpoint`` says where a new run begins; one that has begun knows that itself."""
         this: Any = super()
-        return this.get_total_train_batch_size(args) * self.accumulate
+        replica = self._join()
+        self._own_checkpoint = _own_checkpoint(replica, Path(self.args.output_dir))
+        this._init_training_state(max_steps, steps_per_epoch, epochs, self._own_checkpoint or checkpoint, trial)
+        if self._own_checkpoint is not None:
+            _restore_callbacks(self.callback_handler.callbacks, self.state.stateful_callbacks)
+        start = 0 if checkpoint is None else _saved_step(Path(checkpoint)) or 0
+        self._plan = Plan(start=start, stop=max_steps, short_step=False)
+        return start // steps_per_epoch, 0
 
-    # objects that the trainer creates
-
-    def get_train_dataloader(self) -> Any:
-        this: Any = super()
-        if not getattr(self, "is_in_train", False):
-            return this.get_train_dataloader()
-        self.accelerator.dataloader_config.use_seedable_sampler = False  # it ignores the run's seed
-        self._loader = _StepLoader(self, this.get_train_dataloader())
-        return self._loader
-
-    def create_optimizer(self, *args: Any) -> Any:
-        this: Any = super()
+    def _join(self) -> Replica:
         if self.replica is not None and self.replica.worker.left:
-            if self._replica_options["rendezvous"].servers:
+            if not self.replica.passes.alone:
                 raise RuntimeError("train() was called again after this worker had left its run: start another run")
-            self.replica, self.optimizer = None, self._own_optimizer
+            self.replica, self.optimizer = None, self.optimizer and self._own_optimizer
         if self.replica is None:
-            self._own_optimizer = this.create_optimizer(*args)
-            self.optimizer = self.replica = Replica(
-                self.model, **self._replica_options, optimizer=OptionalOptimizer(self._own_optimizer)
-            )
-        return self.optimizer
+            self.create_optimizer()
+            self._own_optimizer = self.optimizer
+            self.optimizer = self.replica = join(self.model, [self.optimizer], self._replica_options)
+            if not self.replica.main:
+                extend(self.args, _NotSaving)
+        return self.replica
 
-    def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
+    def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
+        this: Any = super()
+        is_joined = self.replica is not None and not self.replica.worker.left
+        return self.optimizer if is_joined else this.create_optimizer(*args, **kwargs)
+
+    def _prepare_for_training(self, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
         this: Any = super()
         assert self.replica is not None
-        scheduler = this.create_scheduler(num_training_steps, optimizer)
-        if hasattr(scheduler, "step_with_metrics") or type(scheduler).__name__ in ("ReduceLROnPlateau", "GreedyLR"):
-            if self.replica.workers > 1:
+        several = self.replica.workers > 1
+        if several:
+            _refuse_repeats(self.args)
+        prepared = this._prepare_for_training(max_steps, loader, self._own_checkpoint or checkpoint)
+        name = type(self.lr_scheduler).__name__
+        if isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR":
+            if several:
                 raise ValueError(
-                    f"{type(scheduler).__name__} depends on evaluations, which only worker 0 makes: "
-                    "take another lr_scheduler_type"
+                    f"{name} depends on evaluations, which only worker 0 makes: take another lr_scheduler_type"
                 )
-        elif not isinstance(scheduler, RunScheduler):
-            self.lr_scheduler = scheduler = RunScheduler(scheduler, lambda: self.replica.passes.position)  # type: ignore[union-attr]
-        return scheduler
+        elif not isinstance(self.lr_scheduler, RunScheduler):
+            self.lr_scheduler = RunScheduler(self.lr_scheduler, lambda: self.replica.passes.position)  # type: ignore[union-attr]
+        return prepared
 
-    # one step
+    # one epoch
+
+    def _run_epoch(self, *, epoch: int, train_dataloader: Any, **kwargs: Any) -> None:
+        """Let the trainer run the steps that this worker gets. The last epoch always ends, also without a step."""
+        this: Any = super()
+        replica, loader, plan, epochs = self.replica, train_dataloader, self._plan, self.state.num_train_epochs
+        assert replica is not None
+        is_sized, is_first = has_length(loader), epoch == kwargs["epochs_trained"]
+        if epoch < min(replica.passes.run_epoch(epochs if is_sized else 0), epochs - 1):
+            return
+        plan = plan._replace(set_epoch=lambda number: _set_epoch(loader, number))
+        if is_first and self.args.ignore_data_skip and not is_sized:
+            plan = plan._replace(first=plan.start)
+        self._epoch_length = kwargs["steps_in_epoch"]
+        self._steps = Steps(replica, loader, epoch, self.args.gradient_accumulation_steps, plan)
+        with contextlib.closing(self._steps) as steps:
+            # as in the trainer, random states are loaded before the epoch, or after the minibatches that are skipped
+            resumed = kwargs["resume_from_checkpoint"] if is_first and replica.main else None
+            is_within = plan.start % kwargs["num_update_steps_per_epoch"] > 0
+            this._load_rng_state(None if is_within else resumed)
+            head = list(islice(steps, 1))
+            this._load_rng_state(resumed if is_within else None)
+            if head:
+                unbounded = {"steps_in_epoch": sys.maxsize, "num_update_steps_per_epoch": sys.maxsize}
+                kwargs |= unbounded | {"resume_from_checkpoint": None}
+                this._run_epoch(epoch=epoch, train_dataloader=chain(head, steps), **kwargs)
+            else:  # the trainer would take it for the end of the data
+                self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
+                rest = kwargs["trial"], epoch, kwargs["ignore_keys_for_eval"], kwargs["start_time"]
+                self._maybe_log_save_evaluate(vars(self)["_tr_loss"], None, kwargs["model"], *rest)
 
     def get_batch_samples(self, epoch_iterator: Iterator[list[Any]], num_batches: int, device: Any) -> Any:
         this: Any = super()
-        steps = list(islice(epoch_iterator, 1))  # empty at the end of the epoch
-        minibatches = [minibatch for step in steps for minibatch in step]
-        return steps, this.get_batch_samples(iter(minibatches), len(minibatches), device)[1]
-
-    def training_step(self, model: Any, inputs: list[Any], *rest: Any) -> Any:
-        this: Any = super()
-        self.current_gradient_accumulation_steps = len(inputs)
-        return sum(this.training_step(model, minibatch, *rest) for minibatch in inputs)
-
-    def floating_point_ops(self, inputs: list[Any]) -> Any:
-        this: Any = super()
-        return sum(this.floating_point_ops(minibatch) for minibatch in inputs)
-
-    def _track_num_input_tokens(self, inputs: list[Any]) -> None:
-        this: Any = super()
-        for minibatch in inputs:
-            this._track_num_input_tokens(minibatch)
-
-    # the loop
-
-    def _run_epoch(self, *args: Any, epoch: int, **kwargs: Any) -> None:
-        """Skip the epochs before that of the run."""
-        this: Any = super()
         assert self.replica is not None
-        sized = self._loader.length is not None
-        if epoch >= self.replica.passes.run_epoch(self.state.num_train_epochs if sized else 0):
-            this._run_epoch(*args, epoch=epoch, **kwargs)
+        step = next(epoch_iterator, None)
+        if step is None:
+            self.control.should_epoch_stop = True
+            return [], None
+        steps, position = self._steps, self.replica.passes.position
+        if isinstance(self.lr_scheduler, RunScheduler):
+            advance(self.lr_scheduler, position - 1)  # by the steps of the other workers
+        minibatches, items = this.get_batch_samples(iter(step), len(step), device)
+        self._step_length = len(minibatches)
+        is_rest_of_stream = position < steps.first + steps.done  # the trainer adds it to the next step
+        self.callback_handler.fillers = fillers = 0 if is_rest_of_stream else num_batches - len(minibatches)
+        return [FILLER] * fillers + minibatches, items
 
-    def _finalize_training(self, *args: Any) -> Any:
+    def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         this: Any = super()
-        assert self.replica is not None
-        self.replica.leave()  # now, because next worker 0 may load its best model, which is not for the others
-        return this._finalize_training(*args)
+        if inputs is FILLER:
+            return torch.zeros((), device=self.args.device)
+        if self.replica is not None and not self.replica.worker.left:
+            self.current_gradient_accumulation_steps = self._step_length
+        return this.training_step(model, inputs, *args, **kwargs)
+
+    def floating_point_ops(self, inputs: Any) -> Any:
+        this: Any = super()
+        return 0 if inputs is FILLER else this.floating_point_ops(inputs)
+
+    def _track_num_input_tokens(self, inputs: Any) -> None:
+        this: Any = super()
+        if inputs is not FILLER:
+            this._track_num_input_tokens(inputs)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         this: Any = super()
         control, replica = self.control, self.replica
         assert replica is not None
+        if control.should_training_stop:
+            self._finish()
         if not replica.main:
             control.should_log = control.should_evaluate = control.should_save = False
-        this._maybe_log_save_evaluate(*args, **kwargs)
-        if replica.main and control.should_training_stop and self.state.global_step < self.state.max_steps:
-            replica.stop()  # a callback has ended the training early
+        # once for both, so that a checkpoint has the parameters that were evaluated
+        with replica.shipped() if control.should_evaluate or control.should_save else contextlib.nullcontext():
+            this._maybe_log_save_evaluate(*args, **kwargs)
+
+    # the end
+
+    def _finish(self) -> Result:
+        """Wait for the other workers, and put the result of the run into the model, unless that is done."""
+        replica = self.replica
+        assert replica is not None
+        if self._result is None:
+            if replica.main and not replica.worker.left and self.state.global_step < self.state.max_steps:
+                replica.stop()  # a callback has ended the training early
+            self._result = self._ending.enter_context(replica.finishing())
+        return self._result
+
+    def _finalize_training(self, *args: Any) -> Any:
+        this: Any = super()
+        best = {
+            name: getattr(self.state, name) for name in ("best_metric", "best_global_step", "best_model_checkpoint")
+        }
+        if text := self._finish().share("best checkpoint", json.dumps(best, default=float)):
+            vars(self.state).update(json.loads(text))
+        return this._finalize_training(*args)
 
     # tasks of worker 0
 
@@ -217,6 +288,11 @@ class _Distributed:
         with self._shipped():
             return this.evaluate(*args, **kwargs)
 
+    def predict(self, *args: Any, **kwargs: Any) -> Any:
+        this: Any = super()
+        with self._shipped():
+            return this.predict(*args, **kwargs)
+
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         this: Any = super()
         if self.is_world_process_zero():
@@ -224,39 +300,26 @@ class _Distributed:
                 this.save_model(*args, **kwargs)
 
 
-class _StepLoader:
-    """Replaces the trainer's loader. Yields this worker's steps of an epoch, each as a list of minibatches."""
+class _NotSaving:
+    """Comes before the class of the arguments at all workers but 0, which then write and delete no files."""
 
-    def __init__(self, trainer: Any, loader: Any) -> None:
-        self.trainer, self.loader, self.dataset = trainer, loader, loader.dataset
-        self.length: int | None = None  # steps of an epoch; None for a stream
-        if has_length(loader):
-            self.length = math.ceil(len(loader) / trainer.accumulate)
-        self.epoch = self.taken = 0  # number of the epoch; steps of it that this worker has taken
-        self.exhausted = False  # whether the last iteration ended because no step was left
+    should_save = False
 
-    def __len__(self) -> int:
-        if self.length is None:
-            raise TypeError("the data have no length")
-        return self.length
+    def __reduce__(self) -> tuple[Any, ...]:
+        return object.__new__, (type(self).__bases__[1],), vars(self)  # pickle could not find the extended class
 
-    def set_epoch(self, epoch: int) -> None:
-        self.epoch = epoch
 
-    def __iter__(self) -> Iterator[list[Any]]:
-        trainer, self.taken, self.exhausted = self.trainer, 0, False
-        replica: Replica = trainer.replica
-        first = self.epoch * (self.length or 0)
-        done = trainer.state.global_step - first  # more than 0 if the trainer resumes from a checkpoint
-        for step in replica.shard(self.loader, self.epoch, accumulate=trainer.accumulate, skip=max(done, 0)):
-            position = replica.passes.position
-            if position > trainer.state.max_steps:
-                return
-            if isinstance(trainer.lr_scheduler, RunScheduler):
-                advance(trainer.lr_scheduler, position - 1)  # for a worker that has joined late
-            self.taken += 1
-            yield step
-        self.exhausted = True
+class _Handler:
+    """Comes before the class of the trainer's handler of callbacks, which do not hear of a `FILLER`."""
+
+    fillers = 0
+
+    def on_substep_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        this: Any = super()
+        if not self.fillers:
+            return this.on_substep_end(args, state, control, **kwargs)
+        self.fillers -= 1
+        return control
 
 
 class _RunFlow(DefaultFlowCallback):
@@ -269,22 +332,30 @@ class _RunFlow(DefaultFlowCallback):
         self.last_step = state.global_step
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        return self._advance(self.trainer.replica.passes.position, args, state, control, **kwargs)
+        step = self.trainer.replica.passes.position
+        if step >= state.max_steps and self.trainer._steps.has_more():  # one that another worker has returned
+            step = state.max_steps - 1
+        return self._advance(step, args, state, control, **kwargs)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        loader: _StepLoader = self.trainer._loader
-        stopped = self.trainer.replica.passes.stopped()
-        if not loader.taken:  # the others took all steps; the Trainer would stop after an epoch without one
-            control.should_training_stop = False
-        if loader.exhausted and loader.length is not None and not stopped:
-            end = min((loader.epoch + 1) * loader.length, state.max_steps)
-            control = self._advance(end, args, state, control, **kwargs)
-        control.should_training_stop |= stopped
+        steps: Steps = self.trainer._steps
+        if self.trainer.replica.passes.stopped():
+            control.should_training_stop = True
+        elif steps.exhausted:
+            control.should_epoch_stop = False  # checkpoints have it
+            control = self._advance(steps.end, args, state, control, **kwargs)
+            if steps.end == steps.first < state.max_steps:
+                control.should_training_stop = True
+                text = f"epoch {steps.epoch} has too few minibatches for a step: the training ends at step {steps.end}"
+                self.trainer.replica.passes.warn_once("empty", text)
         return super().on_epoch_end(args, state, control, **kwargs)
 
     def _advance(self, step: int, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         """Set the trainer's ``global_step`` to the run's ``step``, and decide for all steps in between."""
-        trainer, counted = self.trainer, state.global_step
+        trainer, counted, steps = self.trainer, state.global_step, self.trainer._steps
+        control.should_training_stop |= step >= state.max_steps
+        minibatches = max(0, step - steps.first) * args.gradient_accumulation_steps
+        state.epoch = steps.epoch + min(1.0, minibatches / trainer._epoch_length)
         step = max(step, self.last_step)  # less than `counted` after a minibatch that another worker has returned
         # both are shifted, so that mean losses and speeds count only the steps of this worker
         trainer._globalstep_last_logged += step - counted
@@ -292,6 +363,54 @@ class _RunFlow(DefaultFlowCallback):
         for state.global_step in range(self.last_step + 1, step + 1):
             control = super().on_step_end(args, state, control, **kwargs)
         state.global_step = self.last_step = step
-        if (length := trainer._loader.length) is not None:
-            state.epoch = step / length
         return control
+
+
+def _set_epoch(loader: Any, epoch: int) -> None:
+    """Pass the epoch to a loader and its samplers, as the trainer does."""
+    for owner in loader, getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None):
+        if callable(set_epoch := getattr(owner, "set_epoch", None)):
+            set_epoch(epoch)
+
+
+def _refuse_repeats(args: Any) -> None:
+    """Raise ``ValueError`` if a trainer of TRL reuses what it has generated for longer than a step."""
+    iterations, parts = getattr(args, "num_iterations", 1), getattr(args, "steps_per_generation", None) or 1
+    if args.gradient_accumulation_steps % (iterations * parts):
+        raise ValueError(
+            f"num_iterations = {iterations}, steps_per_generation = {parts}: {iterations * parts} minibatches in a row "
+            "reuse the same completions, but their steps would go to different workers: make "
+            f"gradient_accumulation_steps ({args.gradient_accumulation_steps}) a multiple of that, or use one worker"
+        )
+
+
+def _saved_step(checkpoint: Path) -> int | None:
+    """The step of a checkpoint; None if it is incomplete. Its state is written last."""
+    try:
+        return int(json.loads((checkpoint / "trainer_state.json").read_bytes())["global_step"])
+    except (OSError, ValueError):
+        return None
+
+
+def _own_checkpoint(replica: Replica, folder: Path) -> str | None:
+    """For worker 0, the newest complete checkpoint in ``folder`` that it has saved in this run before a restart.
+
+    Its first incarnation notes the time of the newest one that is there already, by the clock of the file system.
+    """
+    if not replica.main or replica.passes.alone:
+        return None
+    saved = sorted((state.stat().st_mtime_ns, state.parent) for state in folder.glob("checkpoint-*/trainer_state.json"))
+    name = "time of the checkpoints before the run"
+    if not (before := replica.passes.note(name)):
+        is_new = saved and not replica.worker.terms.step  # else the run is of a release without notes
+        before = replica.passes.note(name, str(saved[-1][0] if is_new else 0))
+    own = (path for time, path in reversed(saved) if time > int(before) and _saved_step(path) is not None)
+    return next(map(str, own), None)
+
+
+def _restore_callbacks(callbacks: list[Any], states: dict[str, Any]) -> None:
+    """Give callbacks, such as that for early stopping, the attributes that a checkpoint has saved."""
+    for name, saved in states.items():
+        alike = [one for one in callbacks if isinstance(one, ExportableState) and type(one).__name__ == name]
+        for callback, state in zip(alike, saved[-len(alike) :] if isinstance(saved, list) else [saved], strict=False):
+            vars(callback).update(state.get("attributes", {}))

@@ -79,7 +79,8 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     If all learners wait, at different fragments, those with the most moves are merged without their quorum.
     Embeddings are merged like all other tensors. A tensor that spans two fragments or servers is merged as two.
     Weight decay is part of the inner rule. Evaluation uses the server's point. A newcomer gets the whole model from the
-    server. When a learner leaves, its steps since its last exchanges are lost.
+    server. A learner whose script has ended sends all fragments; if it leaves otherwise, its steps since its last
+    exchanges are lost. As in the paper, ``alpha`` = 0 drops what the steps of an ``overlap`` do to that fragment.
     """
 
     _: KW_ONLY

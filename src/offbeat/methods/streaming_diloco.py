@@ -39,13 +39,15 @@ class WeightedMean(Merge):
 
 NEVER = 1e300
 """The time of a merge that is not planned yet, in seconds. It is finite, as all numbers of a state must be."""
+AT_END = 2 * NEVER
+"""The time of a merge that is not planned yet, but happens at the latest when no learner is left."""
 
 
 class Learner(NamedTuple):
     start: Tensor  # parameters as last received [d]; a rank keeps only its share
     x: Tensor  # local parameters [d]
     rule: Any  # the inner rule's own state
-    turn: Tensor  # the fragment that it sends next (p), 0-dim
+    turn: Tensor  # the fragment that it sends next (p); P more for a last message, 0-dim
     tokens: Tensor  # tokens since it joined; 0 if they are not counted, 0-dim
 
 
@@ -90,11 +92,12 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
     fragment, no overlap and alpha = 0 the method is DiLoCo. Messages are not rounded; wrap the method in `Compressed`
     for that. If tokens are counted, moves are weighted as in `DecoupledDiLoCo`.
     Weight decay is part of the inner rule. Evaluation uses the server's point. Inner schedules count a learner's own
-    steps. A newcomer begins with the fragment that is due next, and the others wait for it there. When a learner
-    leaves, its steps since its last exchanges are lost.
+    steps. A newcomer begins with the fragment that is due next, and the others wait for it there. A learner whose script
+    has ended sends all fragments, which are merged with the others' next moves, or when no learner is left. If it leaves
+    otherwise, its steps since its last exchanges are lost.
     """
 
-    gated = timed = additive = True
+    gated = timed = additive = hands_in = True
     rule: Rule = AdamW(0.001)
     """How one gradient moves a learner's local parameters."""
     _: KW_ONLY
@@ -163,21 +166,29 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         return int(msg[2].nan_to_num()) % self.fragments  # a faulty worker may send any number
 
     def push(self, w: Learner) -> Offer:
-        k, fragments = int(w.turn), self.divide(len(w.x))
+        k, fragments = int(w.turn) % self.fragments, self.divide(len(w.x))
         start, x = self._kept_fragments(fragments).cut(w.start, k), fragments.cut(w.x, k)
         return start - self._kept_slice(fragments, k, x), w.rule.step, w.turn, w.tokens
 
     def pull(self, w: Learner, reply: Reply | None) -> Learner:
-        w = w._replace(turn=(w.turn + 1) % self.fragments)
-        if self.fragments == 1:  # if the learner leaves before the reply, its last message must not repeat this move
-            w = w._replace(start=self._kept(w.x))
-        return w if reply is None else self.arrived(w, reply)
+        k, w = int(w.turn) % self.fragments, w._replace(turn=(w.turn + 1) % self.fragments)
+        if reply is not None:
+            return self.arrived(w, reply)
+        # if the learner leaves before the reply, its last message must not repeat this move
+        return self._started(w, k, self.divide(len(w.x)).cut(w.x, k))
 
     def arrived(self, w: Learner, reply: Reply) -> Learner:
         k, x, fragments = int(w.turn - 1) % self.fragments, reply[0], self.divide(len(w.x))
         mixed = torch.lerp(x, fragments.cut(w.x, k), self.alpha) if self.alpha else x
-        start = self._kept_fragments(fragments).paste(w.start, k, self._kept_slice(fragments, k, x))
-        return w._replace(start=start, x=fragments.paste(w.x, k, mixed))
+        return self._started(w, k, x)._replace(x=fragments.paste(w.x, k, mixed))
+
+    def _started(self, w: Learner, k: int, x: Tensor) -> Learner:
+        """The learner, whose next move of fragment ``k`` counts from ``x`` [d / P]."""
+        fragments = self.divide(len(w.x))
+        return w._replace(start=self._kept_fragments(fragments).paste(w.start, k, self._kept_slice(fragments, k, x)))
+
+    def parting(self, w: Learner) -> Learner:
+        return w._replace(turn=w.turn + self.fragments)
 
     # server
 
@@ -223,15 +234,16 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         batch = (tokens - own.tokens[k]) / taken
         unit = torch.where(s.batch > 0, s.batch, batch)  # so that squares of millions of tokens do not overflow
         weight = torch.where(tokens > 0, taken * (batch / unit).clamp(min=1e-6) ** 2, taken)
-        late = bool(s.merges[k] > own.merges[k])
-        turn, waits = count(step) + k, count(step) + (not late)
+        late, is_last = bool(s.merges[k] > own.merges[k]), bool(msg[2] == k + self.fragments)
+        turn, waits = count(step) + k, count(step) + (not late and not is_last)
         s = s._replace(
             parts=(*s.parts[:k], self.offered(s.parts[k], delta, weight, late), *s.parts[k + 1 :]),
             offers=_with_item(s.offers, k, s.offers[k] + waits),
             step=torch.maximum(s.step, step),
             batch=unit,
         )
-        s = s._replace(merge_times=_with_item(s.merge_times, k, self.merge_time(s, own, k)))
+        time = count(step) + AT_END if is_last and not s.offers[k] else self.merge_time(s, own, k)
+        s = s._replace(merge_times=_with_item(s.merge_times, k, time))
         steps, tokens = _with_item(own.steps, k, step), _with_item(own.tokens, k, tokens)
         own = LearnerState(turn, waits, own.merges, steps, tokens, s.now)
         return s, own, (s.parts[k].x, s.step, (turn + 1) % self.fragments)
@@ -262,7 +274,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         # If all learners wait and no merge is scheduled, no further move can arrive. They may wait at different
         # fragments, because a late move does not wait. Then those with the most moves are merged.
         needed = s.workers if self.due(s) < math.inf or s.offers.sum() < s.workers else s.offers.max()
-        complete = (s.offers > 0) & (s.offers >= needed)
+        complete = (s.offers > 0) & (s.offers >= needed) | (s.merge_times == AT_END) & (s.workers == 0)
         for k in (complete | (s.merge_times <= s.now)).nonzero().flatten().tolist():
             s = s._replace(
                 parts=(*s.parts[:k], self.merged(s.parts[k]), *s.parts[k + 1 :]),

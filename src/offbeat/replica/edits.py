@@ -23,6 +23,8 @@ class StepMonitor:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._ids = {id(p) for p in tensors}
+        self.owner = 0
+        """The ``id`` of the replica, which is an optimizer too."""
         self._ignoring = False
         self._seen: Optimizer | None = None
         _register(self)
@@ -43,7 +45,7 @@ class StepMonitor:
 
     def stepped(self, optimizer: Optimizer) -> None:
         """Handle a step of ``optimizer``. Called for each optimizer of the process."""
-        if not self._ignoring and self._seen is None:
+        if not self._ignoring and self._seen is None and id(optimizer) != self.owner:
             params = (p for group in optimizer.param_groups for p in group["params"])
             if any(id(p) in self._ids and p.grad is not None for p in params):
                 self._seen = optimizer

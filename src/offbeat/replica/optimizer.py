@@ -114,6 +114,13 @@ class OptimizerBinding:
         return self.optimizer if self.optional is None else self.optional.optimizer
 
     @property
+    def optimizers(self) -> tuple[Any, ...]:
+        """Those of the script's optimizers that take steps."""
+        if isinstance(self.optimizer, CombinedOptimizer):
+            return self.optimizer.optimizers
+        return () if self.optimizer is None else (self.optimizer,)
+
+    @property
     def custom(self) -> bool:
         """Whether the optimizer is an object of the script's own, whose ``step`` may call other optimizers."""
         return self.optimizer is not None and not isinstance(self.optimizer, Optimizer | CombinedOptimizer)

@@ -118,6 +118,12 @@ class Order:
             self._extend()
         return self.window[index - self.first]
 
+    def count(self, most: int | None = None) -> int:
+        """The number of minibatches, for which all are listed, unless there are more than ``most``."""
+        while self.length is None and (most is None or self.first + len(self.window) <= most):
+            self._extend()
+        return self.first + len(self.window)
+
     def digest(self) -> str:
         """A hash of the first minibatches."""
         if not self.window:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ..core.method import Method
+from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
 from ..launcher.hosting import host
 from ..log import WORKER, show_by_default
@@ -36,8 +36,10 @@ from .model_sync import ModelSync
 from .models import Model, one_module
 from .optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
 from .passes import Passes
+from .result import Result
 from .schedulers import RunScheduler, StepsDue, refuse_metric
 from .shard import Shard
+from .warm_up import WarmUp
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed
@@ -91,6 +93,7 @@ class Replica(Optimizer):
     _step_supports_amp_scaling = True  # GradScaler then always calls `step`, and sets these two before:
     grad_scale: Tensor | None
     found_inf: Tensor
+    _keeps_gradients = False  # whether a small model keeps those that its optimizer has used: a Trainer clears them
 
     team, rule = OldAttribute("ranks"), OldAttribute("the optimizer itself", lambda self: self._binding.rule)
 
@@ -138,6 +141,7 @@ class Replica(Optimizer):
         warn_of_early_copy()
 
         monitor = StepMonitor(self.flat.tensors)
+        monitor.owner = id(self)
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
         self._monitor, self._binding = monitor, OptimizerBinding(own, self.flat, monitor)
         self._parameter_guard = ParameterGuard(module, self.flat.tensors) if self.flat.whole else None
@@ -171,10 +175,13 @@ class Replica(Optimizer):
             raise
         super().__init__(self.flat.tensors, {"lr": self._binding.lr})
         self._share_groups()
-        self.passes = Passes(self.worker, self.ranks, self._guard, self._sync)
-        self.worker.max_nonfinite = MAX_NONFINITE
-        self._alone = not rendezvous.servers
-        self._warned_of_tokens = False
+        self.passes = Passes(self.worker, self.ranks, self._guard, self._sync, not rendezvous.servers)
+        self.worker.max_nonfinite, self.worker.hands_in = MAX_NONFINITE, True
+        stepping = self._binding.optimizers if rendezvous.servers else ()
+        self._warm_ups = [WarmUp(one, self.passes) for one in stepping if WarmUp.suits(one)]
+        self._rendezvous = rendezvous
+        self._schedulers = 0  # how many `schedule` has wrapped
+        self._evaluating = False  # whether `eval` has switched an optimizer
         register(self, rendezvous)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
@@ -219,11 +226,17 @@ class Replica(Optimizer):
         """A copy of the ``state_dict`` of the model that the run would ship now.
 
         That is the server's model, or for methods without a server this worker's own. Buffers are this worker's. Names
-        are those of the module without wrappers, which can load it strictly. The model itself is not changed. Raises
-        ``ValueError`` for a sharded model.
+        are those of the module without wrappers, which can load it strictly. The model itself is not changed. Only
+        after `finish` does it have the last steps of all workers. Raises ``ValueError`` for a sharded model.
         """
         if not self.flat.whole:
             raise ValueError("model_state() of a sharded model: no rank has the whole; model.pt has, after the run")
+        if self._lacks_steps_of_peers() and not self.worker.free:
+            self.passes.warn_once(
+                "model_state",
+                "model_state() lacks the steps that other workers have taken since the last average: for the final "
+                "model, call replica.finish() first",
+            )
         with contextlib.suppress(RuntimeError) if self._sync.shipped else contextlib.nullcontext():
             self._sync.pass_edits()  # after a pass, a model that belongs to the server stays as it is
         x = self.flat.read() if self.worker.left else self.worker.master()
@@ -293,9 +306,9 @@ class Replica(Optimizer):
             raise ValueError(f"tokens = {str(tokens)[:40]}: must be one number of at least 0, such as targets.numel()")
         with self._guard.driving():
             used = self.worker.node.count(float(number))
-        if not (used or self._warned_of_tokens):
-            self._warned_of_tokens = True
-            WORKER.warning(f"replica.count() has no effect: {self.worker.terms.method.name} weighs no worker by tokens")
+        if not used:
+            name = self.worker.terms.method.name
+            self.passes.warn_once("tokens", f"replica.count() has no effect: {name} weighs no worker by tokens")
 
     def exchange(self, loss: Loss | None = None) -> None:
         """Continue from where steps of the script's own have brought the model: `step` without the step of the
@@ -319,13 +332,27 @@ class Replica(Optimizer):
             self.worker.step(IN_PLACE if gradient is None else gradient(), number)
             self._guard.stepped()
             ended, passes.ended = passes.ended, False
-            sync.load()
+            sync.load(keep_gradients=self._keeps_gradients and gradient is None)
             if ended and not passes.running:  # the pass ended before this step: its data were read ahead
                 sync.show_shipped()
             if self.ranks.any(self._guard.terminating()) and self.worker.free:
                 WORKER.info(f"worker {self.id} leaves because of SIGTERM")
                 self.leave(done=False)
                 raise SystemExit(self._guard.stop_status)
+
+    def train(self) -> None:
+        """Call ``train()`` of the optimizer that takes the steps, if it has modes, as schedule-free ones do."""
+        self._set_mode("train")
+
+    def eval(self) -> None:
+        """Call ``eval()`` of the optimizer that takes the steps, if it has modes."""
+        self._set_mode("eval")
+
+    def _set_mode(self, mode: str) -> None:
+        for optimizer in self._binding.optimizers:
+            if callable(switch := getattr(optimizer, mode, None)):
+                switch()
+                self._evaluating = mode == "eval"
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Drop the gradients, as any optimizer does. `step` does it too."""
@@ -356,7 +383,7 @@ class Replica(Optimizer):
           ``batch_size``. Ranks of a ``group`` share each minibatch: rank r of G gets the examples r, r + G, ...
         - *A sequence or a map-style data set* is shared in the same way, item by item.
         - *Any other iterable* is divided item by item: worker i of n gets the items i, i + n, ... A restarted worker
-          begins again.
+          reads past those that it has used.
 
         Passes are numbered in the order in which the script begins them, which must be the same at all workers. A
         script that resumes from its own checkpoint gives the ``epoch`` [0, 1, ...], directly or by `epochs`, and how
@@ -403,48 +430,91 @@ class Replica(Optimizer):
         """Inside of ``with``, the model holds the parameters that the run would ship now, to evaluate or save them
         during a pass.
 
-        Afterwards it holds this worker's own parameters and gradients again.
+        Afterwards it holds this worker's own parameters and gradients again, and the optimizer is in its earlier mode.
         """
-        if self.worker.left or self._sync.shipped:
-            yield
-            return
-        gradients = [p.grad for p in self.flat.tensors]
-        with self._guard.driving():
-            self._sync.show_shipped()
+        sync, was_evaluating = self._sync, self._evaluating
+        gradients, shows = [p.grad for p in self.flat.tensors], not (self.worker.left or sync.shipped)
+        if shows:
+            with self._guard.driving():
+                sync.show_shipped()
         try:
             yield
         finally:
-            self._sync.show_own()
-            for p, gradient in zip(self.flat.tensors, gradients, strict=True):
-                p.grad = gradient
+            if self._evaluating and not (was_evaluating or self.worker.left):
+                self.train()
+                sync.load(keep_gradients=True)  # what the modes have done to the weights is no edit
+            if shows:
+                sync.show_own()
+                for p, gradient in zip(self.flat.tensors, gradients, strict=True):
+                    p.grad = gradient
 
     def schedule(self, scheduler: S) -> S:
         """``scheduler``, of ``torch.optim.lr_scheduler``, whose ``step()`` then follows the progress of the run.
 
         For schedulers that count the steps of a plain script, such as ``OneCycleLR``, or its epochs. A call within a
         pass of `shard` counts the run's minibatches, and a call after it the passes. So all workers go through the
-        schedule once together, and a restarted worker continues it.
+        schedule once together, and a restarted worker continues it from its first step on.
         """
-        return cast(S, RunScheduler(scheduler, StepsDue(scheduler, self.passes)))
+        self._schedulers += 1
+        return cast(S, RunScheduler(scheduler, StepsDue(scheduler, self.passes, f"scheduler {self._schedulers}")))
+
+    def finish(self) -> None:
+        """Leave the run as done, wait until no other worker trains, and put the result of the run into the model.
+
+        The parameters are then those of ``model.pt``, with the last steps of all workers. Call it after the last pass,
+        before the final model is evaluated or saved. Raises ``ValueError`` for a worker of several ranks.
+        """
+        with self.finishing():
+            pass
+
+    @contextlib.contextmanager
+    def finishing(self) -> Iterator[Result]:
+        """`finish`, after which the run does not end before the end of ``with``: see `Result.share`."""
+        if self.ranks.size > 1:
+            raise ValueError(
+                f"finish() of a worker of {self.ranks.size} ranks: call leave(), and load the run's model.pt"
+            )
+        with contextlib.closing(Result(self._sync, self.model, self._rendezvous)) as result:
+            try:
+                if not self.worker.left:
+                    result.fetch(partial(self._leave, True))
+            finally:
+                self._buffers.close()
+            yield result
 
     def leave(self, done: bool = True) -> None:
-        """Leave the run. The model keeps its current weights. If this worker is not ``done``, the run waits for a
-        replacement.
+        """Leave the run. If this worker is not ``done``, the run waits for a replacement.
+
+        The model keeps its current weights, with one exception. A peer that is done waits for the others in any case.
+        So if its model holds the shipped parameters, as after a pass, it gets the final ones, as by `finish`.
 
         A script that ends without this call leaves by itself. It counts as done if it ended without an error, and its
         last pass of `shard` was not interrupted; without any pass, if it has taken a step.
         """
+        if done and self._lacks_steps_of_peers() and self.ranks.size == 1 and not self.flat.touched():
+            self.finish()
+        else:
+            self._leave(done)
+            self._buffers.close()
+
+    def _lacks_steps_of_peers(self) -> bool:
+        """Whether the model is taken for the run's after a pass, and is only that of one peer among several."""
+        is_peer = not isinstance(self.worker.terms.method, ServerMethod)
+        return is_peer and self.workers > 1 and self._sync.shipped and not (self.worker.left or self.passes.running)
+
+    def _leave(self, done: bool) -> None:
         if done and not self.worker.left:
             try:
                 self._sync.pass_edits()
             except RuntimeError:  # the method cannot use the script's last changes, which the model keeps in any case
-                if not self._alone:
+                if not self.passes.alone:
                     WORKER.warning(
                         f"worker {self.id}: the weights that the script has set after its last step are not in the run's "
                         "model.pt, which has the server's: save the model in the script"
                     )
         self._guard.leave(done)
-        self._buffers.close()
+        for warm_up in self._warm_ups:
+            warm_up.close()
 
     def __enter__(self) -> Self:
         return self

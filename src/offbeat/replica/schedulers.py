@@ -51,6 +51,11 @@ class RunScheduler:
     def __init__(self, scheduler: Any, steps_due: Callable[[], int]) -> None:
         self._scheduler, self._steps_due = scheduler, steps_due
 
+    @staticmethod
+    def can_advance(scheduler: Any) -> bool:
+        """Whether ``scheduler`` counts its steps as those of torch do."""
+        return hasattr(scheduler, "last_epoch") or isinstance(scheduler, ChainedScheduler)
+
     def step(self, *args: Any, **kwargs: Any) -> None:
         """Advance to the run's progress. With arguments, such as the metric of ``ReduceLROnPlateau``, step once."""
         if args or kwargs:
@@ -68,12 +73,22 @@ class StepsDue:
     - Called within a pass: one for each optimizer step up to the current minibatch.
     - Called after a pass: one for each completed pass.
     - In a script without passes: at each call as many as the run has workers.
+
+    Only the calls show which of these it is. The run keeps a note of it, by which a worker that joins later advances
+    its scheduler before its first step.
     """
 
-    def __init__(self, scheduler: Any, passes: Passes) -> None:
-        self.scheduler, self.passes, self.minibatches = scheduler, passes, passes.minibatches
+    def __init__(self, scheduler: Any, passes: Passes, name: str) -> None:
+        """``name`` is that of the note."""
+        self.scheduler, self.passes, self.name, self.minibatches = scheduler, passes, name, passes.minibatches
         self.per_step = Counter[int]()
         """How often each number of minibatches occurred between two calls. It is above 1 if the script accumulates."""
+        self.unit = "" if passes.alone else passes.note(name)
+        """What a step of the scheduler stands for: "pass", "call", or a number of minibatches; empty if unknown."""
+        if self.unit == "call":
+            advance(scheduler, passes.worker.terms.step * passes.worker.terms.workers)
+        elif self.unit:
+            passes.before_first.append(self._catch_up)
 
     def __call__(self) -> int:
         passes = self.passes
@@ -81,5 +96,16 @@ class StepsDue:
         if passes.running:
             # the most frequent number: that of the first call, and of the last one in a pass, may differ
             self.per_step[max(since_last, 1)] += 1
-            return passes.position // max(self.per_step, key=lambda n: (self.per_step[n], n))
-        return passes.completed or steps_taken(self.scheduler) + passes.worker.terms.workers
+            size = max(self.per_step, key=lambda n: (self.per_step[n], n))
+            unit, due = str(size), passes.position // size
+        elif passes.completed:
+            unit, due = self.unit if self.per_step else "pass", passes.completed
+        else:
+            unit, due = "call", steps_taken(self.scheduler) + passes.worker.terms.workers
+        if unit != self.unit and not (passes.alone or passes.worker.left):
+            self.unit = unit
+            passes.note(self.name, unit)
+        return due
+
+    def _catch_up(self, passes: int, minibatches: int) -> None:
+        advance(self.scheduler, passes if self.unit == "pass" else minibatches // int(self.unit))

@@ -8,7 +8,6 @@ yields the leased indices. Data without indices are a `StreamSource`: worker i o
 from __future__ import annotations
 
 import math
-import sys
 import weakref
 from abc import ABC, abstractmethod
 from collections import deque
@@ -181,12 +180,13 @@ class LeasedSampler(Sampler[Any]):
 class AccumulatedSource(DataSource):
     """Groups another source's minibatches into lists of ``count``, for one step each. The last may have fewer."""
 
-    def __init__(self, source: DataSource, count: int) -> None:
-        self.source, self.count, self.owners, self.name = source, count, source.owners, source.name
-        self.length = None if source.length is None else math.ceil(source.length / count)
+    def __init__(self, source: DataSource, count: int, most: int | None = None) -> None:
+        """A pass has at ``most`` so many minibatches of ``source``."""
+        self.source, self.count, self.most, self.owners, self.name = source, count, most, source.owners, source.name
+        self.length = None if source.length is None else math.ceil(min(source.length, most or math.inf) / count)
 
     def order(self) -> Iterator[list[Any]]:
-        whole = (indices for indices in self.source.order() if not self.source.too_small(indices))
+        whole = islice((indices for indices in self.source.order() if not self.source.too_small(indices)), self.most)
         return iter(lambda: list(islice(whole, self.count)), [])
 
     def too_small(self, indices: list[Any]) -> bool:
@@ -216,9 +216,9 @@ class StreamSource:
 
     kind = "stream"
 
-    def __init__(self, items: Iterable[Any], accumulate: int | None) -> None:
-        """With ``accumulate`` an item is a list of that many."""
-        self.items, self.accumulate, self.name = items, accumulate, type(items).__name__
+    def __init__(self, items: Iterable[Any], accumulate: int | None, most: int | None = None) -> None:
+        """A pass has at ``most`` so many of the ``items``. With ``accumulate`` they come in lists of that many."""
+        self.items, self.accumulate, self.most, self.name = items, accumulate, most, type(items).__name__
         for name, value in getattr(items, "__dict__", {}).items():
             if isinstance(value, DataLoader) and not isinstance(items, DataLoader):
                 raise ValueError(
@@ -226,19 +226,16 @@ class StreamSource:
                     "cannot be shared: shard the loader itself, and wrap the result, as in tqdm(replica.shard(loader))"
                 )
 
-    def deal(self, number: int, count: int, generators: GeneratorStates) -> Iterator[tuple[bool, Any]]:
-        """All items, drawn with ``generators``, each with whether it belongs to worker ``number`` of ``count``."""
+    def read(self, generators: GeneratorStates) -> Iterator[Any]:
+        """All items, drawn with ``generators``."""
         with generators():
-            items = iter(self.items)
-        for k in range(sys.maxsize):
-            try:
-                with generators():
-                    item = next(items) if self.accumulate is None else list(islice(items, self.accumulate))
-            except StopIteration:
+            items = islice(self.items, self.most)
+        while True:
+            with generators():
+                group = list(islice(items, self.accumulate or 1))
+            if not group:
                 return
-            if self.accumulate is not None and not item:
-                return
-            yield k % count == number, item
+            yield group if self.accumulate else group[0]
 
 
 def _chosen(data: Any) -> list[Any]:

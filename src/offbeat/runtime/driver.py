@@ -72,6 +72,7 @@ class Driver(ABC):
         self.drawn_order, self.may_get_more = "", False  # see `draw`
         self.rate: float | None = None  # the learning rate, if the script has set one; None: the method's own
         self.max_nonfinite = 0  # how many gradients in a row may be skipped because they are not finite
+        self.hands_in = False  # see `ServerMethod.hands_in`; the run of a task ends as its simulation does
         self.nonfinite = 0  # how many gradients in a row were not finite
         self.joins = 0  # how often the worker has joined, each time as a new incarnation
         self.failures = 0  # incarnations in a row that ended before a message was accepted

@@ -120,7 +120,7 @@ class HostLink:
         connect = partial(_connected, self.address, self.network.token, self.title, self.timeout)
         self.loans.append(lend(connect, self.incarnation, self.shared, ask.entries))
 
-    def start_heartbeats(self, welcome: f.Welcome) -> None:
+    def start_heartbeats(self, welcome: f.Welcome | f.EndReached) -> None:
         """Send heartbeats from now on. ``welcome`` says how often, and for how long the host may be silent."""
         self.beat, self.timeout = welcome.beat, welcome.timeout
         self.deadline = self.network.now() + self.beat

@@ -6,7 +6,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -14,7 +14,7 @@ from torch import Tensor
 
 from ..core.method import GradientServer, Message, Method, ServerMethod
 from ..core.problem import Shapes
-from ..core.protocol import Collect, Gradient, Loop, Node, Post, loop
+from ..core.protocol import Collect, Gradient, Loop, Node, Post, last_messages, loop
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import finite
 from ..kernels.vector import settle
@@ -35,7 +35,7 @@ class Exchange(Protocol):
     def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
         """Send a message, and the report on its gradients. Raises `LinkLost` if the connection is lost.
 
-        ``request`` is None for the last message of a worker that leaves, which does not wait for the reply.
+        ``request`` is None for the last messages of a worker that leaves, which does not wait for the reply.
         """
         ...
 
@@ -105,7 +105,10 @@ class StandaloneServer(Exchange):
         version = self.server.version
         self.server.set_rate(report.rates or None)
         try:
-            self.last_reply = self.server.visit(0, msg)[0]
+            if request is None:
+                self.server.hand_in(0, msg)
+            else:
+                self.last_reply = self.server.visit(0, msg)[0]
         except NotFinite:
             self.leases.fail(0, report.used)
             problem = "is finite, but the model would not be" if finite(msg) else "is not finite"
@@ -126,7 +129,8 @@ class StandaloneServer(Exchange):
         return self.server.x()
 
     def leave(self, done: bool, report: Progress) -> None:
-        pass
+        if self.method.hands_in and 0 in self.server.own:  # last messages are merged now
+            self.server.leave(0)
 
 
 class Worker(Driver):
@@ -273,9 +277,8 @@ class Worker(Driver):
         while True:
             try:
                 self._await_reply()
-                if done and not (self.free or self.nonfinite):  # an incomplete block of gradients, all finite
-                    report, self.report = self.report, Progress()
-                    self.exchange.push(self.method.push(self.node.state), report, None)
+                if done and not self.nonfinite:
+                    self._hand_in()
                 # unless it is done, other workers get the minibatches that it has begun
                 used = self.report.used + self.begun_leases if done else []
                 self.exchange.leave(done, Progress(used=used, failed=self.report.failed))
@@ -289,6 +292,19 @@ class Worker(Driver):
                 self.log.warning(f"{lost}, while this worker was leaving")
                 self.exchange.leave(False, Progress())
                 return
+
+    def _hand_in(self) -> None:
+        """Send the steps that the server does not have yet."""
+        method, node = self.method, self.node
+        messages: Iterable[Message]
+        if hands_in := self.hands_in and method.hands_in and node.step > self.terms.step:
+            messages = last_messages(method, node, self.free)
+        else:
+            messages = () if self.free else (method.push(node.state),)
+        for msg in messages:
+            report, self.report = self.report, Progress()
+            report.handed_in = hands_in
+            self.exchange.push(msg, report, None)
 
     def _sleep(self, seconds: float) -> None:
         self.exchange.sleep(seconds)

@@ -26,6 +26,7 @@ from ..core.protocol import (
     Recv,
     Reduce,
     Send,
+    last_messages,
     loop,
     neighbour,
     take_back,
@@ -47,6 +48,7 @@ class _ReplayedWorker:
         self.loop: Loop = loop(method, self.node)
         self.request: Any = next(self.loop)
         self.reply: Any = None  # to its last `Post`
+        self.last_messages = last_messages(method, self.node, free=False)  # the trace says how many it has sent
 
     def step(self, g: Tensor, event: Event) -> Message | None:
         """Use the gradient ``g`` [d]. Returns the message that the worker then sends to the server, or None.
@@ -125,6 +127,9 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
                     ) from None
             if watch:
                 watch(event)
+        elif isinstance(entry, Operations):  # a last message
+            deliver(server.elapse(entry.operations[0][1]))
+            deliver(server.hand_in(entry.worker, next(workers[entry.worker].last_messages)))
         elif isinstance(entry, Incident):
             replayed.note(entry)
             deliver(server.elapse(entry.seconds))

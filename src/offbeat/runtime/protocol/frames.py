@@ -17,7 +17,7 @@ These fields have the same meaning in all frames:
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Union
+from typing import Annotated, Any, Literal, Union
 
 import msgspec
 from msgspec import Meta
@@ -175,7 +175,7 @@ class Model(Frame, tag=8):
     - Worker to host: the first model of the run, as `Welcome.first` requests.
     - Worker to server: weights that a script has loaded before its first step. Answer: `Reply`.
     - Peer to coordinator: its present model, as `Proceed.send_model` requests, and before it leaves.
-    - Server to worker: the answer to `AskModel`.
+    - Host to worker: the answer to `AskModel`.
     - Coordinator to peer: the model to begin with.
     """
 
@@ -184,7 +184,8 @@ class Model(Frame, tag=8):
 
 
 class AskModel(Frame, tag=9):
-    """Worker to server: requests the model that would be shipped now. Answer: `Model`."""
+    """Worker to server, or to any host after `AwaitEnd`: requests the model that would be shipped now.
+    Answer: `Model`."""
 
 
 class Progress(Frame, tag=10):
@@ -210,6 +211,8 @@ class Progress(Frame, tag=10):
     """Processor times of the worker's process and machine; None: not measured."""
     operations: list[list[Any]] = []
     """What a peer has done and received, in order, for a replay: see `simulator.replay`."""
+    handed_in: bool = False
+    """Whether the `Push` that follows is one of the `core.protocol.last_messages`."""
 
 
 class Push(Frame, tag=11):
@@ -218,8 +221,8 @@ class Push(Frame, tag=11):
 
     step: Count
     """The worker's gradients before those in the message, in all its incarnations."""
-    gradients: Annotated[int, Meta(ge=1, le=1_000_000)]
-    """The number of gradients in the message."""
+    gradients: Annotated[int, Meta(ge=0, le=1_000_000)]
+    """The number of gradients in the message; 0 only for the further fragments of a worker that leaves."""
     leases: LeaseRequest | None = LeaseRequest()
     """The request for the next minibatches; None: the worker leaves. Then the message may have fewer gradients."""
     fragment: Count = 0
@@ -532,6 +535,26 @@ class Sums(Frame, tag=48):
     over all servers, with which the message is then served. Answer, of the server: `Reply`."""
 
     values: list[float]
+
+
+# the end of a run
+
+
+class AwaitEnd(Frame, tag=49):
+    """Worker to host, on a separate connection, which keeps the host from ending the run: waits for a stage of the end.
+    The worker may then send `AskModel`, and `AskLeases` for notes. Answer: `EndReached`."""
+
+    worker: Count
+    stage: Literal["now", "trained", "saved"]
+    """``now``: at once; ``trained``: no worker trains any longer; ``saved``: worker 0 has also closed this connection."""
+
+
+class EndReached(Frame, tag=50):
+    """Host to worker: the answer to `AwaitEnd`."""
+
+    beat: Annotated[float, Meta(gt=0)]
+    """As in `Welcome`, for this connection; likewise ``timeout``."""
+    timeout: Annotated[float, Meta(gt=0)]
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

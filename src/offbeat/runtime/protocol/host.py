@@ -40,6 +40,7 @@ from .events import (
     Transmit,
 )
 from .form import Form
+from .leases import LeaseRequest
 from .model_state import ModelState
 from .needs import Needs
 from .parcel import Payload
@@ -162,9 +163,14 @@ class HostMachine(StateTransfers, ABC):
 
     @property
     def over(self) -> bool:
-        """Whether the run is over: no worker is joined, and all minibatches are done or all training loops have ended.
+        """Whether the run is over: it is `_complete`, and no worker needs its result any longer."""
+        return self._complete and not self._enders()
 
-        A `trained` run is over after `RunConfig.linger` seconds without a worker: the others may have crashed.
+    @property
+    def _complete(self) -> bool:
+        """Whether no worker is joined, and all minibatches are done or all training loops have ended.
+
+        A `trained` run is complete after `RunConfig.linger` seconds without a worker: the others may have crashed.
         """
         if self.sessions or not self.running:
             return False
@@ -207,6 +213,7 @@ class HostMachine(StateTransfers, ABC):
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()
         self._after_event()
+        self._answer_enders()
         effects, self._effects = self._effects, []  # they may refer to whole models
         return effects
 
@@ -215,7 +222,7 @@ class HostMachine(StateTransfers, ABC):
         session = self.links.get(link)
         if session is None:
             return
-        begins_anew = session.buffers is not None and isinstance(frame, f.Hello | f.OfferState)
+        begins_anew = session.buffers is not None and isinstance(frame, f.Hello | f.OfferState | f.AwaitEnd)
         session.require(type(frame) in DUE[session.state] and not begins_anew, f"sends {type(frame).__name__}")
         expected = 0
         if isinstance(frame, f.StateTensor):
@@ -295,6 +302,14 @@ class HostMachine(StateTransfers, ABC):
                 self._on_progress(session, frame)
             case f.AskBuffers():
                 self._on_ask_buffers(session, frame)
+            case f.AwaitEnd(worker, stage):
+                session.require(self.running, "waits for the end of a run that has not begun")
+                session.state, session.ender, session.stage = State.ENDING, worker, stage
+            case f.AskModel():
+                self._send(session, f.Model(), self.model_form.pack(self.x()))
+            case f.AskLeases(request) if session.state == State.ENDING:
+                session.require(request.note is not None, "requests minibatches")
+                self._send(session, f.LeaseAnswer(self.leases.handle(-1, LeaseRequest(note=request.note))))
             case _:
                 self._on_worker_frame(session, frame, payload)
 
@@ -409,6 +424,36 @@ class HostMachine(StateTransfers, ABC):
         if not self.resumed or session.moments or (self.gradients and self.leases.settled):
             self.finished.add(session.worker)
 
+    def _enders(self) -> list[Session]:
+        """The separate connections of workers that have sent `AwaitEnd`."""
+        return [session for session in self.links.values() if session.state == State.ENDING]
+
+    def _answer_enders(self) -> None:
+        """Answer each `AwaitEnd` whose stage is reached. Workers that are not there are awaited for one time-out."""
+        enders = self._enders()
+        for session in enders:
+            if session.stage != "now":
+                is_saving = session.stage == "saved" and any(o.ender == 0 and o is not session for o in enders)
+                if not session.stage or self.sessions or is_saving:
+                    continue
+                if absent := self._absent(session.stage):
+                    if self.idle() < self.config.timeout:
+                        continue
+                    self._warn(
+                        f"{session.name} goes on without workers {', '.join(map(str, absent))}, which have not come "
+                        f"within {self.config.timeout:g} s: it saves nothing of what they may still do"
+                    )
+            session.stage = ""
+            self._send(session, f.EndReached(self.config.beat, self.config.timeout))
+
+    def _absent(self, stage: str) -> list[int]:
+        """The launched workers that have not ended their loops, and for which a ``stage`` of the end waits."""
+        if stage == "saved":
+            return [] if 0 in self.finished else [0]
+        if self.leases.settled or self.leases.stopped or self._complete:
+            return []
+        return sorted(set(range(self.config.workers)) - self.finished)
+
     def _end_session(self, session: Session, orderly: bool) -> None:
         """End a session and close its connection, unless that has happened already.
 
@@ -434,7 +479,7 @@ class HostMachine(StateTransfers, ABC):
             f"worker {session.worker} {'has left' if orderly else 'is lost'}",
             INFO if orderly else WARNING,
         )
-        if orderly and session.worker in self.finished and not self.over:
+        if orderly and session.worker in self.finished and not self._complete:
             self._effects.append(Save())  # a resumed host must not wait for this worker
 
     def _dismiss(self, session: Session, reason: str, code: str) -> None:

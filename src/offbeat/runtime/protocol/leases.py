@@ -14,6 +14,9 @@ A worker that requests minibatches of a pass receives the first of these that ex
 3. One minibatch of a later pass, if the worker's loop has had none. So the body of a loop also runs for a worker that
    joins late, and still each minibatch is used once.
 
+A *stream* has no indices, so nothing of it is leased. It has a *lane* for each worker: lane i of n has the items i,
+i + n, ... The host only records how far each lane is used, so that a restarted worker goes on there.
+
 Memory: a few numbers for each unfinished pass, one for each pass that is over before an earlier one, and all leases.
 """
 
@@ -24,6 +27,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from .fields import Count
 from .passes import Pass
 
 Key = tuple[int, int]
@@ -34,6 +38,8 @@ MAX_GRANT = 10_000
 """The most minibatches in one answer."""
 KEPT = 100
 """An unfinished pass stays open for workers that join late until the run is this many passes ahead."""
+MAX_NOTES, MAX_NOTE = 64, 1 << 18
+"""How many notes a run keeps, and the most characters in the name and text of one."""
 
 
 class Opening(NamedTuple):
@@ -43,6 +49,9 @@ class Opening(NamedTuple):
     number: int
     length: int | None  # minibatches; None: unknown until the end
     order: str  # the kind of data, and a digest of the beginning of its order
+    limit: Count | None = None  # minibatches after which the training ends, if that is within this pass
+    first: Count = 0  # minibatches of earlier passes
+    lanes: Count = 0  # of a stream; 0: its minibatches are leased
 
     @property
     def key(self) -> Key:
@@ -94,6 +103,9 @@ class LeaseRequest(NamedTuple):
     """How many epochs its script trains for; 0: unknown."""
     finished: Sequence[Opening] = ()
     """Passes that it has completed. A host that has resumed from a snapshot may not know this."""
+    note: tuple[str, str | None] | None = None
+    """The name of a note that it requests, instead of minibatches, and a new text for it or None. Notes are what
+    restarted workers must know about the training, such as its best checkpoint. Snapshots have them."""
 
 
 class Grant(NamedTuple):
@@ -114,6 +126,14 @@ class Grant(NamedTuple):
     """Whether all minibatches of the run are used or leased, if the epoch was requested."""
     warning: str = ""
     """A warning for the worker's log, or empty."""
+    first: int = 0
+    """Of a pass without a length that the worker has opened: the `Opening.first` of the first worker that did so."""
+    streamed: Sequence[tuple[int, int, int]] = ()
+    """Of a stream that it has opened: lanes, each as i, n, and the index of the item after the last one used."""
+    is_past: bool = False
+    """Of a stream that it has opened: whether it was at a later pass before it was restarted."""
+    note: str = ""
+    """The text of the note that was requested; empty if there is none."""
 
 
 class Numbered(NamedTuple):
@@ -147,6 +167,7 @@ class Leases:
         self.current: dict[int, Opening] = {}  # the pass from which each worker takes minibatches
         self.reached: dict[int, dict[int, int]] = {}  # by worker and series: the last pass that it has opened
         self.starved: set[int] = set()  # workers that got nothing for their present loop
+        self.notes: dict[str, str] = {}  # see `LeaseRequest.note`
 
     # workers
 
@@ -171,6 +192,9 @@ class Leases:
         ``ValueError`` if other workers have the pass with another length or order."""
         warning = self._register(opening)
         self.current[worker] = opening
+        if opening.lanes and (stream := self.passes.get(opening.key)) is not None:
+            stream.lanes = opening.lanes
+            stream.advance_lane(worker, 0)
         reached = self.reached.setdefault(worker, {})
         reached[opening.series] = max(opening.number, reached.get(opening.series, opening.number))
         return warning
@@ -178,12 +202,13 @@ class Leases:
     def _register(self, opening: Opening) -> str:
         """Add a pass unless it is known or over, or nothing is left to lease. Returns and raises as `open`."""
         key = series, number = opening.key
+        warning = ""
         if number < 0 or (opening.length or 0) < 0:
             raise ValueError(f"shard: a pass {str(opening)[:100]} is invalid: number and length must be at least 0")
         if not self.is_over(key) and (key in self.passes or self.left > 0):
             pass_ = self.passes.get(key)
             if pass_ is None:
-                self.passes[key] = Pass(opening.length, opening.order)
+                self.passes[key] = pass_ = Pass(opening.length, opening.order, first=opening.first)
                 if opening.length is not None and series >= 0:
                     self.lengths[series] = opening.length
                 if self.numbered is not None and series in (COUNTED, 0):
@@ -191,17 +216,19 @@ class Leases:
                     self._close(key)
                 self._close_old(series, number)
             elif (pass_.length, pass_.order) != (opening.length, opening.order):
-                if pass_.length != opening.length or len(self.held) > 1:
+                if pass_.length != opening.length or (len(self.held) > 1 and not pass_.is_restored):
                     raise ValueError(_mismatch(opening, pass_))
-                pass_.order = opening.order  # a refusal would end the run of this lone worker, which has restarted
-                return (
+                # a refusal would end the run, in which no other worker has the earlier order
+                pass_.order, pass_.streamed = opening.order, {}
+                warning = (
                     f"shard: pass {number} has other examples or another order than before this worker restarted, so "
                     "some are used twice and others never: set a seed before the DataLoader is created, and give "
                     "random_split a generator"
                 )
-            elif self.passes[key].over:  # an empty one
-                self._close(key)
-        return ""
+            else:
+                self._close(key)  # an empty one
+            pass_.limit, pass_.is_restored = math.inf if opening.limit is None else opening.limit, False
+        return warning
 
     def end(self, key: Key, length: int) -> None:
         """Shorten a pass to ``length`` minibatches, because a worker has reached its end."""
@@ -253,8 +280,11 @@ class Leases:
         active = (w for w in self.held if w != worker and w not in self.starved)
         return Grant([], wait=any(self.reached[w].get(series, -1) >= number for w in active))
 
-    def use(self, worker: int, leases: Iterable[Lease]) -> None:
-        """Mark minibatches as used by a worker."""
+    def use(self, worker: int, leases: Sequence[Lease]) -> None:
+        """Mark minibatches, or items of a stream, as used by a worker."""
+        for lease in leases:
+            if (stream := self.passes.get(lease.key)) is not None and stream.lanes:
+                stream.advance_lane(worker, lease.minibatch + 1)
         for _, _, key in self._end_leases(worker, leases):
             self.used += 1
             self._close(key)
@@ -292,8 +322,10 @@ class Leases:
         series, number = key
         return number < self.first.get(series, 0) or number in self.over.get(series, ())
 
-    def epoch(self) -> int:
-        """The epoch that the run is in."""
+    def epoch(self, worker: int = 0) -> int:
+        """The epoch that the run is in. If the epochs are streams, it is the one that the lane of ``worker`` is in."""
+        if streams := {number: pass_ for (series, number), pass_ in self.passes.items() if not series and pass_.lanes}:
+            return max((number for number, pass_ in streams.items() if pass_.has_lane_of(worker)), default=min(streams))
         unfinished = {number for series, number in self.passes if series >= 0}
         over = {max([first - 1, *self.over.get(series, ())]) for series, first in self.first.items() if series >= 0}
         last = max(unfinished | over, default=-1)
@@ -317,7 +349,7 @@ class Leases:
     @property
     def settled(self) -> bool:
         """Whether no minibatch of the passes that were opened is left, and none is leased."""
-        return not self.leased and all(pass_.over for pass_ in self.passes.values())
+        return not self.leased and all(pass_.settled for pass_ in self.passes.values())
 
     @property
     def expected(self) -> int | None:
@@ -347,13 +379,34 @@ class Leases:
         if current is not None and request.skip > 0:
             self.skip(current.key, request.skip)
         self.stopped |= request.stop
+        if request.note is not None:
+            return self._note(*request.note)
         if request.epoch:
             if request.epochs > 0:  # the most count: a script that resumes from its own checkpoint reports fewer
                 self.epochs = max(request.epochs, self.epochs or 0)
-            return Grant(epoch=self.epoch(), stopped=self.stopped, complete=self.left <= 0)
+            return Grant(epoch=self.epoch(worker), stopped=self.stopped, complete=self.left <= 0)
         grant = self.take(worker, min(max(request.minibatches, 0), MAX_GRANT), request.served, request.this_pass_only)
         same = current is None or grant.order == current.order
+        if request.open is not None and request.open.length is None:
+            grant = self._with_place(grant, worker, request.open)
         return grant._replace(order="" if same else grant.order, warning=warning)
+
+    def _with_place(self, grant: Grant, worker: int, opening: Opening) -> Grant:
+        """``grant``, with what a worker cannot know by itself about a pass without a length."""
+        pass_, later = self.passes.get(opening.key), self.passes.get((opening.series, opening.number + 1))
+        if pass_ is None:
+            return grant._replace(first=opening.first)
+        streamed = tuple((*lane, items) for lane, items in pass_.streamed.items())
+        return grant._replace(first=pass_.first, streamed=streamed, is_past=bool(later and later.has_lane_of(worker)))
+
+    def _note(self, name: str, text: str | None) -> Grant:
+        """Answer `LeaseRequest.note`."""
+        if text is not None:
+            if len(name) + len(text) > MAX_NOTE or len(self.notes.keys() | {name}) > MAX_NOTES:
+                most = f"a run keeps {MAX_NOTES} notes of {MAX_NOTE:,} characters"
+                return Grant(warning=f"the note {name[:100]!r} is not kept for restarted workers: {most}")
+            self.notes[name] = text
+        return Grant(note=self.notes.get(name, ""))
 
     def state(self) -> dict[str, Any]:
         """The state for a snapshot. Minibatches that workers hold count as returned."""
@@ -369,6 +422,8 @@ class Leases:
                 "again": pass_.retries + [i for *k, i in held if tuple(k) == key and i in pass_.failed],
                 "failed": sorted(pass_.failed),
                 "drained": pass_.drained,
+                "first": pass_.first,
+                "streamed": [[*lane, items] for lane, items in pass_.streamed.items()],
             }
             for key, pass_ in self.passes.items()
         ]
@@ -380,6 +435,7 @@ class Leases:
             "skipped": self.skipped,
             "stopped": self.stopped,
             "numbered": self.numbered and tuple(self.numbered),
+            "notes": dict(self.notes),
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -387,12 +443,16 @@ class Leases:
         self.used, self.first = state["done"], dict(state["first"])
         self.skipped, self.stopped = state.get("skipped", 0), state.get("stopped", False)
         self.numbered = Numbered(*state["numbered"]) if state.get("numbered") else None
+        self.notes = dict(state.get("notes", {}))
         self.over = {series: set(numbers) for series, numbers in state["over"].items()}
         for saved in state["passes"]:
             pass_ = self.passes[saved["key"][0], saved["key"][1]] = Pass(saved["length"], saved["order"])
             pass_.end, pass_.next = math.inf if saved["end"] is None else saved["end"], saved["next"]
             pass_.returned, pass_.retries = sorted(saved["returned"]), list(saved["again"])
             pass_.failed, pass_.drained = set(saved["failed"]), saved["drained"]
+            pass_.streamed = {(lane, lanes): items for lane, lanes, items in saved.get("streamed", ())}
+            pass_.lanes = max((lanes for _, lanes in pass_.streamed), default=0)
+            pass_.first, pass_.is_restored = saved.get("first", 0), True
 
     def _draw(self, worker: int, key: Key, count: int) -> list[Lease]:
         """Lease up to ``count`` minibatches of an unfinished pass, except those reserved for other workers."""

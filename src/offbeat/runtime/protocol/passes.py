@@ -22,6 +22,11 @@ class Pass:
     served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
     leased: int = 0  # its leases that workers hold
     drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
+    limit: float = math.inf  # as in `Opening`. It is not saved, because a resumed run may train for longer.
+    first: int = 0  # as in `Opening`
+    lanes: int = 0  # as in `Opening`
+    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `Grant.streamed`
+    is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
 
     def __post_init__(self) -> None:
         if self.length is not None:
@@ -29,13 +34,27 @@ class Pass:
 
     @property
     def new(self) -> float:
-        """How many minibatches were never leased."""
-        return self.end - self.next
+        """How many minibatches before the `limit` were never leased."""
+        return max(0, min(self.end, self.limit) - self.next)
+
+    @property
+    def settled(self) -> bool:
+        """Whether no minibatch before the `limit` is left, and none is leased."""
+        return not (self.new or self.returned or self.retries or self.leased)
 
     @property
     def over(self) -> bool:
         """Whether no minibatch is left, and none is leased."""
-        return not (self.new or self.returned or self.retries or self.leased)
+        return self.settled and self.next >= self.end
+
+    def advance_lane(self, worker: int, items: int) -> None:
+        """Record that a worker needs none of the first ``items`` of this stream any longer."""
+        lane = worker % self.lanes, self.lanes
+        self.streamed[lane] = max(items, self.streamed.get(lane, 0))
+
+    def has_lane_of(self, worker: int) -> bool:
+        """Whether a worker has begun this stream."""
+        return any(lane == worker % lanes for lane, lanes in self.streamed)
 
     def draw(self, worker: int, count: int, reserved: int) -> Iterator[int]:
         """Yield up to ``count`` minibatches. The worker's first one may be reserved for another worker. After it, the

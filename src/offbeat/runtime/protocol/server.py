@@ -29,6 +29,7 @@ from ...core.server import Handler, NotFinite, ParameterServer
 from ...core.tree import finite, leaves, rebuild, require_tensors
 from ...kernels.vector import Vector, in_blocks, is_large, sample, vectors
 from ...kernels.visits import transaction
+from ...trace import Operations
 from . import frames as f
 from .admission import Refusal
 from .events import INFO, Link, ShareMemory, Store
@@ -196,8 +197,6 @@ class ServerMachine(HostMachine):
                 self._serve(session, visit, [t.new_tensor(total) for t, total in zip(visit.sums, values, strict=True)])
             case f.AskLeases(request):
                 self._send(session, f.LeaseAnswer(self._grant_leases(session, request)))
-            case f.AskModel():
-                self._send(session, f.Model(), self.model_form.pack(self.x()))
             case f.Model():
                 self._on_loaded_weights(session, self.model_form.unpack(payload, self._vector_device))
             case f.Leaving(done):
@@ -236,8 +235,10 @@ class ServerMachine(HostMachine):
         assert server is not None
         step, length = self.steps.get(worker, 0), session.length
         fewest = 1 if push.leases is None else length or 1  # the last message of a worker that leaves may be shorter
-        valid = length is None or fewest <= push.gradients <= length + server.method.overtime
-        if push.step != step or not valid:
+        most = math.inf if length is None else length + server.method.overtime
+        report.handed_in &= push.leases is None and server.method.hands_in
+        is_further_fragment = report.handed_in and not push.gradients
+        if not (is_further_fragment or (push.step == step and fewest <= push.gradients <= most)):
             raise f.Corrupt(
                 f"worker {worker} sends {push.gradients} gradients from its step {push.step} on; expected: "
                 f"{length or 'some'} from step {step} on"
@@ -295,7 +296,7 @@ class ServerMachine(HostMachine):
         gap, extra = self._measure(session, message)
         self._send_replies(server.elapse(self.seconds))
         try:
-            replies = server.visit(worker, message, *totals)
+            replies = (server.hand_in if push.leases is None else server.visit)(worker, message, *totals)
         except NotFinite as error:
             self._record_failures(session, report.used)
             raise NotFiniteRefusal(self._record_divergence(session, push.step, str(error), report.used)) from None
@@ -303,11 +304,14 @@ class ServerMachine(HostMachine):
         session.lag, session.gap, session.stamp = lag, gap, push.stamp
         first = next(iter(leaves(message)), None)
         first = sample(first, 64) if isinstance(first, Vector) else first
-        report.sent = [0] * (push.gradients - 1) + [size]
-        self._record_gradients(session, push.step, push.gradients, report, extra, first)
-        if push.leases is None:  # the worker leaves, and expects no reply
-            replies.pop(worker, None)
+        if push.gradients:
+            report.sent = [0] * (push.gradients - (not report.handed_in)) + [size]  # else a replay would `push` there
+            self._record_gradients(session, push.step, push.gradients, report, extra, first)
         else:
+            self._record_leases(session, report)
+        if report.handed_in:
+            self._trace(Operations(worker, session.incarnation, [["handed in", self.seconds]]))
+        if push.leases is not None:
             session.grant, session.state = self._grant_leases(session, push.leases), State.WAITING
         self._send_replies(replies)
         if server.method.plain:  # until it is computed, a reply refers to several vectors of the state

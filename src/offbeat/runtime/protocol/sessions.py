@@ -24,6 +24,7 @@ class State(Enum):
     QUEUED = "waits until the first worker has sent the model"
     JOINING = "sends what its Welcome requests"
     LENDING = "sends frozen parameters for another worker"
+    ENDING = "waits for the other workers, or saves the result"
     # workers of a server
     COMPUTING = "computes"
     HELD = "has not asked for the sums of its message"
@@ -43,11 +44,12 @@ Kinds = frozenset[type[f.Frame]]
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
 JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor}
 DUE: dict[State, Kinds] = {
-    State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor},
+    State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd},
     State.STAYING: ANYTIME,
     State.QUEUED: ANYTIME,
     State.JOINING: ANYTIME | {f.StateTensor, f.StateTaken, f.Model},
     State.LENDING: ANYTIME | {f.StateTensor},
+    State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskLeases},
     State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskLeases, f.Model},
     State.HELD: ANYTIME | {f.AskSums},
     State.SUMMING: ANYTIME | {f.Sums},
@@ -95,6 +97,8 @@ class Session:
     untaken: int = 0  # parts that were sent, and not answered by `StateTaken`
     failed_loans: int = 0  # how often it has not sent what an `AskState` requests
     lender: int = -1  # the worker whose separate connection this is, after `OfferState`
+    ender: int = -1  # likewise after `AwaitEnd`
+    stage: str = ""  # `AwaitEnd.stage`, until it is answered
     buffers: tuple[f.AskBuffers, dict[int, Tensor]] | None = None  # its request, and the buffers that have arrived
     lag: int = 0  # at its last gradient, see `trace.Event`; likewise `gap`
     gap: float = math.nan
@@ -113,7 +117,7 @@ class Session:
 
     @property
     def name(self) -> str:
-        worker = max(self.worker, self.lender)
+        worker = max(self.worker, self.lender, self.ender)
         return f"worker {worker}" if worker >= 0 else str(getattr(self.link, "name", "a process"))
 
     def require(self, valid: bool, action: str) -> None:

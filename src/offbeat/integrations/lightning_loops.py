@@ -1,0 +1,396 @@
+"""Lets the loops of a Lightning Trainer take the steps that the run deals to this worker.
+
+The Trainer keeps its loops and its loader. Two classes come before those of the loops, and answer the questions that
+depend on the other workers: which minibatch is next, whether it ends a step or an epoch, and when to validate and end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from ..replica.passes import Plan
+from ..replica.replica import Replica
+from ..replica.result import Result
+from ..replica.schedulers import RunScheduler, StepsDue, advance
+from .lightning_callbacks import dump_states, load_states
+from .trainers import Steps, extend
+
+NOTE = "callbacks"
+
+
+def attach(trainer: Any) -> None:
+    """Extend the loops of ``trainer``. They work as always unless its strategy has a `Fit` that trains."""
+    extend(trainer.fit_loop, _FitLoop)
+    extend(trainer.fit_loop.epoch_loop, _EpochLoop)
+
+
+class Place(NamedTuple):
+    """How far the run is, in steps. Checkpoints have it."""
+
+    epoch: int
+    first: int  # steps before that epoch
+    done: int  # steps of it
+
+    def in_epoch(self, epoch: int, length: int) -> Place:
+        """The place at which a worker begins ``epoch``, if those in between have ``length`` steps."""
+        if epoch <= self.epoch:
+            return self
+        return Place(epoch, self.first + (self.done or length) + (epoch - self.epoch - 1) * length, 0)
+
+
+class Fit:
+    """One worker's part in a call of ``Trainer.fit``."""
+
+    def __init__(self, trainer: Any, replica: Replica) -> None:
+        self.trainer, self.replica = trainer, replica
+        self.place = Place(0, 0, 0)
+        self.is_over = False
+        """Whether the run has taken its ``max_steps``, or was stopped."""
+        self._result: Result | None = None
+        self._schedulers: list[tuple[Any, Callable[[bool], int]]] = []
+        self._noted = ""  # the states of the callbacks, as the run has them
+        self._ending = contextlib.ExitStack()
+        self._optimizers = trainer.strategy.optimizers
+        self._validation = trainer.limit_val_batches, trainer.num_sanity_val_steps
+        if len(self._optimizers) == 1:
+            trainer.strategy.optimizers = [replica]
+        if not replica.main:
+            trainer.limit_val_batches, trainer.num_sanity_val_steps = min(1, trainer.limit_val_batches), 0
+            for callback in trainer.early_stopping_callbacks:
+                callback.strict = False  # a worker that comes too late for a step has no metrics
+
+    @property
+    def is_training(self) -> bool:
+        return self._result is None
+
+    @property
+    def epoch_length(self) -> int:
+        """The steps of an epoch; 0 if that is unknown."""
+        minibatches = self.trainer.num_training_batches
+        return math.ceil(minibatches / self.trainer.accumulate_grad_batches) if minibatches < math.inf else 0
+
+    @property
+    def epochs(self) -> float:
+        """The epochs with steps. ``StochasticWeightAveraging`` adds one, in which each worker only collects statistics."""
+        trainer = self.trainer
+        added = any(getattr(callback, "_model_contains_batch_norm", False) for callback in trainer.callbacks)
+        return math.inf if trainer.max_epochs < 0 else float(trainer.max_epochs - added)
+
+    def follow(self, config: Any) -> None:
+        """Let the scheduler of ``config`` count the steps or epochs of the run."""
+        trainer, passes, scheduler = self.trainer, self.replica.passes, config.scheduler
+        is_automatic = trainer.lightning_module.automatic_optimization
+        by_hand = StepsDue(scheduler, passes, f"scheduler {len(self._schedulers)} of the module")
+
+        def due(is_after_step: bool = True) -> int:
+            if is_automatic:
+                count = passes.position - 1 if config.interval == "step" else trainer.current_epoch
+                return int((count + is_after_step) // config.frequency)
+            # only the module's calls show whether it counts steps
+            if by_hand.unit or by_hand.per_step or (is_after_step and passes.running and not trainer.is_last_batch):
+                return by_hand() if is_after_step else 0
+            return int(trainer.current_epoch + is_after_step)
+
+        config.scheduler = RunScheduler(scheduler, due)
+        self._schedulers.append((config, due))
+
+    def advance_schedulers(self) -> None:
+        """Before a step, advance the schedulers by the steps and epochs that other workers have completed."""
+        for config, due in self._schedulers:
+            if any(config is other for other in self.trainer.lr_scheduler_configs):  # a callback may replace it
+                advance(config.scheduler, due(False))
+
+    def restore_callbacks(self) -> None:
+        """Let a restarted worker 0 know its best checkpoints, and its patience."""
+        if self.replica.main and not self.replica.passes.alone:
+            load_states(self.trainer, self.replica.passes.note(NOTE))
+
+    def note_callbacks(self) -> None:
+        """Keep the states of worker 0's callbacks in the run, if they have changed."""
+        passes = self.replica.passes
+        if self.replica.main and self.is_training and not passes.alone:
+            noted, self._noted = self._noted, dump_states(self.trainer)
+            if noted != self._noted:
+                passes.note(NOTE, self._noted)
+
+    def finish(self) -> Result:
+        """Wait for the other workers, and put the result of the run into the model, unless that is done."""
+        if self._result is None:
+            self._result = self._ending.enter_context(self.replica.finishing())
+            self.trainer.strategy.optimizers = self._optimizers
+        return self._result
+
+    def close(self, done: bool) -> None:
+        """Leave the run, unless the worker has, and let it end."""
+        with self._ending:
+            self.replica.leave(done)
+        self.trainer.limit_val_batches, self.trainer.num_sanity_val_steps = self._validation
+
+
+class _Unread:
+    """Stands in for the training loader while the Trainer measures it, and would begin to read it."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+
+class _FitLoop:
+    """Comes before the class of the loop over the epochs."""
+
+    trainer: Any
+    epoch_loop: Any
+    epoch_progress: Any
+    _combined_loader: Any
+    _is_setting_up = False
+    _loaded: dict[str, int] | None = None  # the fields of the `Place` in a checkpoint
+
+    def stand_in(self, loader: Any) -> Any:
+        """What the Trainer is to set up in the place of ``loader``."""
+        return _Unread(loader) if self._is_setting_up else loader
+
+    def setup_data(self) -> None:
+        this: Any = super()
+        self._is_setting_up = True
+        try:
+            this.setup_data()
+        finally:
+            self._is_setting_up = False
+        if (combined := self._combined_loader) is not None:
+            combined.flattened = [one.loader if isinstance(one, _Unread) else one for one in combined.flattened]
+
+    def on_save_checkpoint(self) -> dict[str, Any]:
+        fit = self.trainer.strategy.fit
+        place = self._loaded if fit is None else fit.place._asdict()
+        return {} if place is None else {"offbeat": place}  # not the loader's own state: a copy of it is read
+
+    def on_load_checkpoint(self, state: dict[str, Any]) -> None:
+        earlier: Any = next(iter(state.get("combined_loader", ())), {})  # where earlier releases have the place
+        self._loaded = state.get("offbeat", earlier if earlier.keys() == {"epoch", "done"} else None)
+
+    def reset(self) -> None:
+        """Begin where the checkpoint is, or where the run is if that is further."""
+        this: Any = super()
+        this.reset()
+        trainer, fit, loaded, self._loaded = self.trainer, self.trainer.strategy.fit, self._loaded, None
+        if fit is None:
+            return
+        if len(self._combined_loader.flattened) > 1:
+            raise ValueError(
+                f"train_dataloader has {len(self._combined_loader.flattened)} loaders, whose minibatches would go to "
+                "different workers: combine the data sets (torch.utils.data.StackDataset) in one loader"
+            )
+        if loaded is not None:
+            fit.place = Place(**{"first": loaded["epoch"] * fit.epoch_length} | loaded)
+        else:
+            batches = self.epoch_loop.batch_progress
+            is_within = self.epoch_progress.current.started > self.epoch_progress.current.processed
+            done = batches.current.ready // trainer.accumulate_grad_batches if is_within else 0
+            fit.place = Place(self.epoch_progress.current.processed, trainer.global_step - done, done)
+        fit.restore_callbacks()
+        self.epoch_loop.count_earlier_steps(fit.replica.worker.terms.step)
+        self._follow_run(fit)
+
+    def _follow_run(self, fit: Fit) -> None:
+        """Skip the epochs that the other workers have completed, but not the last one, which validates and saves."""
+        this: Any = super()
+        trainer, current, length = self.trainer, self.epoch_progress.current, fit.epoch_length
+        last = fit.epochs - 1
+        if length and trainer.max_steps >= 0:
+            last = min(last, fit.place.epoch + (trainer.max_steps - fit.place.first - 1) // length)
+        fit.is_over = fit.replica.passes.stopped()
+        epoch = int(min(fit.replica.passes.run_epoch(max(trainer.max_epochs, 0)), last))
+        if epoch > current.processed:
+            fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
+            current.ready = current.started = current.processed = current.completed = epoch
+            this.on_iteration_done()  # it no longer resumes within an epoch
+            self.epoch_loop.on_iteration_done()
+
+    @property
+    def done(self) -> bool:
+        this: Any = super()
+        fit = self.trainer.strategy.fit
+        return bool(this.done or (fit is not None and fit.is_over))
+
+    def on_advance_end(self) -> None:
+        this: Any = super()
+        this.on_advance_end()
+        if (fit := self.trainer.strategy.fit) is not None and fit.is_training:
+            fit.note_callbacks()
+            self._follow_run(fit)
+
+    def on_run_end(self) -> None:
+        this: Any = super()
+        trainer, fit = self.trainer, self.trainer.strategy.fit
+        if fit is None:
+            this.on_run_end()
+            return
+        if fit.is_training and fit.replica.main and trainer.should_stop:
+            fit.replica.stop()
+        result = fit.finish()
+        for callback in trainer.checkpoint_callbacks if fit.replica.workers > 1 else ():
+            # it counts this worker's steps, and would miss the run's last one
+            if getattr(callback, "_every_n_train_steps", 0) and not callback._should_skip_saving_checkpoint(trainer):
+                callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
+                callback._save_last_checkpoint(trainer, metrics)
+        this.on_run_end()
+        states = result.share(NOTE, dump_states(trainer))
+        if not fit.replica.main:
+            load_states(trainer, states)
+
+
+class _Epoch:
+    """This worker's minibatches of the Trainer's current epoch, as its ``fetcher`` reads them."""
+
+    def __init__(self, fit: Fit, fetcher: Any) -> None:
+        trainer = fit.trainer
+        self.fit, self.fetcher, self.accumulate = fit, fetcher, trainer.accumulate_grad_batches
+        self.length = trainer.num_training_batches
+        fit.place = place = fit.place.in_epoch(trainer.current_epoch, fit.epoch_length)
+        (loader,) = trainer.fit_loop._combined_loader.flattened
+        stop, most = trainer.max_steps, self.length
+        self.plan = Plan(
+            place.first, place.first + place.done, None if stop < 0 else stop, None if most == math.inf else most
+        )
+        self.plan = self.plan._replace(set_epoch=lambda epoch: _set_epoch(loader, epoch))
+        self.steps = Steps(fit.replica, loader, trainer.current_epoch, self.accumulate, self.plan)
+        self.ends_step: bool | None = None
+        """Whether the present minibatch is the last one of its step; None before the first one."""
+        self.is_ended = False
+        self.reached = self.checked = place.done * self.accumulate
+        """The run's minibatches of this epoch: up to the present one, and up to the last check for a validation."""
+        self._minibatches = self._read()
+
+    def __iter__(self) -> Iterator[tuple[Any, int, int]]:
+        return self._minibatches
+
+    def _read(self) -> Iterator[tuple[Any, int, int]]:
+        fit, steps = self.fit, self.steps
+        for step in steps:
+            fit.advance_schedulers()
+            fit.place = Place(steps.epoch, steps.first, max(steps.done, fit.place.done))
+            for k, minibatch in enumerate(step, 1):
+                self.ends_step = k == len(step)
+                self.fetcher.done = self.ends_step and not steps.has_more() and not steps.is_cut()
+                reached = min((steps.done - 1) * self.accumulate + k, self.length)
+                is_end = reached == self.length or (self.ends_step and steps.first + steps.done == self.plan.stop)
+                if steps.exhausted or not is_end:  # else minibatches follow that another worker has left
+                    self.reached = max(self.reached, reached)
+                yield minibatch, self.fetcher.fetched, 0
+
+    def end(self) -> None:
+        """Count the last steps of the others, after those of this worker. At the end of the run, wait for them."""
+        fit, steps, self.is_ended = self.fit, self.steps, True
+        is_stopped = fit.replica.passes.stopped()
+        if not is_stopped:
+            fit.place = Place(steps.epoch, steps.first, steps.end - steps.first)
+        if fit.place.done > steps.done:
+            self.reached = max(self.reached, min(fit.place.done * self.accumulate, self.length))
+        fit.is_over = is_stopped or steps.end in (steps.first, self.plan.stop)
+        if fit.is_over or steps.epoch + 1 >= fit.epochs:
+            steps.close()
+            fit.finish()
+            for callback in fit.trainer.checkpoint_callbacks if fit.replica.workers > 1 else ():
+                callback._last_global_step_saved = -1  # the model has changed without a step of this worker
+        else:
+            next(steps, None)  # the pass ends, and the model gets the shipped parameters
+
+
+class _EpochLoop:
+    """Comes before the class of the loop over the minibatches of an epoch."""
+
+    trainer: Any
+    batch_progress: Any
+    automatic_optimization: Any
+    manual_optimization: Any
+    _batches_that_stepped: int
+    _epoch: _Epoch | None = None
+
+    def count_earlier_steps(self, steps: int) -> None:
+        """Let ``global_step`` go on from the ``steps`` that this worker has taken before a restart."""
+        if steps > self._batches_that_stepped:
+            self._batches_that_stepped = steps
+            automatic = self.automatic_optimization.optim_progress.optimizer.step.total
+            manual = self.manual_optimization.optim_step_progress.total
+            automatic.ready = automatic.completed = steps
+            manual.ready = manual.completed = steps * len(self.trainer.optimizers)
+
+    def run(self, data_fetcher: Any) -> None:
+        this: Any = super()
+        fit = self.trainer.strategy.fit
+        if fit is None or not fit.is_training:
+            is_first = self.trainer.current_epoch == 0 or self.trainer.fit_loop.restarting
+            this.run(iter(data_fetcher) if is_first else data_fetcher)  # else it would go on reading an `_Unread`
+            return
+        fetcher = type(data_fetcher)()
+        fetcher.prefetch_batches = 0  # `_Epoch` knows the last minibatch without loading another one
+        self._epoch = epoch = _Epoch(fit, fetcher)
+        try:
+            fetcher.setup(epoch)
+            this.run(iter(fetcher))
+            if epoch.steps.exhausted and not epoch.is_ended:  # the others have taken the last steps
+                epoch.ends_step, self.batch_progress.is_last_batch = True, not epoch.steps.is_cut()
+                epoch.end()
+                self.on_advance_end(fetcher)
+        finally:
+            self._epoch = None
+            epoch.steps.close()
+
+    def _accumulated_batches_reached(self) -> bool:
+        this: Any = super()
+        epoch = self._epoch
+        return bool(
+            this._accumulated_batches_reached() if epoch is None or epoch.ends_step is None else epoch.ends_step
+        )
+
+    def _num_ready_batches_reached(self) -> bool:
+        this: Any = super()
+        is_dealt = self._epoch is not None and self._epoch.ends_step is not None
+        return bool(self.batch_progress.is_last_batch if is_dealt else this._num_ready_batches_reached())
+
+    def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
+        """The Trainer calls this first after a step, before callbacks that may save."""
+        this: Any = super()
+        this.update_lr_schedulers(interval, update_plateau_schedulers)
+        if (epoch := self._epoch) is not None and epoch.steps.exhausted and not epoch.is_ended:
+            epoch.end()
+
+    def _should_check_val_fx(self, data_fetcher: Any) -> bool:
+        """Whether the run has passed a multiple of ``val_check_interval`` since the last check."""
+        this: Any = super()
+        trainer, epoch, interval = self.trainer, self._epoch, self.trainer.val_check_batch
+        if epoch is None or epoch.ends_step is None or interval in (None, math.inf) or trainer.should_stop:
+            return bool(this._should_check_val_fx(data_fetcher))
+        before = 0
+        if trainer.check_val_every_n_epoch is None:  # the interval runs across epochs
+            steps = epoch.steps
+            before = steps.epoch * epoch.length if epoch.length < math.inf else steps.first * epoch.accumulate
+        is_due = (before + epoch.reached) // interval > (before + epoch.checked) // interval
+        return bool(is_due and this._should_check_val_epoch())
+
+    def on_advance_end(self, data_fetcher: Any) -> None:
+        this: Any = super()
+        if (epoch := self._epoch) is None:
+            this.on_advance_end(data_fetcher)
+            return
+        fit = epoch.fit
+        validates = fit.replica.main and self._should_check_val_fx(data_fetcher)
+        with fit.replica.shipped() if validates else contextlib.nullcontext():
+            this.on_advance_end(data_fetcher)
+        epoch.checked = epoch.reached
+        fit.note_callbacks()
+
+
+def _set_epoch(loader: Any, epoch: int) -> None:
+    """Pass the epoch to the samplers of a loader, as the Trainer does."""
+    for owner in loader, getattr(loader, "batch_sampler", None):
+        if callable(set_epoch := getattr(getattr(owner, "sampler", None), "set_epoch", None)):
+            set_epoch(epoch)

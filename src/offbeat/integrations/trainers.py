@@ -1,0 +1,96 @@
+"""What the integrations of all Trainers share: how their worker joins, and its steps of an epoch."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from typing import Any, TypeVar, cast
+
+from torch import nn
+from torch.optim import Optimizer
+
+from ..replica.optimizer import OptionalOptimizer
+from ..replica.passes import Plan
+from ..replica.replica import Replica
+from ..replica.shard import Shard
+
+T = TypeVar("T")
+
+
+def extend(instance: T, mixin: type) -> T:
+    """Put the class ``mixin`` before that of ``instance``, unless it is there, as ``fully_shard`` does with a module."""
+    kind = type(instance)
+    if not issubclass(kind, mixin):
+        instance.__class__ = type(kind.__name__, (mixin, kind), {"__module__": kind.__module__})
+    return instance
+
+
+def join(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any]) -> Replica:
+    """The replica that takes the place of a Trainer's optimizer. ``options`` are arguments of `Replica`.
+
+    Parameters that only the optimizers have, such as those of a loss, are trained with the model's. The run then
+    names them ``outside.0``, ``outside.1``, ..., and those of the model ``model.NAME``.
+    """
+    stepped = dict.fromkeys(p for one in optimizers for group in one.param_groups for p in group["params"])
+    inside = set(model.parameters())
+    outside = [p for p in stepped if p.requires_grad and p not in inside]
+    if loose := [tuple(p.shape) for p in outside if not isinstance(p, nn.Parameter)]:
+        raise ValueError(f"the optimizer has tensors of the shapes {loose} beside the model: make each an nn.Parameter")
+    whole = {"model": model, "outside": nn.ParameterList(outside)} if outside else model
+    replica = Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers))
+    replica._step_supports_amp_scaling = False  # so that the Trainer unscales, clips and skips as for its own optimizer
+    replica._keeps_gradients = True
+    if left_out := [name for name, p in model.named_parameters() if p.requires_grad and p not in stepped]:
+        replica.passes.warn_once(
+            "left out",
+            f"{replica.worker.terms.method.name} also trains {len(left_out)} parameters that are in no optimizer, such "
+            f"as {left_out[0]}: to keep them as they are, call their requires_grad_(False)",
+        )
+    return replica
+
+
+class Steps:
+    """This worker's steps of one epoch, each as a list of minibatches."""
+
+    def __init__(self, replica: Replica, loader: Any, epoch: int, accumulate: int, plan: Plan) -> None:
+        self.epoch, self._shard = epoch, Shard[list[Any]](replica, loader, epoch, accumulate, plan=plan)
+        self._steps = cast(Generator[list[Any]], iter(self._shard))
+        self.exhausted = False
+        """Whether it is known that no step is left for this worker."""
+
+    def __iter__(self) -> Steps:
+        return self
+
+    def __next__(self) -> list[Any]:
+        step = next(self._steps, None)
+        if step is None:
+            self.exhausted = True
+            raise StopIteration
+        return step
+
+    def has_more(self) -> bool:
+        """Whether another step follows the present one."""
+        self.exhausted = self.exhausted or not self._shard.current_pass.has_more()
+        return not self.exhausted
+
+    def is_cut(self) -> bool:
+        """Whether the training ends before the epoch does. It may be called once, when the steps are `exhausted`."""
+        return self._shard.current_pass.is_cut()
+
+    @property
+    def first(self) -> int:
+        """The run's steps before this epoch."""
+        return self._shard.current_pass.first
+
+    @property
+    def done(self) -> int:
+        """The run's steps of this epoch, up to the last one that this worker has begun."""
+        return self._shard.current_pass.done
+
+    @property
+    def end(self) -> int:
+        """The run's steps at the end of this epoch, once the steps are `exhausted`."""
+        return self._shard.current_pass.end
+
+    def close(self) -> None:
+        """End the pass. Other workers get the minibatches that this one has not used."""
+        self._steps.close()

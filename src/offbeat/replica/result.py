@@ -1,0 +1,82 @@
+"""Brings the result of the run into the model of a worker whose loop has ended: `Replica.finish`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+import torch
+from torch import Tensor
+
+from ..core.method import ServerMethod
+from ..kernels.home import Home
+from ..log import WORKER
+from ..runtime.ending import Ending
+from ..runtime.errors import LinkLost
+from ..runtime.layout import module_hello
+from ..runtime.own_model import OwnModel
+from ..runtime.rendezvous import Rendezvous
+from .model_sync import ModelSync
+
+
+class Result:
+    """The end of one worker. If the host is lost now, that is logged, and the worker goes on with what it has."""
+
+    def __init__(self, sync: ModelSync, model: torch.nn.Module, rendezvous: Rendezvous) -> None:
+        self.sync, self.model, self.rendezvous = sync, model, rendezvous
+        self.worker = sync.worker.terms.worker
+        self.ending: Ending | None = None
+
+    def fetch(self, leave: Callable[[], None]) -> None:
+        """Call ``leave``, wait until no worker trains, and write the result into the model. Call `close` afterwards."""
+        if not self.rendezvous.servers:
+            leave()
+            self._write(self.sync.worker.master())
+            return
+        lacking = "its model lacks the last steps of the run, which model.pt has"
+        with self._connection(lacking):
+            self.ending = Ending(self.rendezvous, self.worker)
+        if self.sync.worker.terms.workers > 1:
+            WORKER.info(f"worker {self.worker} has ended its loop, and waits for the last steps of the others")
+        leave()
+        with self._connection(lacking):
+            if self.ending is not None:
+                model, method = OwnModel(self.sync.flat.source), self.sync.worker.terms.method
+                fragments = None
+                if isinstance(method, ServerMethod) and len(self.rendezvous.servers) > 1:
+                    fragments = method.divide(model.size, dict(module_hello(self.model)["layout"]))
+                self._write(self.ending.result(model, fragments))
+
+    def share(self, name: str, text: str) -> str:
+        """The ``text`` of worker 0, which becomes the note ``name``. Others wait until worker 0 has called `close`."""
+        with self._connection("it does not know what worker 0 has saved"):
+            if self.ending is not None and self.worker:
+                self.ending.wait("saved")
+                return self.ending.note(name)
+            if self.ending is not None:
+                self.ending.note(name, text)
+        return "" if self.worker else text
+
+    def close(self) -> None:
+        """Let the run end."""
+        ending, self.ending = self.ending, None
+        if ending is not None:
+            ending.close()
+
+    def _write(self, x: Tensor) -> None:
+        flat = self.sync.flat
+        if torch.equal(x, flat.read()):
+            return
+        if isinstance(flat.source, Home) and self.rendezvous.servers:
+            flat.source.abandon()  # else the worker's state, which is of no use now, would be copied out of the model
+        flat.write(x)
+        for statistics in self.sync.buffers.statistics:
+            statistics.recompute(lambda count: count)
+
+    @contextlib.contextmanager
+    def _connection(self, consequence: str) -> Iterator[None]:
+        try:
+            yield
+        except LinkLost as lost:
+            WORKER.warning(f"worker {self.worker}: {lost}; {consequence}")
+            self.close()
