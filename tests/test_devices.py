@@ -450,3 +450,22 @@ def test_a_simulation_on_the_device_equals_one_on_the_cpu(cls: type[ob.Method]) 
     )
     assert on_device.x.device == DEVICE
     assert same(on_device.x.cpu(), on_cpu.x)
+
+
+@pytest.mark.skipif(bool(DEVICE_NAME), reason="only the fake device can be without float64")
+@pytest.mark.parametrize(
+    "method",
+    [ob.DanaZero(), ob.DiLoCo(period=2), ob.SGP(), ob.EASGD(), ob.DecoupledDiLoCo(period=2, fragments=2)],
+    ids=lambda m: m.name,
+)
+def test_a_replica_needs_no_float64_on_its_device(method: ob.Method, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Apple's MPS has none."""
+    dtypes, on_device = set(), fake_device._on_device
+    monkeypatch.setattr(fake_device, "_on_device", lambda t: dtypes.add(t.dtype) or on_device(t))
+    model = torch.nn.Linear(4, 2).to(DEVICE)
+    with ob.Replica(model, method) as replica:
+        for _ in range(5):
+            model(torch.ones(3, 4).to(DEVICE)).sum().backward()
+            replica.step()
+    assert torch.float32 in dtypes
+    assert torch.float64 not in dtypes

@@ -131,6 +131,19 @@ def test_the_run_of_a_script_goes_on_as_it_did_in_its_release(stored: Stored, pr
     assert (joined(now) - joined(then)).norm() < stored.tolerance * (joined(then) - joined(before)).norm()
 
 
+@pytest.mark.matrix(shown="test_formats.py::test_resume_refuses_a_snapshot_of_another_version")
+def test_a_run_that_cannot_be_resumed_keeps_its_results_and_gets_no_advice_to_resume(processes: Processes) -> None:
+    stored = OF_SCRIPTS[0]
+    run = copy_of(stored, processes.folder)
+    for path in run.glob("snapshots/*.snapshot"):
+        path.write_bytes(b"offbeat snapshot 9" + path.read_bytes()[18:])
+    process = processes.offbeat(*stored.words("--resume", *stored.then))
+    assert processes.wait(process) == 3
+    assert "install a newer offbeat" in processes.output(process)
+    assert "--resume" not in processes.output(process)
+    assert (run / "summary.json").read_bytes() == (stored.folder / "summary.json").read_bytes()
+
+
 @pytest.mark.parametrize("stored", quick(OF_TASKS), ids=str)
 def test_the_run_of_a_task_is_resumed_and_replayed(stored: Stored, processes: Processes) -> None:
     """The replay is of a trace that the release has begun and today's code has continued. Peers resume from a model

@@ -825,7 +825,7 @@ def test_a_translator_learns_and_reports_its_loss_and_bleu(small_data):
 
 
 @allow_unofficial_data
-def test_the_error_without_sacrebleu_names_the_extra_to_install(small_data, monkeypatch):
+def test_the_error_without_sacrebleu_names_the_package_to_install(small_data, monkeypatch):
     task = Multi30k(batch=3, min_count=1, longest=6, eval_sentences=2, **NET)
     monkeypatch.setitem(sys.modules, "sacrebleu.metrics.bleu", None)
     x = task.x0()

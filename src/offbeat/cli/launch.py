@@ -230,6 +230,8 @@ class LaunchCommand(Command):
         if not done:
             err.print("offbeat: no gradient was computed, so there is no model: see the logs")
             return status or FAILED
+        if done == before and end.ending is Ending.FAILED and not end.whole:
+            return FAILED  # the results stay as they were, and another resume would fail in the same way
         if done == before and end.ending is Ending.OVER:
             err.print(f"offbeat: no gradient was added: the run was complete already, with {done:,}")
         if end.whole and hosts > 1:
@@ -243,7 +245,7 @@ class LaunchCommand(Command):
             out.print(table([self.method or "launch", f"workers: {self.workers}"], figures))
         if end.whole:
             _show_model(folder)
-        elif done > before or end.ending is not Ending.FAILED:  # else the same resume would fail in the same way
+        else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
         if end.failed and end.ending is Ending.OVER:
             err.print(
