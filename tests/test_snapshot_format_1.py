@@ -48,9 +48,8 @@ def test_a_host_has_the_stored_model_and_changes_no_snapshot(name: str, tmp_path
 
 
 def test_the_first_worker_tells_the_layout_that_a_task_has_not_stored(tmp_path: Path) -> None:
-    run = ServerThread(
-        RunConfig(gradients=30), Path(shutil.copytree(STORED / "task-dana-zero", tmp_path / "run")), True
-    )
+    folder = Path(shutil.copytree(STORED / "task-dana-zero", tmp_path / "run"))
+    run = ServerThread(RunConfig(gradients=30), folder, resume=True, restarted=True)
     assert run.machine.snapshot()["layout"] is None
     connect_worker(run.rendezvous(0), ob.tasks.Quadratic()).leave(done=False)
     assert [name for name, _ in run.machine.snapshot()["layout"]] == ["x"]
