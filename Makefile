@@ -26,7 +26,7 @@ test: install
 
 # And every method over every transport, each port under each method, the trainers of other libraries, and both Trainers
 # at the lowest versions that the extras allow.
-OLDEST := transformers==5.19.0 accelerate==1.3.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0
+OLDEST := transformers==5.19.0 accelerate==1.10.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0
 test-all: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[trainers]'
 	$(BIN)/python -m pytest $(PARALLEL)

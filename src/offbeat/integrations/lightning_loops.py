@@ -386,7 +386,9 @@ class _EpochLoop:
         with fit.replica.shipped() if validates else contextlib.nullcontext():
             this.on_advance_end(data_fetcher)
         epoch.checked = epoch.reached
-        fit.note_callbacks()
+        saved = [getattr(callback, "_last_global_step_saved", -1) for callback in self.trainer.checkpoint_callbacks]
+        if validates or self.trainer.global_step in saved:
+            fit.note_callbacks()
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:
