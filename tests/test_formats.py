@@ -62,7 +62,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "run"
 
 
-@pytest.mark.parametrize("number", [0, 2, 10])
+@pytest.mark.parametrize("number", [0, 3, 10])
 def test_a_trace_of_another_version_is_refused(run: Path, number: int, capsys: pytest.CaptureFixture[str]) -> None:
     path = run / "trace.jsonl"
     header, *rest = path.read_text().splitlines()
@@ -118,7 +118,7 @@ def test_resume_refuses_a_snapshot_of_another_version(tmp_path: Path) -> None:
 
 
 FIELDS = {
-    "offbeat trace 1": {
+    "offbeat trace 2": {
         "Event": "seconds worker step lag gap normalised_gap loss compute waited sent transit",
         "incident": "seconds worker what lost undone",
         "evaluation": "seconds gradients figures",

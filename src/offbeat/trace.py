@@ -290,7 +290,8 @@ class Trace(Sequence[Event]):
         if first:
             versions = line.get("versions")
             writer = str(versions.get("offbeat", "")) if isinstance(versions, dict) else ""
-            if not formats.check(line.pop("format", None), formats.TRACE, "it", writer):
+            format = line.pop("format", None)
+            if format != formats.TRACE_1 and not formats.check(format, formats.TRACE, "it", writer):
                 raise ValueError(f"the header does not name the format {formats.TRACE!r}")
             self.header = _renamed(line)
         elif "incident" in line:
