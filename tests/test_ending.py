@@ -27,7 +27,8 @@ METHODS = {
     "server": m.ASGD(lr=0.25),
     "blocks at a server": m.AsyncLocalSGD(RULE, period=32),
     "streaming": m.StreamingDiLoCo(RULE, period=32, fragments=4),
-    "decoupled": m.DecoupledDiLoCo(RULE, period=36, fragments=12, overlap=0),
+    "decoupled": m.DecoupledDiLoCo(RULE, period=36, fragments=12),
+    "decoupled, waiting": m.DecoupledDiLoCo(RULE, period=36, fragments=12, overlap=0),
     "decoupled, whole": m.DecoupledDiLoCo(RULE, period=64, fragments=1, alpha=0.5),
     "rounded": m.Rounded(m.StreamingDiLoCo(RULE, period=32, fragments=4)),
 }

@@ -15,6 +15,10 @@ import pytest
 import offbeat as ob
 from offbeat import cli
 from offbeat.core.old_names import CLASSES, MEMBERS, MODULES, present_flags
+from offbeat.names import read
+from offbeat.runtime.protocol.admission import Admission, Refusal
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.frames import Hello
 
 OWNERS = {
     base.__name__: base
@@ -109,3 +113,16 @@ def test_a_command_takes_its_old_flags(tmp_path: Path, monkeypatch: pytest.Monke
     with pytest.warns(DeprecationWarning, match="--lanes is deprecated: use --batched"):
         assert cli.main(["simulate", "--workers", "2", "--gradients", "4", "--lanes", "2", "--out", str(tmp_path)]) == 0
     assert ob.Trace.read(tmp_path / "trace.jsonl").header["batched"] == 2
+
+
+@pytest.mark.parametrize("named_by", ["the launcher", "the script"])
+def test_a_stored_run_resumes_with_the_default_that_it_had(named_by):
+    earlier, present = ob.methods.DecoupledDiLoCo(alpha=0.0), ob.methods.DecoupledDiLoCo()
+    stored = Admission(RunConfig(earlier), read, ob.ServerMethod)
+    hello = Hello("process", 24, 0, None, False, (0, 1), method=repr(present))
+    with pytest.raises(Refusal, match="name it in one place only"):
+        stored.agree(hello)
+    resumed = Admission(RunConfig(present if named_by == "the launcher" else None), read, ob.ServerMethod)
+    assert resumed.resume(stored.content() | {"seed": 0}, "the snapshot") == earlier
+    assert "keeps the defaults with which it has begun" in resumed.agree(hello)
+    assert resumed.method == earlier

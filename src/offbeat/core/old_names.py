@@ -88,6 +88,15 @@ CLASSES = {
 FLAGS = {"--lanes": "--batched", "--abreast": "--threaded"}
 VALUES = {("--transport", "gloo"): "tcp", ("--batched", "None"): "1", ("--threaded", "None"): "1"}
 """Values of flags."""
+DEFAULTS = {"alpha=None": "alpha=0.0"}
+"""Defaults as the ``repr`` of a method has them, and those that stored runs may have instead."""
+
+
+def with_earlier_defaults(text: str) -> str:
+    """The ``repr`` that a method had in earlier releases, if the same program has made it."""
+    for present, earlier in DEFAULTS.items():
+        text = text.replace(present, earlier)
+    return text
 
 
 def warn(old: str, new: str) -> None:

@@ -75,12 +75,13 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     each time that the others' moves are merged. A slow learner therefore sends its move since it last received the
     fragment. Learners count their own steps and drift apart, so many moves arrive after their merge. The paper drops
     such a move. Here the server repeats its last outer step with it, for which it keeps the state before that step.
+    The paper also drops what the steps of an ``overlap`` do to their fragment, as ``alpha`` = 0 does. By default they stay.
     If a reply is overdue, its learner trains on and postpones its next exchange, so a slow link lengthens the period.
     If all learners wait, at different fragments, those with the most moves are merged without their quorum.
     Embeddings are merged like all other tensors. A tensor that spans two fragments or servers is merged as two.
     Weight decay is part of the inner rule. Evaluation uses the server's point. A newcomer gets the whole model from the
     server. A learner whose script has ended sends all fragments; if it leaves otherwise, its steps since its last
-    exchanges are lost. As in the paper, ``alpha`` = 0 drops what the steps of an ``overlap`` do to that fragment.
+    exchanges are lost.
     """
 
     _: KW_ONLY
@@ -92,8 +93,9 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     """Steps that a learner takes during an exchange (tau), at least 0 (it waits), at most until its next exchange."""
     overtime: int = 8  # type: ignore[misc]
     """The most steps that a learner adds to an ``overlap`` above 0 while the reply has not arrived, at least 0."""
-    alpha: float = 0.0
-    """Share of its own parameters that a learner keeps when a fragment arrives, in [0, 1]."""
+    alpha: float | None = None
+    """Share of its own parameters that a learner keeps when a fragment arrives, in [0, 1]; None: it adds what it has
+    moved during the exchange. The paper's is 0."""
     merge: Merge = Radial()
     """How the learners' moves are merged into one."""
     quorum: int = 1

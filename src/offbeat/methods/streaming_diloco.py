@@ -20,6 +20,7 @@ from ..core.fragments import Contiguous, Fragmentation
 from ..core.merge import Merge, Offers
 from ..core.schedule import Rate, require_rate
 from ..core.shares import KeepsShare, StopsWaiting
+from ..core.tree import unused
 from ..core.values import require, require_count, require_kind
 
 
@@ -49,6 +50,7 @@ class Learner(NamedTuple):
     rule: Any  # the inner rule's own state
     turn: Tensor  # the fragment that it sends next (p); P more for a last message, 0-dim
     tokens: Tensor  # tokens since it joined; 0 if they are not counted, 0-dim
+    sent: Tensor  # if ``alpha`` is None, the fragment whose reply is due, as it was sent, and padding [d / P]
 
 
 class Fragment(NamedTuple):
@@ -113,8 +115,9 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
     """Outer learning rate, above 0, or a schedule over the merges of a fragment; the paper's is 0.4."""
     outer_momentum: float = 0.6
     """Outer Nesterov momentum, in [0, 1); the paper's is 0.9."""
-    alpha: float = 0.5
-    """Share of its own parameters that a learner keeps when a fragment arrives, in [0, 1]."""
+    alpha: float | None = 0.5
+    """Share of its own parameters that a learner keeps when a fragment arrives, in [0, 1]; None: it adds what it has
+    moved during the exchange."""
     merge: Merge = WeightedMean()
     """How the learners' moves are merged into one."""
 
@@ -130,7 +133,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         require_count(self, "overlap", 0)
         require_rate(self, "outer_lr")
         require(self, "outer_momentum", 0 <= self.outer_momentum < 1, "must be in [0, 1)")
-        require(self, "alpha", 0 <= self.alpha <= 1, "must be in [0, 1]")
+        require(self, "alpha", self.alpha is None or 0 <= self.alpha <= 1, "must be in [0, 1], or None")
 
     @property
     def shared(self) -> bool:
@@ -147,7 +150,9 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
 
     def init(self, start: Reply) -> Learner:
         x, step, turn = start
-        return Learner(self._kept(x), x, self.rule.init(x)._replace(step=step), turn, count(x))
+        longest = max(self.divide(len(x)).sizes) if self.alpha is None else 0
+        sent = x.new_zeros(()).expand(longest)
+        return Learner(self._kept(x), x, self.rule.init(x)._replace(step=step), turn, count(x), sent)
 
     def params(self, w: Learner) -> Tensor:
         return w.x
@@ -172,15 +177,19 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
 
     def pull(self, w: Learner, reply: Reply | None) -> Learner:
         k, w = int(w.turn) % self.fragments, w._replace(turn=(w.turn + 1) % self.fragments)
-        if reply is not None:
-            return self.arrived(w, reply)
+        x = self.divide(len(w.x)).cut(w.x, k)
+        if self.alpha is None:
+            w = w._replace(sent=torch.cat([x, unused(w.sent)[len(x) :]]))
         # if the learner leaves before the reply, its last message must not repeat this move
-        return self._started(w, k, self.divide(len(w.x)).cut(w.x, k))
+        return self._started(w, k, x) if reply is None else self.arrived(w, reply)
 
     def arrived(self, w: Learner, reply: Reply) -> Learner:
         k, x, fragments = int(w.turn - 1) % self.fragments, reply[0], self.divide(len(w.x))
-        mixed = torch.lerp(x, fragments.cut(w.x, k), self.alpha) if self.alpha else x
-        return self._started(w, k, x)._replace(x=fragments.paste(w.x, k, mixed))
+        if self.alpha is None:
+            mixed = x + (fragments.cut(w.x, k) - w.sent[: len(x)])
+        else:
+            mixed = torch.lerp(x, fragments.cut(w.x, k), self.alpha) if self.alpha else x
+        return self._started(w, k, x)._replace(x=fragments.paste(w.x, k, mixed), sent=unused(w.sent))
 
     def _started(self, w: Learner, k: int, x: Tensor) -> Learner:
         """The learner, whose next move of fragment ``k`` counts from ``x`` [d / P]."""

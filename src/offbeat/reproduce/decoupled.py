@@ -50,9 +50,9 @@ def methods(rule: AdamW) -> dict[str, Method]:
         "synchronous": AllReduce(rule),
         "DiLoCo": DiLoCo(Local(rule), period=24),
         "streaming": StreamingDiLoCo(rule, period=24, fragments=12),
-        DECOUPLED: DecoupledDiLoCo(rule),
-        PLAIN_MEAN: DecoupledDiLoCo(rule, merge=WeightedMean()),
-        FOUR_BITS: Compressed(DecoupledDiLoCo(rule)),
+        DECOUPLED: DecoupledDiLoCo(rule, alpha=0.0),
+        PLAIN_MEAN: DecoupledDiLoCo(rule, alpha=0.0, merge=WeightedMean()),
+        FOUR_BITS: Compressed(DecoupledDiLoCo(rule, alpha=0.0)),
     }
 
 

@@ -46,7 +46,7 @@ class OuterRate(Study):
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
         steps = 600 if scale == "laptop" else 10_000
         methods = {
-            label(name, rate): DecoupledDiLoCo(inner(scale, steps), outer_lr=rate, merge=merge)
+            label(name, rate): DecoupledDiLoCo(inner(scale, steps), outer_lr=rate, alpha=0.0, merge=merge)
             for name, merge in MERGES.items()
             for rate in RATES
         }

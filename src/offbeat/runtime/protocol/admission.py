@@ -12,6 +12,7 @@ import torch
 
 from ...core.fragments import Contiguous, Fragments, tensors_of
 from ...core.method import Method, ServerMethod
+from ...core.old_names import with_earlier_defaults
 from .config import RunConfig
 from .description import ModelDescription
 from .frames import Hello
@@ -56,6 +57,7 @@ class Admission:
         """Reset to the launcher's settings. The next worker to join determines the rest."""
         self.method = self.config.method
         self.problem = ""
+        self.resumed = False
         self.default = False  # whether the run began with the default method of its script
         self.default_expected = False  # whether workers get a warning if they have another default
         self.layout: Layout = []
@@ -117,6 +119,8 @@ class Admission:
                 f"the script's default method is now {hello.default[:300]}, and has no effect: the resumed run continues "
                 f"with {self.method!r}"
             )
+        if hello.method not in ("", repr(self.method)):
+            return f"the resumed run keeps the defaults with which it has begun: {self.method!r}"
         return ""
 
     def model_fragments(self) -> Fragments:
@@ -135,7 +139,7 @@ class Admission:
     def _agree_on_method(self, hello: Hello) -> None:
         text = hello.method
         if self.method is not None:
-            if text and text != repr(self.method):
+            if text and repr(self.method) not in (text, with_earlier_defaults(text) if self.resumed else text):
                 raise Refusal(
                     f"the worker's method is {text[:300]}, the run's is {self.method!r}: name it in one place only"
                 )
@@ -200,7 +204,7 @@ class Admission:
         """Restore what the workers had in common from a snapshot's ``content``, and return the method. ``where`` names
         the snapshot in messages. Raises ``ValueError`` if it is of another run."""
         text = content["method"]
-        if self.method is not None and repr(self.method) != text:
+        if self.method is not None and text not in (repr(self.method), with_earlier_defaults(repr(self.method))):
             raise ValueError(f"{where} is of {text}, and the run of {self.method!r}: resume with the same method")
         if tuple(content["shard"]) != self.config.shard:
             raise ValueError(f"{where} is of shard {content['shard']}, not of {list(self.config.shard)}")
@@ -209,7 +213,7 @@ class Admission:
         method = self.parse(text)
         if not isinstance(method, self.kind):
             raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
-        self.method, self.problem, self.default = method, content["problem"], content["default"]
+        self.method, self.problem, self.default, self.resumed = method, content["problem"], content["default"], True
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]
         self.layout_open = content["layout"] is None
         self.parameters, self.whole = content["parameters"], content["whole"]
