@@ -111,6 +111,25 @@ def test_a_script_goes_on_from_its_own_epoch(passes: int, start: int, serve: Ser
     assert sorted(seen) == sorted(5 * passes * ALL)
 
 
+@pytest.mark.parametrize("start", [0, 3])
+def test_a_run_fails_if_its_scripts_end_before_the_pass_that_it_had_come_to(start: int, serve: Serve) -> None:
+    """No variable tells the epoch. A script that begins at 0 again comes to that pass."""
+    run = serve(run_config(workers=1))
+    (replica,) = make_replicas(run, 1)
+
+    def train(replica: ob.Replica, start: int) -> Iterator[list[int]]:
+        for _ in range(start, 5):
+            yield from train_on(replica, replica.shard(loader()))
+
+    flatten(islice(train(replica, 0), 3 * 12 + 4))
+    replica = restarted(run, replica)
+    flatten(train(replica, start))
+    replica.leave()
+    run.thread.join(60)
+    assert run.succeeded is (start == 0)
+    assert any("ended in pass 1, and it had come to pass 3" in line for line in run.log_lines) is (start == 3)
+
+
 @pytest.mark.parametrize("unit", ["step", "two minibatches", "pass", "no pass"])
 def test_the_first_step_has_the_rate_of_the_run(unit: str, serve: Serve) -> None:
     run = serve(run_config(workers=1))

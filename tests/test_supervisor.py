@@ -23,7 +23,7 @@ from offbeat.launcher.events import (
 )
 from offbeat.launcher.records import HEALTHY, PAUSE
 from offbeat.launcher.supervisor import SERVER_GRACE, SETTLING, START_TIMEOUT, Ending, Phase, Supervisor
-from offbeat.runtime.shutdown import GRACE
+from offbeat.runtime.shutdown import GRACE, INCOMPLETE
 
 KILLED = -signal.SIGKILL
 TYPO = ("Traceback (most recent call last):", '  File "train.py", line 3, in <module>', "TypeError: no such thing")
@@ -443,6 +443,15 @@ def test_a_server_that_fails_to_start_is_not_restarted() -> None:
     expect_end(run, Ending.FAILED)
     assert run.machine.why.startswith("server 0 did not start:")
     assert "in use by another" in run.machine.why
+    assert run.start_count("server 0") == 1
+
+
+def test_a_server_whose_scripts_have_ended_early_is_not_restarted() -> None:
+    run = FakeRun.with_joined_workers(workers=1)
+    run.exit("worker 0")
+    run.exit("server 0", INCOMPLETE)
+    expect_end(run, Ending.FAILED)
+    assert "because the scripts have ended early" in run.machine.why
     assert run.start_count("server 0") == 1
 
 

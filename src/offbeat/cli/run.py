@@ -106,7 +106,7 @@ class Serve(Command):
         from ..runtime.io.network import any_host
         from ..runtime.protocol.config import RunConfig
         from ..runtime.rendezvous import FILE, AddressFile, own_address
-        from ..runtime.shutdown import LEAVING, stop_status
+        from ..runtime.shutdown import INCOMPLETE, LEAVING, stop_status
 
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(1)
@@ -173,7 +173,8 @@ class Serve(Command):
         lock.close()
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
-        return _exit_if_busy(server, FAILED if not complete else 0 if is_over else stopped)
+        failed = INCOMPLETE if is_over and server.machine.miscounted else FAILED
+        return _exit_if_busy(server, failed if not complete else 0 if is_over else stopped)
 
 
 @dataclass(frozen=True)

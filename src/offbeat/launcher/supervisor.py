@@ -16,7 +16,7 @@ import math
 from collections.abc import Mapping
 from enum import Enum, auto
 
-from ..runtime.shutdown import GRACE
+from ..runtime.shutdown import GRACE, INCOMPLETE
 from .events import (
     Effect,
     Event,
@@ -294,6 +294,8 @@ class Supervisor:
 
     def _hopeless(self, p: ProcessRecord) -> str:
         """Count the end of a process. Returns why it is not to be restarted, or an empty text."""
+        if p.is_server and p.code == INCOMPLETE:
+            return "because the scripts have ended early"
         program = p.is_program_error
         if p.code > 0 and not p.stepped and (program or p.ended - p.started < QUICK):
             p.count_failure()

@@ -147,6 +147,9 @@ class Host(Actor):
             self.attention.wait(0.2 if not self.stop_requested else 0.02)
             self.attention.clear()
             if self.over():
+                if problem := self.machine.miscounted:
+                    self.log.error(problem)
+                    self.failure = problem
                 return
             if self.stop_requested:  # a worker that joined now would lose its connection at once
                 with self.network.locked():

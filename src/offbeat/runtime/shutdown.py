@@ -15,6 +15,8 @@ SIGNAL_SKEW = 2.0
 """Seconds by which a scheduler's signal may reach a worker later than its host."""
 LEAVING = 20.0
 """Seconds that workers have to finish a step and leave when their host is stopped."""
+INCOMPLETE = 4
+"""The exit status of a server whose scripts have ended before the run was complete. A restart would not cure that."""
 
 
 def grace() -> float:

@@ -40,7 +40,7 @@ from .events import (
     Transmit,
 )
 from .form import Form
-from .leases import LeaseRequest
+from .leases import COUNTED, LeaseRequest
 from .model_state import ModelState
 from .needs import Needs
 from .parcel import Payload
@@ -74,6 +74,7 @@ class HostMachine(StateTransfers, ABC):
         self.sessions: dict[int, Any] = {}  # workers that have joined
         self.joins: dict[int, int] = {}  # how many incarnations each worker has had, with the current one
         self.finished: set[int] = set()  # workers whose training loops have ended
+        self._last_passes: dict[int, int] = {}  # the last `COUNTED` pass of each of them, if it is known
         self.resumed = resumed
         self.incarnation = epoch  # the last number that was given
         self.other_method: Method | None = None  # the first worker's method, if it needs the other kind of host
@@ -423,6 +424,22 @@ class HostMachine(StateTransfers, ABC):
         """
         if not self.resumed or session.moments or (self.gradients and self.leases.settled):
             self.finished.add(session.worker)
+            if (number := self.leases.reached.get(session.worker, {}).get(COUNTED)) is not None:
+                self._last_passes[session.worker] = number
+
+    @property
+    def miscounted(self) -> str:
+        """A message if all scripts have ended before they came to a pass that the run had begun; else empty."""
+        leases, last = self.leases, self._last_passes
+        if not last or self.finished - last.keys() or leases.stopped or leases.left <= 0:
+            return ""
+        missed = [number for series, number in leases.passes if series == COUNTED and number > max(last.values())]
+        if not missed or len(self.finished) < self.config.workers:
+            return ""
+        return (
+            f"the run is not complete: its scripts have ended in pass {max(last.values())}, and it had come to pass "
+            f"{min(missed)}. A script that resumes at its own epoch must name it: replica.shard(loader, epoch=epoch)"
+        )
 
     def _enders(self) -> list[Session]:
         """The separate connections of workers that have sent `AwaitEnd`."""
