@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,11 @@ def dumps(value: Any, indent: int | None = None, compact: bool = False) -> str:
         return json.dumps(value, indent=indent, separators=separators, allow_nan=False)
     except ValueError:
         return json.dumps(_finite(value), indent=indent, separators=separators, allow_nan=False)
+
+
+def dumps_note(value: Any, default: Callable[[Any], Any]) -> str:
+    """``value`` as Python's own JSON, which keeps nan and the infinities. It is for notes that only workers read."""
+    return json.dumps(value, default=default)
 
 
 def number(read: float | None) -> float:

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import torch
 
 from ..core.method import Method
+from ..plain import dumps_note
 from ..replica.passes import Plan
 from ..replica.replica import Replica
 from ..replica.result import Result
@@ -265,7 +266,7 @@ class _Distributed:
         best = {
             name: getattr(self.state, name) for name in ("best_metric", "best_global_step", "best_model_checkpoint")
         }
-        if text := self._finish().share("best checkpoint", json.dumps(best, default=float)):
+        if text := self._finish().share("best checkpoint", dumps_note(best, float)):
             vars(self.state).update(json.loads(text))
         return this._finalize_training(*args)
 

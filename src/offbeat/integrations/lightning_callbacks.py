@@ -14,11 +14,13 @@ from typing import Any
 
 import torch
 
+from ..plain import dumps_note
+
 
 def dump_states(trainer: Any) -> str:
     """The states of the trainer's callbacks."""
     states = {callback.state_key: callback.state_dict() for callback in _callbacks(trainer)}
-    return json.dumps(states, default=lambda x: {"tensor": x.tolist()} if isinstance(x, torch.Tensor) else str(x))
+    return dumps_note(states, lambda x: {"tensor": x.tolist()} if isinstance(x, torch.Tensor) else str(x))
 
 
 def load_states(trainer: Any, text: str) -> None:

@@ -12,6 +12,8 @@ import json
 from collections.abc import Callable
 from numbers import Integral
 
+from ..plain import dumps
+
 NAMES = ("epoch", "current_epoch", "cur_epoch", "epoch_idx", "ep", "e")
 """The variables that are taken for a script's epoch."""
 NOTE = "epochs of the script"
@@ -56,6 +58,6 @@ class ScriptEpochs:
         elif epoch == self.first:
             self.stride = max(self.stride, counted - began + 1)
         self.origin = self.last[1] - epoch * self.stride
-        if (text := json.dumps([self.first, self.origin, self.stride])) != self.text:
+        if (text := dumps([self.first, self.origin, self.stride])) != self.text:
             self.text = note(NOTE, text)
         return counted
