@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
+from torch.autograd.graph import increment_version
 
 from ..tasks.flat import check, local
 
@@ -18,6 +19,9 @@ if os.name == "posix":
     _memcmp = ctypes.CDLL(None).memcmp
     _memcmp.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
     # memcmp takes a third of the time of torch.equal
+
+TINY = 1 << 18
+"""Bytes of a model up to which it is written without torch, whose calls would take longer than the copies."""
 
 
 class Parameters:
@@ -37,6 +41,7 @@ class Parameters:
         self._describe(module)
         self._bytes = [size * self.dtype.itemsize for size in self._sizes]
         self._mapped = os.name == "posix" and self.whole
+        self._tiny = self._mapped and sum(self._bytes) <= TINY
         self.read()
 
     def _describe(self, module: nn.Module) -> None:
@@ -65,9 +70,16 @@ class Parameters:
 
     def write(self, x: Tensor) -> None:
         """Write ``x`` [d] into the parameters."""
-        with torch.no_grad():
-            parts = self._local()
-            torch._foreach_copy_(parts, _unflatten_dense_tensors(x, parts))  # type: ignore[no-untyped-call]
+        if self._tiny and all(map(self._plain, self.tensors, self._bytes)) and self._like(x):
+            at = x.data_ptr()
+            for p, size in zip(self.tensors, self._bytes, strict=True):
+                ctypes.memmove(p.data_ptr(), at, size)
+                at += size
+            increment_version(self.tensors)  # autograd checks versions to detect changes in place
+        else:
+            with torch.no_grad():
+                parts = self._local()
+                torch._foreach_copy_(parts, _unflatten_dense_tensors(x, parts))  # type: ignore[no-untyped-call]
         self.held = x
 
     def parts(self, x: Tensor) -> list[Tensor]:
@@ -180,7 +192,7 @@ class Parameters:
 
     def _like(self, x: Tensor) -> bool:
         """Whether a vector has the memory layout of the parameters on the CPU."""
-        return x.is_cpu and x.is_contiguous() and x.dtype is self.dtype
+        return type(x) is Tensor and x.is_cpu and x.is_contiguous() and x.dtype is self.dtype
 
 
 def _flat(parts: list[Tensor]) -> Tensor:

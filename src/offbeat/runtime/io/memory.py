@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from ...kernels.blocks import copied
+from ...kernels.pages import SMALL
 from ..protocol.form import rounded_up
 from ..protocol.frames import Corrupt
 from ..protocol.parcel import view
@@ -119,7 +120,8 @@ class Memory:
             raise Corrupt(f"a payload of {length:,} bytes, which is too large for the shared memory")
         slot = self.into[self.received % len(self.into)]
         self.received += 1
-        return copied(slot.part(length)[0]), slot.checksum(length)
+        data = slot.part(length)[0]
+        return data.clone() if length <= SMALL else copied(data), slot.checksum(length)
 
     def acknowledge(self, taken: int) -> None:
         """Free the slots of payloads that the other end has taken: ``taken`` in all, modulo 2**32."""

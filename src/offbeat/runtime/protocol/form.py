@@ -19,6 +19,8 @@ from ...kernels.vector import Vector, dense
 from .frames import Corrupt
 from .parcel import Chunk, Parcel, Payload, aligned_bytes, max_whole
 
+_PADDING = [torch.zeros(size, dtype=torch.uint8, device=CPU) for size in range(8)]
+
 
 class Part(NamedTuple):
     """A tensor of a message."""
@@ -87,9 +89,13 @@ class Form:
                     offered, known = dict(enumerate(known[: len(list(part.chunk_sizes()))], len(chunks))), ()
                 chunks += Vector.of(Vector.of(t if part.is_vector else t.reshape(-1)).to(part.sent_as)).blocks
             return Parcel(chunks, self.bytes, offered, reusable)
-        first = tensors[0] if len(tensors) == 1 else None
-        if type(first) is Tensor and first.nbytes == self.bytes and first.is_cpu and not self.narrow:
-            return aligned_bytes(first if first.dim() == 1 else first.reshape(-1))
+        if not self.narrow and all(type(t) is Tensor and t.is_cpu and not t.requires_grad for t in tensors):
+            pieces = []  # this takes few operations, which count for a tiny model
+            for t in tensors:
+                pieces.append(aligned_bytes(t if t.dim() == 1 else t.reshape(-1)))
+                pieces += [_PADDING[-t.nbytes % 8]] if t.nbytes % 8 else []
+            if pieces:
+                return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
         out = torch.zeros(self.bytes, dtype=torch.uint8)
         for t, target in zip(tensors, self._views(out), strict=True):
             target.copy_(t.detach() if t.requires_grad else t)
