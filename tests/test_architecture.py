@@ -33,7 +33,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "log": (set(), set()),
     "watch": ({"exposure", "log", "plain", "tracking", "watch"}, set()),
     "integrations": (
-        {"core", "integrations", "ray", "replica", "runtime"},
+        {"core", "integrations", "plain", "ray", "replica", "runtime"},
         {"lightning", "ray", "torch", "transformers"},
     ),
     "ray": ({"core", "launcher", "log", "names", "replica", "runtime", "trace"}, {"ray", "torch"}),
@@ -59,7 +59,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
         {"msgspec", "torch"},
     ),
     "launcher": ({"launcher", "log", "plain", "runtime", "watch"}, {"fsspec"}),
-    "replica": ({"core", "kernels", "launcher", "log", "names", "replica", "runtime", "tasks"}, {"torch"}),
+    "replica": ({"core", "kernels", "launcher", "log", "names", "plain", "replica", "runtime", "tasks"}, {"torch"}),
     "experiment": (ALL_PARTS, ANY_PACKAGE),
     "reproduce": (ALL_PARTS, {"matplotlib", "torch"}),
     "figures": (ALL_PARTS, {"torch"}),
