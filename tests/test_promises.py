@@ -102,12 +102,23 @@ def test_all_that_the_manual_calls_public_exists() -> None:
         assert re.search(rf"(?m)^((class|def) {name}\b|{name}\b.* = |from .* import .*\b{name}\b)", source), name
 
 
+CORRECTED = {"decoupled-diloco 6.903": "decoupled-diloco 6.941"}
+"""Lines that a correction has changed; docs/compatibility.md names each. Here steps of an overlap were dropped."""
+
+
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parts[-3]}-{path.stem}")
 def test_a_program_prints_what_it_printed(program: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", DeprecationWarning)
         runpy.run_path(str(program), run_name="__main__")
     assert {warning.filename for warning in caught} == ({str(program)} if "d8dfdd4" in program.parts else set())
+    printed = program.with_suffix(".txt").read_text("utf-8").splitlines()
+    assert capsys.readouterr().out.splitlines() == [CORRECTED.get(line, line) for line in printed]
+
+
+def test_the_earlier_default_of_decoupled_diloco_gives_the_earlier_result(capsys: pytest.CaptureFixture[str]) -> None:
+    (program,) = (path for path in PROGRAMS if path.parts[-3::2] == ("754b600", "settings.py"))
+    exec(program.read_text("utf-8").replace("DecoupledDiLoCo(", "DecoupledDiLoCo(alpha=0.0, "), {})
     assert capsys.readouterr().out == program.with_suffix(".txt").read_text("utf-8")
 
 

@@ -50,7 +50,7 @@ class Learner(NamedTuple):
     rule: Any  # the inner rule's own state
     turn: Tensor  # the fragment that it sends next (p); P more for a last message, 0-dim
     tokens: Tensor  # tokens since it joined; 0 if they are not counted, 0-dim
-    sent: Tensor  # if ``alpha`` is None, the fragment whose reply is due, as it was sent, and padding [d / P]
+    sent: Tensor  # if ``alpha`` is None, the fragment whose reply is due, as it was sent, among zeros [d]
 
 
 class Fragment(NamedTuple):
@@ -150,8 +150,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
 
     def init(self, start: Reply) -> Learner:
         x, step, turn = start
-        longest = max(self.divide(len(x)).sizes) if self.alpha is None else 0
-        sent = x.new_zeros(()).expand(longest)
+        sent = unused(x) if self.alpha is None else x.new_zeros(0)
         return Learner(self._kept(x), x, self.rule.init(x)._replace(step=step), turn, count(x), sent)
 
     def params(self, w: Learner) -> Tensor:
@@ -177,16 +176,17 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
 
     def pull(self, w: Learner, reply: Reply | None) -> Learner:
         k, w = int(w.turn) % self.fragments, w._replace(turn=(w.turn + 1) % self.fragments)
-        x = self.divide(len(w.x)).cut(w.x, k)
+        fragments = self.divide(len(w.x))
+        x = fragments.cut(w.x, k)
         if self.alpha is None:
-            w = w._replace(sent=torch.cat([x, unused(w.sent)[len(x) :]]))
+            w = w._replace(sent=fragments.paste(unused(w.sent), k, x))
         # if the learner leaves before the reply, its last message must not repeat this move
         return self._started(w, k, x) if reply is None else self.arrived(w, reply)
 
     def arrived(self, w: Learner, reply: Reply) -> Learner:
         k, x, fragments = int(w.turn - 1) % self.fragments, reply[0], self.divide(len(w.x))
         if self.alpha is None:
-            mixed = x + (fragments.cut(w.x, k) - w.sent[: len(x)])
+            mixed = x + (fragments.cut(w.x, k) - fragments.cut(w.sent, k))
         else:
             mixed = torch.lerp(x, fragments.cut(w.x, k), self.alpha) if self.alpha else x
         return self._started(w, k, x)._replace(x=fragments.paste(w.x, k, mixed), sent=unused(w.sent))
