@@ -32,17 +32,17 @@ test-all: install
 	$(BIN)/python -m pytest $(PARALLEL)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target build/oldest $(OLDEST)
 	PYTHONPATH=build/oldest $(BIN)/python -m pytest $(PARALLEL) -W ignore::DeprecationWarning \
-		tests/test_huggingface.py tests/test_lightning.py -k "not another_library"
+		tests/integrations/test_huggingface.py tests/integrations/test_lightning.py -k "not another_library"
 
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.
 test-engines: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[engines]'
-	$(BIN)/python -m pytest $(PARALLEL) tests/engines
+	$(BIN)/python -m pytest $(PARALLEL) tests/system/clusters
 
 # On a machine with a GPU: see docs/gpus.md.
 test-gpu: install
 	@$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make test-gpu: torch finds no GPU')"
-	OFFBEAT_DEVICE=cuda $(BIN)/python -m pytest -m "not matrix" tests/test_devices.py tests/test_collectives.py
+	OFFBEAT_DEVICE=cuda $(BIN)/python -m pytest -m "not matrix" tests/replica/test_devices.py tests/runtime/io/test_collectives.py
 	$(BIN)/python -m benchmarks gpu
 
 lint: install
@@ -71,7 +71,7 @@ dist: install
 	$(BIN)/twine check --strict dist/*
 	$(PYTHON) -m venv build/smoke
 	build/smoke/bin/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt "$$(ls dist/*.whl)"
-	build/smoke/bin/python -P tests/smoke.py
+	build/smoke/bin/python -P tests/project/smoke.py
 
 clean:
 	rm -rf .venv runs build dist src/*.egg-info

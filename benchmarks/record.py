@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Self
 
-from offbeat.provenance import hardware, versions
+from offbeat._base.provenance import hardware, versions
 
 from .measure import Row
 

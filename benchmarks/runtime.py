@@ -25,14 +25,14 @@ import torch.multiprocessing as mp
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.log import WORKER
+from offbeat._base.log import WORKER
 from offbeat.names import read
-from offbeat.runtime.host import Host
+from offbeat.runtime.host.host import Host
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.parcel import view
-from offbeat.runtime.remote import RemoteServer
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker import Worker
+from offbeat.runtime.worker.exchange import RemoteServer
+from offbeat.runtime.worker.worker import Worker
 
 from .measure import Row
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from PIL import Image
 
 from benchmarks.page import made_with, markdown
-from offbeat.plain import number
+from offbeat._base.json import number
 from offbeat.reproduce import STUDIES, Finding, Published, texts
 
 DOCS = Path(__file__).parent

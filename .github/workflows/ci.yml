@@ -60,8 +60,8 @@ jobs:
         with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
       - run: python -m pip install --constraint constraints.txt --editable '.[dev]'
       - run: >-
-          python -m pytest tests/test_core.py tests/test_simulator.py tests/test_laws.py tests/test_topology.py
-          tests/test_clusters.py tests/test_faults.py tests/test_network.py tests/test_portability.py
+          python -m pytest tests/core/test_core.py tests/simulator/test_simulation.py tests/methods/test_laws.py tests/core/test_topology.py
+          tests/simulator/test_cluster.py tests/simulator/test_faults.py tests/simulator/test_network.py tests/project/test_portability.py
 
   docs:
     runs-on: ubuntu-latest

@@ -8,11 +8,11 @@ import torch
 from work import LR, SIZE, mode, timed
 
 import offbeat as ob
+from offbeat._base.log import WORKER
 from offbeat.kernels.home import Home
-from offbeat.log import WORKER
 from offbeat.names import read
-from offbeat.runtime.entry import enter
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.runtime.worker.entry import enter
 
 torch.set_num_threads(1)
 method, port = f"ASGD(lr={LR})", os.environ["MASTER_PORT"]

@@ -23,10 +23,9 @@ from .core.topology import (
     Topology,
     Torus,
 )
+from .errors import Deadlock, Diverged, Failure, LinkLost, WorkerLost
 from .experiment import Comparison, Grid, compare, rerun
-from .failure import Deadlock, Diverged, Failure, WorkerLost
 from .replica.replica import Replica
-from .runtime.errors import LinkLost
 from .simulator import presets
 from .simulator.chips import Chips
 from .simulator.cluster import Cluster, Crash, Join, Leave

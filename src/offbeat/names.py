@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from .core.code import Code
+from .core.compression import Code
 from .core.descent import Rule
 from .core.fragments import Fragmentation
 from .core.master import Correction

@@ -27,14 +27,14 @@ import torch
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError, RayTaskError, TaskCancelledError
 from ray.util.metrics import Gauge
 
+from ._base.log import SERVER
 from .core.method import Method
+from .errors import LinkLost
 from .launcher.folder import holds_run
 from .launcher.store import Store
-from .log import SERVER
 from .names import read
 from .replica.exit import leave_all
-from .runtime.errors import LinkLost
-from .runtime.host import Host
+from .runtime.host.host import Host
 from .runtime.protocol.config import RunConfig
 from .runtime.rendezvous import Rendezvous
 from .runtime.shutdown import LEAVING

@@ -24,8 +24,8 @@ import msgspec
 import torch
 from torch import Tensor
 
-from . import formats
-from .plain import dumps, numbers
+from ._base import formats
+from ._base.json import dumps, numbers
 
 
 class Event(NamedTuple):

@@ -12,8 +12,8 @@ from typing import Annotated, Any
 
 from tyro.conf import Positional, arg
 
-from ..log import Lines, lines_to
-from ..plain import numbers
+from .._base.json import numbers
+from .._base.log import Lines, lines_to
 from ..tracking import find
 from ..watch.status import STALE, RunStatus
 from ..watch.watcher import Watcher, check

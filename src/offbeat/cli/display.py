@@ -141,7 +141,7 @@ def headline(status: dict[str, Any]) -> str:
 @contextmanager
 def board() -> Iterator[Callable[[dict[str, Any]], None]]:
     """Yields a function that shows the status of a run: as a live table, or without a terminal as lines."""
-    from ..figures import show  # imports torch
+    from ..experiment.summaries import show  # imports torch
 
     if not err.is_terminal or os.environ.get("CI"):
         due = 0.0

@@ -14,14 +14,14 @@ import torch
 import tyro
 from tyro.conf import arg
 
+from .._base.json import dumps
+from .._base.log import Lines, lines_to
 from ..core.values import refuse, require, require_count
 from ..experiment import warmed
-from ..figures import entries
-from ..log import Lines, lines_to
+from ..experiment.summaries import entries
 from ..names import method_of
-from ..plain import dumps
-from ..runtime.export import loading_calls
-from ..runtime.parts import MODEL, unite_files
+from ..runtime.host.export import loading_calls
+from ..runtime.host.model_file import MODEL, unite_files
 from ..runtime.shutdown import grace
 from ..simulator.faults import Fault, Straggler
 from ..simulator.run import Run

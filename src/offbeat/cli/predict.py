@@ -10,11 +10,11 @@ from typing import Annotated
 
 from tyro.conf import Positional, arg
 
+from .._base.json import dumps
 from ..core.method import Method
 from ..core.values import require, require_count
-from ..failure import Failure
+from ..errors import Failure
 from ..names import method_of, read
-from ..plain import dumps
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
 from ..predict.scaling_map import nearest_cell
 from ..simulator.presets import PRESETS

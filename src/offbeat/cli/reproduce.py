@@ -14,11 +14,11 @@ from typing import Annotated, Literal
 
 from tyro.conf import Positional, arg
 
+from .._base.json import dumps
+from .._base.provenance import hardware, versions
 from ..core.values import require, unknown
 from ..experiment import CellFailed, Key
-from ..figures import outcome
-from ..plain import dumps
-from ..provenance import hardware, versions
+from ..experiment.summaries import outcome
 from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce, texts
 from ..tasks.recipe import OnDevice, Recipe
 from .command import FAILED, Command, UsageError, usage_errors, writable

@@ -17,11 +17,11 @@ import torch
 import tyro
 from tyro.conf import arg
 
+from .._base.json import dumps
+from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
 from ..core.problem import widened
-from ..failure import Failure
-from ..log import SERVER, STAMPED, WORKER, Lines, lines_to
+from ..errors import Failure
 from ..names import launched_method, method_of, read
-from ..plain import dumps
 from ..simulator.faults import Fault
 from ..simulator.speed import Speed
 from ..watch import status
@@ -32,7 +32,7 @@ from .flags import ModuleNames, load
 from .unblocked import drain, unblocked_output
 
 if TYPE_CHECKING:
-    from ..runtime.host import Host
+    from ..runtime.host.host import Host
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ class Serve(Command):
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:
         from ..launcher.folder import claim
-        from ..runtime.host import Host
+        from ..runtime.host.host import Host
         from ..runtime.io.network import any_host
         from ..runtime.protocol.config import RunConfig
         from ..runtime.rendezvous import FILE, AddressFile, own_address
@@ -216,12 +216,12 @@ class Work(Command):
             os.execv(sys.executable, [sys.executable, *self.script])
         if self.problem is None:
             raise UsageError("nothing to do: give a script, or a task such as --problem 'Digits()'")
+        from ..errors import LinkLost
+        from ..model.layout import task_hello
         from ..replica.exit import ExitGuard
-        from ..runtime.driver import train
-        from ..runtime.entry import enter
-        from ..runtime.errors import LinkLost
-        from ..runtime.layout import task_hello
         from ..runtime.rendezvous import Rendezvous
+        from ..runtime.worker.driver import train
+        from ..runtime.worker.entry import enter
 
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
         with usage_errors():
@@ -293,7 +293,7 @@ def _resume(server: Host, folder: Path, again: bool) -> None:
 
     Raises ``ValueError`` if it has files of a run and no complete snapshot, which would be overwritten.
     """
-    from ..runtime import snapshot
+    from ..runtime.host import snapshot
 
     if server.resume(restarted=not again):
         return

@@ -18,19 +18,19 @@ from rich.markup import escape
 from tyro.conf import Positional, arg
 
 from .. import tracking
+from .._base.json import dumps
+from .._base.log import Lines, lines_to
 from ..core.gossip import GossipMethod
 from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod
 from ..core.values import require, require_count
+from ..errors import Failure
 from ..experiment import Cell, Comparison, Grid, compare, rerun, warmed
-from ..failure import Failure
-from ..figures import entries, outcome
+from ..experiment.summaries import entries, outcome
 from ..launcher.folder import choose
-from ..log import Lines, lines_to
 from ..methods import all_methods, find
 from ..names import method_of, read
-from ..plain import dumps
-from ..runtime import snapshot
+from ..runtime.host import snapshot
 from ..simulator.chips import Chips
 from ..simulator.cluster import Cluster
 from ..simulator.gradients import AUTO, Count

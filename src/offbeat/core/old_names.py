@@ -74,7 +74,11 @@ MODULES = {
     **{f"engines.{name}": (f"simulator.{name}",) for name in ("cluster", "faults", "network", "presets", "speed")},
     "engines.simulator": ("simulator.simulation", "simulator.run"),
     "core.around": ("core.wrapper",),
-    "runtime.link": ("runtime.errors",),
+    "core.code": ("core.compression",),
+    "core.protocol": ("core.loops",),
+    **dict.fromkeys(("failure", "runtime.errors", "runtime.link"), ("errors",)),
+    "plain": ("_base.json",),
+    "tasks.flat": ("model.flat",),
     "runtime.place": ("runtime.rendezvous",),
     "runtime.replica": ("replica.replica",),
 }

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import formats
-from ..figures import show
-from ..plain import dumps, numbers, replace_text
+from .._base import formats
+from .._base.json import dumps, numbers, replace_text
 from ..trace import Trace
+from .summaries import show
 
 NEEDED = (
     "task",

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, Protocol, cast
 
 import torch
 
-from ..cpus import cpus
-from ..failure import Failure
+from .._base.cpus import cpus
+from ..errors import Failure
 from ..simulator.gradients import Count, check_batched
 from ..simulator.run import Run
 from ..simulator.side_by_side import run_all

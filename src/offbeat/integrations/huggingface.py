@@ -20,12 +20,12 @@ from typing import Any, TypeVar
 
 import torch
 
+from .._base.json import dumps_note
 from ..core.method import Method
-from ..plain import dumps_note
-from ..replica.passes import Plan
+from ..replica.data.passes import Plan
+from ..replica.data.schedulers import RunScheduler, advance
 from ..replica.replica import Replica
 from ..replica.result import Result
-from ..replica.schedulers import RunScheduler, advance
 from ..runtime.rendezvous import Rendezvous
 from .trainers import Steps, extend, join
 

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ..core.method import Method
+from ..replica.data.schedulers import RunScheduler
 from ..replica.replica import Replica
-from ..replica.schedulers import RunScheduler
 from ..runtime.rendezvous import Rendezvous
 from .lightning_loops import Fit, attach
 from .trainers import join

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from ..plain import dumps_note
+from .._base.json import dumps_note
 
 
 def dump_states(trainer: Any) -> str:

@@ -11,10 +11,10 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from ..replica.passes import Plan
+from ..replica.data.passes import Plan
+from ..replica.data.schedulers import RunScheduler, StepsDue, advance
 from ..replica.replica import Replica
 from ..replica.result import Result
-from ..replica.schedulers import RunScheduler, StepsDue, advance
 from .lightning_callbacks import dump_states, load_states
 from .trainers import Steps, extend
 

@@ -8,10 +8,10 @@ from typing import Any, TypeVar, cast
 from torch import nn
 from torch.optim import Optimizer
 
-from ..replica.optimizer import OptionalOptimizer
-from ..replica.passes import Plan
+from ..replica.data.passes import Plan
+from ..replica.data.shard import Shard
+from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
-from ..replica.shard import Shard
 
 T = TypeVar("T")
 

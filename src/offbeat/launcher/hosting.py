@@ -14,12 +14,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any
 
-from ..log import SERVER
-from ..runtime.errors import LinkLost
+from .._base.log import SERVER
+from ..errors import LinkLost
 from ..runtime.io.network import any_host
 from ..runtime.jobs import Job
-from ..runtime.joining import connected
 from ..runtime.rendezvous import Rendezvous
+from ..runtime.worker.joining import connected
 from ..watch.status import RunStatus
 from .folder import FolderInUse, claim, holds_run
 

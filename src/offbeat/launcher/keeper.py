@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from types import FrameType
 
-from ..log import LAUNCH
+from .._base.log import LAUNCH
 from .records import ProcessRecord
 
 

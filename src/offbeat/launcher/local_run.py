@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..log import LAUNCH
-from ..plain import numbers
+from .._base.json import numbers
+from .._base.log import LAUNCH
 from ..runtime.shutdown import GRACE
 from .events import (
     Effect,

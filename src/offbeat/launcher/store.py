@@ -6,7 +6,7 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
-from ..runtime.export import FILES
+from ..runtime.host.export import FILES
 
 KEPT = ("trace.jsonl", "frozen/*.bin", "snapshots/*", "model.pt", *FILES)
 """Files that a run resumes from, and its results. The trace is first, because snapshots refer to positions in it."""

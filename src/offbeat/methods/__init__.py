@@ -6,7 +6,7 @@ import importlib
 import inspect
 import pkgutil
 
-from ..core.code import Code
+from ..core.compression import Code
 from ..core.fragments import Fragmentation
 from ..core.master import Correction
 from ..core.merge import Merge

@@ -1,4 +1,4 @@
-"""The methods as a type checker sees them: written by tests/test_types.py."""
+"""The methods as a type checker sees them: written by tests/project/test_types.py."""
 # ruff: noqa: I001, RUF022
 
 from ..core.method import Method

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ..core.code import Code
+from ..core.compression import Code
 from ..core.descent import SGD, count
 from ..core.fragments import Fragments
 from ..core.method import Message, ServerMethod

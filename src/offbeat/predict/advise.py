@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ..core.values import parse
-from ..failure import Failure
+from ..errors import Failure
 from ..names import names
 from ..simulator.cluster import Cluster
 from .fit import Fit

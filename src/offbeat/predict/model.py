@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from ..core.loops import messages
 from ..core.method import Method, ServerMethod
-from ..core.protocol import messages
 from ..simulator.cluster import Cluster
 from ..simulator.simulation import Simulation
 from ..tasks.time_only import TimeOnly

@@ -6,12 +6,12 @@ from typing import Literal
 
 from torch import nn
 
-from ..log import WORKER
-from ..runtime.buffers import RULES, Buffers
-from ..runtime.rank_group import RankGroup
+from .._base.log import WORKER
 from ..runtime.rendezvous import Rendezvous
-from ..runtime.shared_state import SharedState
+from ..runtime.worker.frozen import SharedState
+from ..runtime.worker.ranks import RankGroup
 from .batch_norm import BatchNormStatistics
+from .buffers import RULES, Buffers
 from .models import callable_modules
 
 Policy = Literal["fresh", "average", "first", "own"]

@@ -33,10 +33,10 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
-from .loader_signals import DeferredSigterm
+from .data.loader_signals import DeferredSigterm
 
 if TYPE_CHECKING:
-    from ..runtime.driver import Driver
+    from ..runtime.worker.driver import Driver
 
 
 @dataclass(frozen=True)

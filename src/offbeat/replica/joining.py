@@ -6,8 +6,8 @@ import os
 import weakref
 from typing import TYPE_CHECKING
 
+from .._base.log import WORKER
 from ..core.method import Method
-from ..log import WORKER
 from ..names import launched_method
 from ..runtime.rendezvous import Address, Rendezvous
 from .exit import was_done

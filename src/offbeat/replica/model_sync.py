@@ -11,20 +11,20 @@ from __future__ import annotations
 
 import torch
 
+from .._base.log import WORKER
 from ..core.gossip import PairGossipMethod, PushGossipMethod
 from ..core.method import only_sends_gradients
 from ..core.periodic import PeriodicMethod
 from ..core.tree import leaves
 from ..kernels import pages
-from ..log import WORKER
-from ..runtime.driver import Driver
-from ..runtime.rank_group import RankGroup
-from .block_parameters import BlockParameters
+from ..model.block_parameters import BlockParameters
+from ..model.parameters import Parameters
+from ..runtime.worker.driver import Driver
+from ..runtime.worker.ranks import RankGroup
 from .buffer_policy import BufferPolicy
 from .edits import cannot_follow
 from .exit import ExitGuard
-from .optimizer import OptimizerBinding
-from .parameters import Parameters
+from .optim.optimizer import OptimizerBinding
 
 
 class ModelSync:

@@ -12,34 +12,34 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .._base.log import WORKER, show_by_default
 from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
 from ..launcher.hosting import host
-from ..log import WORKER, show_by_default
+from ..model.block_parameters import parameters_of
+from ..model.layout import module_hello, plain_name
 from ..names import read
-from ..runtime.buffers import RULES
-from ..runtime.driver import MAX_NONFINITE, Driver
-from ..runtime.entry import enter
-from ..runtime.layout import module_hello, plain_name
 from ..runtime.protocol.leases import LeaseRequest
-from ..runtime.rank_group import RankGroup
 from ..runtime.rendezvous import Rendezvous
-from ..runtime.shared_state import SharedState
-from ..runtime.streams import seed_streams
-from .block_parameters import parameters_of
+from ..runtime.worker.driver import MAX_NONFINITE, Driver
+from ..runtime.worker.entry import enter
+from ..runtime.worker.frozen import SharedState
+from ..runtime.worker.ranks import RankGroup
 from .buffer_policy import BufferPolicy, Policy
-from .combined import CombinedOptimizer
+from .buffers import RULES
+from .data.passes import Passes
+from .data.schedulers import RunScheduler, StepsDue, refuse_metric
+from .data.shard import Shard
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard, failed, interrupted
 from .joining import choose_method, membership, refuse_second, register, warn_of_early_copy
 from .model_sync import ModelSync
 from .models import Model, one_module
-from .optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
-from .passes import Passes
+from .optim.combined import CombinedOptimizer
+from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
+from .optim.warm_up import WarmUp
 from .result import Result
-from .schedulers import RunScheduler, StepsDue, refuse_metric
-from .shard import Shard
-from .warm_up import WarmUp
+from .seeds import seed_streams
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed

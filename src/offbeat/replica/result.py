@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor
 
+from .._base.log import WORKER
 from ..core.method import ServerMethod
+from ..errors import LinkLost
 from ..kernels.home import Home
-from ..log import WORKER
-from ..runtime.ending import Ending
-from ..runtime.errors import LinkLost
-from ..runtime.layout import module_hello
-from ..runtime.own_model import OwnModel
+from ..model.layout import module_hello
 from ..runtime.rendezvous import Rendezvous
+from ..runtime.worker.ending import Ending
+from ..runtime.worker.own_model import OwnModel
 from .model_sync import ModelSync
 
 

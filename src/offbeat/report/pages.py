@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from .._base.json import numbers
 from ..experiment import Comparison, Row
-from ..figures import counts_lag, entries, learns
-from ..plain import numbers
+from ..experiment.summaries import counts_lag, entries, learns
 from ..trace import Trace, file_in
 from . import comparison_pictures, run_pictures
 from .drawing import clock_name, final_name, finite_values, workers_text

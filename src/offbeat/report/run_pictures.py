@@ -11,7 +11,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from ..figures import learns
+from ..experiment.summaries import learns
 from ..trace import Trace
 from .drawing import (
     Array,

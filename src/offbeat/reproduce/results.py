@@ -11,9 +11,9 @@ from typing import Any
 from torch import Tensor
 
 from .. import __version__
+from .._base.json import dumps, numbers, replace_text
 from ..experiment import Cell, Grid, Key, run_grids
 from ..experiment.processes import Executor
-from ..plain import dumps, numbers, replace_text
 from ..trace import Trace
 from .study import Outcome
 

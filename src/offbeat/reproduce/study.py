@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 from ..core.method import Method
 from ..core.problem import Problem
 from ..experiment import Grid, Key
-from ..figures import show
+from ..experiment.summaries import show
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -12,7 +12,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from ..cpus import cpus, text_or_empty
+from .._base.cpus import cpus, text_or_empty
 from ..trace import Load
 
 EVERY = 1.0

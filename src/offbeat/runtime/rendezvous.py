@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from ..exposure import SECRET, is_exposed, is_loopback
-from ..log import WORKER
-from ..plain import dumps
-from .errors import LinkLost
+from .._base.json import dumps
+from .._base.log import WORKER
+from .._base.token import SECRET, is_exposed, is_loopback
+from ..errors import LinkLost
 from .jobs import Job, find_job
 
 Address = str | Callable[[], str]

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
+from ..core.loops import SERVER
 from ..core.old_names import OldNames
-from ..core.protocol import SERVER
 from ..core.seeds import derive
 from ..core.values import refuse, require
 from .network import span

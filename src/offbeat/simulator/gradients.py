@@ -230,7 +230,7 @@ def _result(g: Tensor, loss: float, norm: float) -> GradientResult:
 
 
 def _rounded(n: int) -> int:
-    """``n`` or a little less, so that calls have few sizes: tasks/recorded_graph.py records a graph for each size."""
+    """``n`` or a little less, so that calls have few sizes: tasks/gradients/recorded_graph.py records a graph for each size."""
     return n - n % (1 << max(0, n.bit_length() - 3))
 
 

@@ -15,8 +15,8 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from ..core.loops import SERVER
 from ..core.method import Message
-from ..core.protocol import SERVER
 from ..core.values import refuse, require, require_count
 from .clock import Clock
 

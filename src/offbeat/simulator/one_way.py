@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 
+from ..core.loops import Recv, Send, take_back
 from ..core.method import Message
-from ..core.protocol import Recv, Send, take_back
 from ..trace import Incident, Trace
 from .population import Population
 from .transport import Transport

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from ..core.gossip import GossipMethod
+from ..core.loops import SERVER, Node
 from ..core.membership import Membership, membership
 from ..core.method import Message, Method, ServerMethod
-from ..core.protocol import SERVER, Node
 from ..core.server import ParameterServer
 from .gap import GapTracker
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from typing import Any, NamedTuple
 
-from ..core.protocol import SERVER
+from ..core.loops import SERVER
 from ..core.values import require
 from ..trace import Load
 from .clock import Clock

@@ -6,7 +6,7 @@ import torch
 
 from ..core.method import Message
 from ..core.problem import Problem
-from ..failure import Diverged
+from ..errors import Diverged
 from ..trace import Evaluation, Event, Incident, Trace
 from .clock import Clock
 from .population import Population

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from ..core.loops import Reduce
 from ..core.method import Message
-from ..core.protocol import Reduce
 from ..core.topology import Members
 from .transport import Transport
 from .workers import SimulatedWorker, may_send

@@ -12,9 +12,7 @@ import torch
 from torch import Tensor
 
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
-from ..core.method import Message, Method, ServerMethod
-from ..core.problem import Problem, shapes_of, widened
-from ..core.protocol import (
+from ..core.loops import (
     Ask,
     Begin,
     Collect,
@@ -31,6 +29,8 @@ from ..core.protocol import (
     neighbour,
     take_back,
 )
+from ..core.method import Message, Method, ServerMethod
+from ..core.problem import Problem, shapes_of, widened
 from ..core.rates import Dial, M, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
 from ..trace import Event, Incident, Operations, Trace

@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ..core.loops import SERVER, Collect, Gradient
 from ..core.method import Message
-from ..core.protocol import SERVER, Collect, Gradient
 from ..core.server import ParameterServer
 from .population import ServerPopulation
 from .transport import Transport

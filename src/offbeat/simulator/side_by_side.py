@@ -7,7 +7,7 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from ..core.problem import Point, is_batched
-from ..failure import Failure
+from ..errors import Failure
 from .gradients import Gradients
 from .run import Run
 from .workers import SimulatedWorker

@@ -13,15 +13,15 @@ from typing import Any
 
 import torch
 
+from .._base.provenance import versions
 from ..core.gossip import PairGossipMethod
+from ..core.loops import SERVER, Ask, Begin, Collect, Gradient, Node, Post, Recv, Reduce, Send, loop, messages
 from ..core.method import Local, Message, Method, ServerMethod
 from ..core.old_names import old_arguments
 from ..core.problem import Point, Problem, shapes_of, widened
-from ..core.protocol import SERVER, Ask, Begin, Collect, Gradient, Node, Post, Recv, Reduce, Send, loop, messages
 from ..core.tree import version
 from ..core.values import refuse
-from ..failure import Deadlock, Failure, WorkerLost
-from ..provenance import versions
+from ..errors import Deadlock, Failure, WorkerLost
 from ..trace import Event, Incident, Trace, Traffic
 from .clock import Clock
 from .cluster import Cluster, Crash, Join, Leave, MemberEvent

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from ..core.loops import SERVER
 from ..core.method import Message
-from ..core.protocol import SERVER
 from .clock import Clock
 from .cluster import Cluster
 from .faults import hooks

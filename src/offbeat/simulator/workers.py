@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from ..core.loops import Loop, Node, Request
 from ..core.method import Message
-from ..core.protocol import Loop, Node, Request
 from .gradients import GradientResult, PendingGradient
 
 

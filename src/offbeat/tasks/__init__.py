@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ..core.old_names import old_class
 from ..core.problem import Problem
+from ..model.flat import Flat
 from .cifar import Cifar10, Cifar100
 from .data import DataCorrupt, DataDiffers, DataMissing, Where
 from .digits import Digits, DigitsMLP
-from .flat import Flat
 from .imagenet import ImageNet
 from .language import TinyShakespeare, WikiText2, WikiText103
 from .mnist import Mnist, MnistMLP

@@ -15,7 +15,7 @@ from ..core.old_names import OldNames
 from ..core.problem import Point, Shapes
 from ..core.values import refuse
 from .data import Where
-from .recorded_graph import Pair
+from .gradients.recorded_graph import Pair
 from .supervised import Supervised
 
 

@@ -18,10 +18,10 @@ from ..core.old_names import OldNames
 from ..core.problem import Point, Shapes
 from ..core.seeds import derive
 from ..core.values import refuse, require
-from .draws import DRAW, EVALUATE, Seeded, all_seeded
-from .flat import Flat
-from .recorded_graph import Pair
-from .shared_module import SharedModule, build
+from ..model.flat import Flat
+from .gradients.draws import DRAW, EVALUATE, Seeded, all_seeded
+from .gradients.recorded_graph import Pair
+from .gradients.shared_module import SharedModule, build
 
 Dtype: TypeAlias = Literal["float32", "float64"]
 
@@ -130,7 +130,7 @@ class Supervised(OldNames):
         """The gradient ``Tensor[d]`` and the loss ``Tensor[]`` of this worker's ``step``-th minibatch at ``x``.
 
         ``x`` is ``Tensor[d]`` and is not changed; both results are new and detached. ``step`` counts from 0. After a
-        few calls the gradient is replayed from a recording (tasks/recorded_graph.py), unless the module draws from
+        few calls the gradient is replayed from a recording (tasks/gradients/recorded_graph.py), unless the module draws from
         Python's generators, has hooks, or keeps a state from call to call. In the last case there is a ``UserWarning``.
         """
         shared = self._shared

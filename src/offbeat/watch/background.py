@@ -14,9 +14,9 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from ..plain import dumps
+from .._base.json import dumps
 from ..tracking import find
-from ..tracking.feed import CLOSING
+from .feed import CLOSING
 from .follow import Tail
 from .web import listen, url
 

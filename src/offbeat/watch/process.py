@@ -10,7 +10,7 @@ import socket
 import sys
 from pathlib import Path
 
-from ..log import Lines, lines_to
+from .._base.log import Lines, lines_to
 from ..tracking import find
 from .watcher import Watcher
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..plain import dumps, replace_text
+from .._base.json import dumps, replace_text
 
 FILE = "status.json"
 STALE = 10.0

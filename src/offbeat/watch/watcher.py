@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ..plain import dumps
+from .._base.json import dumps
 from ..tracking import Tracker
-from ..tracking.feed import Feed
 from . import summary
+from .feed import Feed
 from .follow import Follower, Tail
 from .status import RunStatus
 from .view import View

@@ -22,7 +22,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from urllib.parse import parse_qs, urlsplit
 
-from ..exposure import SECRET, is_exposed, is_loopback
+from .._base.token import SECRET, is_exposed, is_loopback
 
 AT_ONCE = 32
 """Largest number of open connections. Further ones are closed at once."""

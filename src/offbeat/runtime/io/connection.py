@@ -19,7 +19,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ...formats import OtherVersion
+from ..._base.formats import OtherVersion
 from ..protocol.events import Closed, Opened, PartReceived, Received
 from ..protocol.frames import Corrupt, FirstState, Frame, Model, Refused, SharedMemory
 from ..protocol.handshake import ENCRYPTED, NONCE, Handshake

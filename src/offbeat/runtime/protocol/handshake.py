@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 
-from ... import formats
+from ..._base import formats
 from .frames import Corrupt
 
 GREETING = f"{formats.PROTOCOL:<23}\n".encode()

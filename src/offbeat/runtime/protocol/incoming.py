@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from ...core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
+from ...core.loops import take_back
 from ...core.method import Message, Method
 from ...core.periodic import OuterMethod, PeriodicMethod
-from ...core.protocol import take_back
 from ...core.tree import finite
 from ...kernels import blocks
 from ...kernels.vector import Vector, is_large

@@ -7,8 +7,8 @@ from typing import Any
 
 from torch import Tensor
 
+from ...core.loops import Ask, Begin, Gradient, Inbox, Loop, Recv, Reduce, Request, Send
 from ...core.method import Message, Method
-from ...core.protocol import Ask, Begin, Gradient, Inbox, Loop, Recv, Reduce, Request, Send
 from ...core.tree import finite
 from . import frames as f
 from .incoming import IncomingMessages

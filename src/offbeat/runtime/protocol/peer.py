@@ -25,8 +25,8 @@ import msgspec
 from torch import Tensor
 
 from ...core.gossip import GossipMethod
+from ...core.loops import Begin, Gradient, Node, Request, loop, take_back
 from ...core.method import Message, Method
-from ...core.protocol import Begin, Gradient, Node, Request, loop, take_back
 from ...kernels.vector import Vector
 from . import frames as f
 from .events import (

@@ -1,0 +1,53 @@
+"""The formats of files and messages. Each has a name and a version number.
+
+The number rises when older versions of offbeat could not read the new format, or would read it wrongly. Name and number
+come first, in the same place in every version, so each version of offbeat can recognise all others.
+"""
+
+from __future__ import annotations
+
+import re
+
+from .. import __version__
+
+TRACE = "offbeat trace 2"
+TRACE_1 = "offbeat trace 1"
+"""It has no lines of traffic, and no last messages of workers. It is read as it is."""
+COMPARISON = "offbeat comparison 1"
+SNAPSHOT = "offbeat snapshot 3"
+PROTOCOL = "offbeat protocol 3"
+
+
+class OtherVersion(ValueError):
+    """A file or a message has another version of its format. The error's text names both versions and the cure."""
+
+
+def number(format: str) -> int:
+    """The version number of a format."""
+    return int(format.rpartition(" ")[2])
+
+
+def check(found: object, known: str, what: str, writer: str = "") -> bool:
+    """Whether ``found`` is the format ``known``. Raises `OtherVersion` if it is another version of that format.
+
+    For the error's text, ``what`` names the file or the sender, and ``writer`` is its version of offbeat, if known.
+    """
+    name, _, known_number = known.rpartition(" ")
+    match = re.fullmatch(rf"{name} ([0-9]{{1,9}}) *", str(found))
+    if match is None:
+        return False
+    found_number = int(match[1])
+    if found_number == int(known_number):
+        return True
+    other = f"{name} {found_number}"
+    if known == PROTOCOL:
+        raise OtherVersion(
+            f"{what} speaks {other!r}, and offbeat {__version__} here {known!r}: install the same version of offbeat "
+            "at both ends"
+        )
+    by = f", written by offbeat {writer}" if writer else ""
+    newer = "install a newer offbeat, or " if found_number > int(known_number) else ""
+    raise OtherVersion(
+        f"{what} has the format {other!r}{by}, and offbeat {__version__} knows {known!r}: {newer}read it with the "
+        "version that wrote it, or run again with this one"
+    )

@@ -1,0 +1,30 @@
+"""Versions and hardware, to be recorded with measured figures."""
+
+from __future__ import annotations
+
+import os
+import platform
+from pathlib import Path
+
+import torch
+
+from .. import __version__
+
+
+def versions() -> dict[str, str]:
+    """The versions of offbeat, torch and Python."""
+    return {"offbeat": __version__, "torch": torch.__version__, "python": platform.python_version()}
+
+
+def hardware() -> dict[str, str]:
+    """This machine's processor, cores and system, and its GPU if it has one."""
+    model = platform.processor() or platform.machine()
+    if (info := Path("/proc/cpuinfo")).exists():
+        names = [
+            line.partition(":")[2].strip() for line in info.read_text().splitlines() if line.startswith("model name")
+        ]
+        model = names[0] if names else model
+    found = {"processor": model, "cores": str(os.cpu_count()), "system": f"{platform.system()} {platform.machine()}"}
+    if torch.cuda.is_available():
+        found["gpu"] = torch.cuda.get_device_name()
+    return found

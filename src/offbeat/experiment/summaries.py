@@ -1,0 +1,51 @@
+"""The figures of a run as text, for tables and messages."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from ..trace import Trace
+
+COUNTS = ("crashes", "lost_gradients", "undone_gradients", "lost_messages", "megabytes")
+"""Figures that are shown only if they are not 0."""
+
+
+def entries(figures: Mapping[str, float], trace: Trace) -> list[list[str]]:
+    """Name and value of those ``figures`` (see `Run.summary`) that have a meaning for the run of ``trace``."""
+    return [
+        [name.replace("_", " "), show(name, value)]
+        for name, value in figures.items()
+        if value == value
+        and (value or name not in COUNTS)
+        and (name != "mean_consensus" or "consensus" in trace.columns)
+        and (name not in ("train_loss", "mean_gap") or learns(trace))
+        and (name != "mean_lag" or counts_lag(trace))
+    ]
+
+
+def outcome(figures: Mapping[str, float], failure: str) -> str:
+    """The result of a run in a few words: its accuracy, or else its loss, or else its failure."""
+    main = next((name for name in ("accuracy", "loss") if name in figures), "")
+    return f"{main} {show(main, figures[main])}" if main else failure or "done"
+
+
+def counts_lag(trace: Trace) -> bool:
+    """Whether the trace has lags. Peers of a real run do not count them."""
+    return trace.header.get("engine") != "runtime" or trace.header.get("messages", "server") == "server"
+
+
+def learns(trace: Trace) -> bool:
+    """Whether the trace has losses. A script need not report them, and a simulation of times only has none."""
+    loss = trace.column("loss")
+    return bool((loss.isfinite() & (loss != 0)).any())
+
+
+def show(name: str, value: float, spread: float | None = None) -> str:
+    """A figure as text: an accuracy or a goodput in per cent, any other with three significant digits."""
+    if name in ("accuracy", "goodput"):
+        return f"{100 * value:.1f}{'' if spread is None else f' ± {100 * spread:.1f}'} %"
+    if not math.isfinite(value):
+        return "-" if math.isnan(value) else f"{value:g}"
+    text = f"{value:,.0f}" if 100 <= abs(value) < 1e9 else f"{value:.3g}"
+    return text if spread is None else f"{text} ± {spread:.1g}"

@@ -1,0 +1,152 @@
+"""The parameters of a module that is large, on an accelerator, or in half precision: a vector in blocks, not a copy."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import compress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ..kernels import heap
+from ..kernels.blocks import paced
+from ..kernels.home import Home
+from ..kernels.vector import Vector, is_large
+from .flat import local
+from .parameters import Parameters
+
+COLUMNS = 509
+"""Sums in the fingerprint of a parameter. The number is prime, so that numbers which change places change sums."""
+
+
+def parameters_of(module: nn.Module) -> Parameters:
+    """The trainable parameters of ``module``, in the form that suits them."""
+    tensors = [p for p in module.parameters() if p.requires_grad and not nn.parameter.is_lazy(p)]
+    is_plain = {(p.dtype, p.is_cpu) for p in tensors} in ({(torch.float32, True)}, {(torch.float64, True)})
+    is_small = not is_large(sum(local(p).numel() for p in tensors))
+    return Parameters(module) if is_plain and is_small else BlockParameters(module)
+
+
+class BlockParameters(Parameters):
+    """`Parameters` whose vectors are lent by their `home`. The dtype of a vector is at least float32.
+
+    Changes by the script are found by a fingerprint of each parameter, since there is no copy to compare with.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self._describe(module)
+        self.home = Home(self._tensor, self._sizes, self.dtype)
+        self.held = self.home.lend()
+        self._gradients: Home | None = None  # of the last `gradient`, until they are dropped
+        self._heap_top: Tensor | None = None  # keeps the memory of dropped gradients for the next ones
+        self._fingerprints: Tensor | None = None  # at the last write; None: changes are of no interest
+
+    @property
+    def source(self) -> Home:
+        return self.home
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the parameters hold a vector without rounding it."""
+        return all(dtype is self.dtype for dtype, _ in self._places)
+
+    def read(self) -> Tensor:
+        self.held = self.home.lend()
+        return self.held
+
+    def write(self, x: Tensor, state: Any = ()) -> None:
+        """Write ``x`` [d] into the parameters. The vectors of ``state`` are settled on the way."""
+        self.held = x
+        self.home.write(Vector.of(x), state)
+        self._watch(True)
+
+    def alias(self, x: Tensor) -> Vector:
+        """Another vector with the value of ``x`` [d], which may `move_in`."""
+        return self.home.lend() if self.home.has_lent(x) else Vector.of(x).alias()
+
+    def move_in(self, x: Tensor, state: Any = (), watch: bool = True) -> None:
+        """`write` ``x``, which then gives up its memory, and changes with the parameters. Unless this is to ``watch``
+        them, `touched` finds no changes."""
+        assert isinstance(x, Vector)
+        self.held = x
+        self.home.write(x, state, move=True)
+        self._watch(watch)
+
+    def release(self, x: Tensor, overwrite: bool) -> None:
+        if overwrite and self.home.holds(x):
+            self.move_in(x, watch=False)
+            if self._gradients is not None:
+                self._gradients.abandon()
+        else:
+            self.write(x)
+            self._recall_gradients()
+
+    def touched(self) -> list[str]:
+        if self._fingerprints is None:
+            return []
+        self._check_places()
+        now = self._take_fingerprints()
+        changed = (now != self._fingerprints).any(1).tolist()
+        return list(compress(self.names, changed))
+
+    def parts(self, x: Tensor) -> list[Tensor]:
+        pieces = zip(torch.split(x, self._sizes), self._places, self._shapes, strict=True)
+        return [torch.empty(len(t), dtype=dtype, device=at).copy_(t).view(shape) for t, (dtype, at), shape in pieces]
+
+    def gradient(self) -> Tensor:
+        zero = torch.zeros((), dtype=self.dtype)
+        gradients = [
+            zero.expand(size) if g is None else g for g, size in zip(self._dense_gradients(), self._sizes, strict=True)
+        ]
+        self._gradients = Home(gradients.__getitem__, self._sizes, self.dtype)
+        return self._gradients.lend()
+
+    def joined(self, tensors: Sequence[Tensor]) -> Tensor:
+        home = Home(tensors.__getitem__, [t.numel() for t in tensors], self.dtype)
+        vector = home.lend()
+        home.abandon()
+        return vector
+
+    @torch.no_grad()
+    def put_gradient(self, g: Tensor) -> None:
+        targets = []
+        for p in self.tensors:
+            gradient = p.grad if p.grad is not None and p.grad.layout is torch.strided else torch.empty_like(p)
+            targets.append(local(gradient.detach()))
+            p.grad = gradient if p.requires_grad else None
+        Home(targets.__getitem__, self._sizes, self.dtype).write(Vector.of(g))
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        self._recall_gradients()
+        if set_to_none:
+            self._heap_top = heap.top([p.grad for p in self.tensors if p.grad is not None], self._heap_top)
+        super().zero_grad(set_to_none)
+
+    def _recall_gradients(self) -> None:
+        gradients, self._gradients = self._gradients, None
+        if gradients is not None:
+            gradients.recall()
+
+    def _watch(self, watch: bool) -> None:
+        self._fingerprints = self._take_fingerprints() if watch else None
+
+    def _take_fingerprints(self) -> Tensor:
+        """int64 [parameters, COLUMNS]. Many small tensors that outlive a step would fragment the gradients' heap."""
+        rows = torch.zeros(len(self.tensors), COLUMNS, dtype=torch.int64, device=self._tensor(0).device)
+        for k in paced(range(len(rows))):
+            rows[k] = _fingerprint(self._tensor(k))
+        return rows
+
+    def _tensor(self, k: int) -> Tensor:
+        return local(self.tensors[k].detach())
+
+
+def _fingerprint(t: Tensor) -> Tensor:
+    """Sums that change if ``t`` does, computed as fast as its device reads memory. int64 [COLUMNS]"""
+    flat = t.reshape(-1)
+    row = COLUMNS * 8 // flat.element_size()
+    whole = len(flat) // row * row
+    rows = flat[:whole] if flat.storage_offset() * flat.element_size() % 8 == 0 else flat[:whole].clone()
+    rest = torch.cat([flat[whole:], flat.new_zeros(whole + row - len(flat))]).view(torch.int64)
+    return rest + rows.view(torch.int64).view(-1, COLUMNS).sum(0) if whole else rest

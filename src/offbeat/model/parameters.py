@@ -1,0 +1,208 @@
+"""Reads a module's trainable parameters into one vector [d], and writes such vectors back into them."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Sequence
+from functools import reduce
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
+from torch.autograd.graph import increment_version
+
+from .flat import check, local
+
+if os.name == "posix":
+    _memcmp = ctypes.CDLL(None).memcmp
+    _memcmp.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
+    # memcmp takes a third of the time of torch.equal
+
+TINY = 1 << 18
+"""Bytes of a model up to which it is written without torch, whose calls would take longer than the copies."""
+
+
+class Parameters:
+    """The trainable parameters of ``module`` in the order of ``module.parameters()``, each row-major, once each.
+
+    The tensors stay the module's own. Which ones are trainable is decided here, once. For `DTensor`s, such as
+    ``fully_shard`` makes, the vector consists of this rank's shards. Raises ``ValueError`` for parameters that cannot
+    be one vector.
+
+    This class copies them, which is fastest for a small model of one dtype on the CPU. `BlockParameters` takes any.
+    """
+
+    held: Tensor
+    """The vector that was read or written last, ``Tensor[d]``; must not be changed in place."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._describe(module)
+        self._bytes = [size * self.dtype.itemsize for size in self._sizes]
+        self._mapped = os.name == "posix" and self.whole
+        self._tiny = self._mapped and sum(self._bytes) <= TINY
+        self.read()
+
+    def _describe(self, module: nn.Module) -> None:
+        named = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
+        check(module, named)
+        self.names = [name for name, _ in named]
+        self.tensors: list[Tensor] = [p for _, p in named]
+        self.whole = not any(hasattr(p, "to_local") for p in self.tensors)
+        """Whether this process has all of each parameter."""
+        self.dtype = reduce(torch.promote_types, {p.dtype for p in self.tensors}, torch.float32)
+        """The dtype of the vector."""
+        self._places = [(part.dtype, part.device) for part in self._local()]
+        self._shapes = [part.shape for part in self._local()]
+        self._sizes = [shape.numel() for shape in self._shapes]
+
+    @property
+    def source(self) -> Any:
+        """The parameters as `runtime.entry.enter` takes them."""
+        return self.held
+
+    def read(self) -> Tensor:
+        """The parameters, in new memory. [d]"""
+        with torch.no_grad():
+            self.held = _flat(self._local())
+        return self.held
+
+    def write(self, x: Tensor) -> None:
+        """Write ``x`` [d] into the parameters."""
+        if self._tiny and all(map(self._plain, self.tensors, self._bytes)) and self._like(x):
+            at = x.data_ptr()
+            for p, size in zip(self.tensors, self._bytes, strict=True):
+                ctypes.memmove(p.data_ptr(), at, size)
+                at += size
+            increment_version(self.tensors)  # autograd checks versions to detect changes in place
+        else:
+            with torch.no_grad():
+                parts = self._local()
+                torch._foreach_copy_(parts, _unflatten_dense_tensors(x, parts))  # type: ignore[no-untyped-call]
+        self.held = x
+
+    def parts(self, x: Tensor) -> list[Tensor]:
+        """``x`` [d] as new tensors like the parameters."""
+        return [part.clone() for part in self._views(x)]
+
+    def _views(self, x: Tensor) -> list[Tensor]:
+        return [t.view(shape) for t, shape in zip(torch.split(x, self._sizes), self._shapes, strict=True)]
+
+    def hold(self, x: Tensor) -> None:
+        """`write` ``x``, unless it is the tensor that was read or written last."""
+        if x is not self.held:
+            self.write(x)
+
+    def release(self, x: Tensor, overwrite: bool) -> None:
+        """Prepare a step of an optimizer from ``x`` [d]. ``overwrite``: ``x`` and the last `gradient` may change."""
+        self.hold(x)
+
+    def touched(self) -> list[str]:
+        """The names of the parameters that have changed since they were read or written last.
+
+        Compares the numbers, as ``p.data.clamp_()`` and ``p.data = t`` change no version. Without a change this takes
+        one pass over the memory. Raises ``RuntimeError`` if a parameter was moved, cast or resized.
+        """
+        x = self.held
+        if self._mapped and self._like(x):
+            at = x.data_ptr()
+            for p, size in zip(self.tensors, self._bytes, strict=True):
+                if not self._plain(p, size) or _memcmp(p.data_ptr(), at, size):
+                    break
+                at += size
+            else:
+                return []
+        return self._touched(x)
+
+    @torch.no_grad()
+    def _touched(self, x: Tensor) -> list[str]:
+        self._check_places()
+        parts = self._local()
+        if not self._mapped and torch.equal(_flat(parts), x):
+            return []
+        old = torch.split(x, self._sizes)
+        return [name for name, a, b in zip(self.names, parts, old, strict=True) if not _same(a.reshape(-1), b)]
+
+    def _check_places(self) -> None:
+        """Raise ``RuntimeError`` if a parameter was moved, cast or resized."""
+        rows = zip(self.names, self._local(), self._places, self._shapes, strict=True)
+        for name, part, (dtype, device), shape in rows:
+            if part.dtype is not dtype or part.device != device or part.shape != shape:
+                raise RuntimeError(
+                    f"parameter {name} is {part.dtype} on {part.device} of shape {tuple(part.shape)}, and was "
+                    f"{dtype} on {device} of shape {tuple(shape)} when its Replica was made: move, cast or "
+                    "resize the module first, then make the Replica"
+                )
+
+    def gradient(self) -> Tensor:
+        """The gradients after ``backward()``, 0 for a parameter without one. [d]"""
+        pairs = zip(self._dense_gradients(), self._sizes, strict=True)
+        return _flat([torch.zeros(size, dtype=self.dtype) if g is None else g for g, size in pairs])
+
+    def _dense_gradients(self) -> list[Tensor | None]:
+        """This process's part of each gradient; None for a parameter without one."""
+        parts = []
+        for p in self.tensors:
+            if (g := p.grad) is not None:
+                g = g if self.whole else local(g)
+                g = g.detach() if g.requires_grad else g  # after `backward(create_graph=True)`
+                g = g if g.layout is torch.strided else g.to_dense()
+            parts.append(g)
+        return parts
+
+    def joined(self, tensors: Sequence[Tensor]) -> Tensor:
+        """The numbers of ``tensors`` as one vector of this model's kind. It is valid until they change."""
+        return torch.cat([t.reshape(-1).to(self.dtype) for t in tensors])
+
+    def scale_gradients(self, scale: Tensor) -> None:
+        """Divide the gradients in place by ``scale``, 0-dim."""
+        for p in self.tensors:
+            if p.grad is not None:
+                g = local(p.grad)
+                g.div_(scale.to(g))
+
+    @torch.no_grad()
+    def put_gradient(self, g: Tensor) -> None:
+        """Set the gradients to ``g`` [d], copied and dense; None for a parameter that was frozen since."""
+        for p, part in zip(self.tensors, self._views(g.clone()), strict=True):
+            if not p.requires_grad:
+                p.grad = None
+            elif self.whole:
+                p.grad = part
+            else:
+                p.grad = torch.zeros_like(p)
+                local(p.grad).copy_(part)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Drop the gradients, or set them to 0."""
+        for p in self.tensors:
+            if set_to_none:
+                p.grad = None
+            elif p.grad is not None:
+                p.grad = p.grad.detach().zero_()
+
+    def _local(self) -> list[Tensor]:
+        """This process's part of each parameter."""
+        return self.tensors if self.whole else [local(p) for p in self.tensors]
+
+    def _plain(self, p: Tensor, size: int) -> bool:
+        """Whether a parameter is contiguous, on the CPU, and of the dtype and size that it had at first."""
+        return p.is_contiguous() and p.nbytes == size and p.dtype is self.dtype and p.is_cpu
+
+    def _like(self, x: Tensor) -> bool:
+        """Whether a vector has the memory layout of the parameters on the CPU."""
+        return type(x) is Tensor and x.is_cpu and x.is_contiguous() and x.dtype is self.dtype
+
+
+def _flat(parts: list[Tensor]) -> Tensor:
+    """The concatenated numbers, in new memory."""
+    if len(parts) == 1:  # torch would return a view
+        return parts[0].reshape(-1).clone()
+    flat: Tensor = _flatten_dense_tensors(parts)  # type: ignore[no-untyped-call]
+    return flat
+
+
+def _same(a: Tensor, b: Tensor) -> bool:
+    """Whether two vectors are equal; NaN equals NaN."""
+    return torch.equal(a, b) or bool(((a == b) | ((a != a) & (b != b))).all())

@@ -1,0 +1,1 @@
+"""Passes over data that all workers share, and the schedulers that follow them."""

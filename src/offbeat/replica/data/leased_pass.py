@@ -1,0 +1,189 @@
+"""One worker's part of a pass over data that have indices.
+
+Each worker lists the order of a pass from the same seed, and leases minibatches, which are indices into that order. The
+run gives each lease to one worker, and those of a lost worker to another one: see `offbeat.runtime.protocol.leases`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Generator, Iterator
+from typing import Any
+
+from ...core.seeds import derive
+from ...runtime.protocol.leases import Key, Lease, LeaseRequest, Opening
+from .orders import Order, preserved
+from .passes import Passes, Plan
+from .sources import DataSource
+
+MAX_WAIT = 60.0
+"""Seconds for which a worker that got nothing of a pass waits for the next pass to begin."""
+
+
+class LeasedPass:
+    """One worker's part of one pass. Iterating over it leases minibatches and yields their indices."""
+
+    def __init__(self, passes: Passes, source: DataSource, key: Key, plan: Plan) -> None:
+        self.passes, self.source, self.worker, self.plan = passes, source, passes.worker, plan
+        self.order = self._order(key)
+        self.opening = Opening(*key, source.length, source.digest(self.order))
+        self.first = passes.first(plan) if source.length is None or plan.first is not None else key[1] * source.length
+        """The position before the pass."""
+        if source.length is None:
+            self.first = passes.request(LeaseRequest(open=self.opening._replace(first=self.first))).first
+        self.opening = self.opening._replace(first=self.first, limit=plan.limit(self.first))
+        self.done = 0
+        """Minibatches of the pass, up to the last one that this worker has begun."""
+        self.loading: deque[tuple[int, Lease, list[Any]]] = deque()
+        """Leases of minibatches that have not begun, each with the worker's `joins` at the time, and the indices."""
+        self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
+        self._other: tuple[Key, Order | None] = key, self.order  # the pass of the last lease, which may be a later one
+        self._served = False  # whether this loop has had a minibatch
+        self._exhausted = False  # whether the run has no more for it
+        self._own_only = False  # whether leases of other passes are refused
+
+    def _order(self, key: Key) -> Order:
+        source, set_epoch = self.source, self.plan.set_epoch
+
+        def minibatches() -> Iterator[list[Any]]:
+            set_epoch(key[1])
+            return source.order()
+
+        return Order(minibatches, derive(self.worker.terms.seed, *key), source.owners)
+
+    @property
+    def end(self) -> int:
+        """The position at which the pass ends."""
+        length, limit = self._length(), self.opening.limit
+        return self.first + (length if limit is None else min(length, limit))
+
+    def is_cut(self) -> bool:
+        """Whether the training ends before the pass does."""
+        return self.end < self.first + self._length()
+
+    def _length(self) -> int:
+        """The minibatches of the pass. If they must be listed, that ends somewhere after the limit."""
+        if self.opening.length is not None:
+            return self.opening.length
+        with preserved(self.source.owners):
+            return self.order.count(self.opening.limit)
+
+    def items(self, skip: int) -> Generator[Any]:
+        """This worker's minibatches, but none of the first ``skip`` of the pass."""
+        passes, worker, whole = self.passes, self.worker, False
+        passes.leased.append(self)
+        try:
+            if (skip := max(skip, self.plan.start - self.first)) > 0:
+                passes.request(LeaseRequest(open=self.opening, skip=skip))
+            for minibatch in self.source.load(self):
+                passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
+                if self._begin():
+                    yield minibatch
+            while self.loading:  # a loader that filters has drawn them, and not yielded them
+                self._begin()
+            whole = True
+        finally:
+            passes.leased.remove(self)
+            worker.close_pass(self.opening, whole)
+            worker.unused.extend(lease for joins, lease, _ in self.loading if joins == worker.joins)
+
+    def has_more(self) -> bool:
+        """Whether another minibatch follows. It is leased, but not loaded, since that may draw random numbers."""
+        if not self.loading and (indices := self._next()) is not None:
+            self._ahead.append(indices)
+        return bool(self.loading)
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        while (indices := self._ahead.popleft() if self._ahead else self._next()) is not None:
+            yield indices
+
+    def _next(self) -> list[Any] | None:
+        """Lease a minibatch for the loader. Returns its indices; None at the end."""
+        while not self._exhausted and (leased := self._lease()) is not None:
+            lease, indices = leased
+            if not self.source.too_small(indices):
+                self.loading.append((self.worker.joins, lease, indices))
+                return indices
+            self.worker.use(lease)
+        self._exhausted = True
+        return None
+
+    def _begin(self) -> bool:
+        """Mark the next minibatch as begun. Returns False if it must not be used, because another worker has it now."""
+        if not self.loading:
+            if not self._served:
+                raise ValueError(
+                    f"shard: the {self.source.name} yields minibatches that it has not drawn from its batch_sampler, "
+                    "so they cannot be shared: shard a DataLoader that creates its iterator when a loop over it begins"
+                )
+            return True  # the loader makes several minibatches from one lease
+        joins, lease, indices = self.loading.popleft()
+        if joins != self.worker.joins:
+            return False
+        self.worker.use(lease, indices)
+        if lease.key == self.opening.key:
+            self.done = max(self.done, lease.minibatch + 1)
+        first = self.first + (lease.number - self.opening.number) * (self.opening.length or 0)
+        self.passes.count(lease, first + lease.minibatch + 1)
+        return True
+
+    def _lease(self) -> tuple[Lease, list[Any]] | None:
+        """The next lease and its indices; None at the end."""
+        passes, worker = self.passes, self.worker
+        if (innermost := passes.leased[-1]) is not self:
+            raise ValueError(
+                f"shard: pass {self.opening.number} goes on before the end of pass {innermost.opening.number}, which "
+                "was begun later, as in zip(shard(a), shard(b)); their minibatches would go to different workers: "
+                "combine the data sets (torch.utils.data.StackDataset) and shard one loader; to evaluate on some "
+                "minibatches in the middle of a pass, use the plain loader"
+            )
+        end, pause = time.monotonic() + MAX_WAIT, 0.02
+        while True:
+            lease = worker.draw(self.opening, self._served, self._own_only)
+            if lease is None:
+                if not (worker.may_get_more and worker.may_pause) or passes.ranks.any(
+                    time.monotonic() > end or passes.guard.terminating()
+                ):
+                    break
+                text = "has nothing left for this worker, which waits until others begin the next one"
+                passes.warn_once("wait", f"shard: pass {self.opening.number} {text}")
+                time.sleep(pause)
+                pause = min(2 * pause, 1.0)
+                continue
+            if (indices := self._indices(lease)) is not None:
+                self._served = True
+                return lease, indices
+            worker.unused.append(lease)
+        if not self._served and not worker.left and not passes.stopped():
+            passes.warn_once(
+                "nothing",
+                f"shard: pass {self.opening.number} has nothing left for this worker, so the body of its loop does "
+                "not run; `for epoch in replica.epochs(n)` begins where the run is",
+            )
+        return None
+
+    def _indices(self, lease: Lease) -> list[Any] | None:
+        """The indices of a minibatch. None beyond the end of the pass, and for a pass whose order differs here."""
+        if lease.key != self.opening.key:
+            if self._other[0] != lease.key:
+                with preserved(self.source.owners):
+                    order = self._order(lease.key)
+                    self._other = lease.key, order if self.source.digest(order) == self.worker.drawn_order else None
+                self.plan.set_epoch(self.opening.number)
+            if self._other[1] is None:
+                self._own_only = True
+                return None
+            if not self._served:
+                self.passes.warn_once(
+                    "late",
+                    f"shard: pass {self.opening.number} was over before this worker began it, so its loop gets one "
+                    f"minibatch of pass {lease.number}; `for epoch in replica.epochs(n)` begins where the run is",
+                )
+            return self._other[1][lease.minibatch]
+        try:
+            return self.order[lease.minibatch]
+        except IndexError:
+            assert self.order.length is not None
+            self.passes.request(LeaseRequest(open=self.opening, end=self.order.length))
+            return None

@@ -1,0 +1,73 @@
+"""Keeps the ``state_dict`` of torchdata's ``StatefulDataLoader`` true, although `Replica.shard` iterates over a copy."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from torch.utils.data import DataLoader, SequentialSampler
+
+from ...runtime.protocol.leases import Key
+
+if TYPE_CHECKING:
+    from .passes import Passes
+
+PLACE = "offbeat"
+"""The only key of a state. Its value has the number of a pass, and how many of its minibatches are done."""
+
+
+class LoaderState:
+    """Takes the place of a loader's ``state_dict``, and reads what its ``load_state_dict`` was given."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        self.number = self.done = 0  # the pass, and its minibatches up to the last one that this worker has begun
+
+    @classmethod
+    def of(cls, data: Any, passes: Passes) -> LoaderState | None:
+        """The state of ``data``; None if they have none that can be followed."""
+        if not isinstance(data, DataLoader):
+            return None
+        attributes = vars(data)
+        if "next_iter_state" in attributes:
+            if not isinstance(attributes.get("state_dict"), cls):
+                attributes["state_dict"] = cls(data)
+            state: LoaderState = attributes["state_dict"]
+            return state
+        if hasattr(attributes.get("base_dataloader", data), "state_dict"):  # accelerate's wrapper always has one
+            passes.warn_once(
+                "state",
+                f"shard: the state_dict() of this {type(data).__name__} does not follow the pass: save "
+                "replica.passes.position instead, and resume with shard(loader, skip=...)",
+            )
+        return None
+
+    def __call__(self) -> dict[str, Any]:
+        return self.loader.next_iter_state or {PLACE: [self.number, self.done]}
+
+    def begin(self, passes: Passes, epoch: int | None) -> Key:
+        """Begin a pass of ``epoch``, where a loaded state says. Returns its key."""
+        loader = self.loader
+        state, loader.next_iter_state, loader._initial_iter_for_state_dict = loader.next_iter_state, None, False
+        number, self.done = (None, 0) if state is None else state.get(PLACE) or (None, _yielded(state))
+        key = _, self.number = passes.next_key(epoch, number or 0)
+        if self.done and number != self.number and not isinstance(loader.sampler, SequentialSampler):
+            saved = "without shard" if number is None else f"in pass {number}"
+            passes.warn_once(
+                "order",
+                f"shard: the loader's state was saved {saved}, and this is pass {self.number}, whose order differs: its "
+                f"first {self.done} minibatches are left out; give shard the epoch in which the state was saved",
+            )
+        return key
+
+    def end(self) -> None:
+        """Record that the pass is complete."""
+        self.number, self.done = self.number + 1, 0
+
+
+def _yielded(state: dict[str, Any]) -> int:
+    """The minibatches of an unfinished pass that are done, by a state that the loader itself has made."""
+    if state.get("_iterator_finished"):
+        return 0
+    if "_snapshot" in state:  # it has processes
+        return int(state["_snapshot"]["_snapshot_step"] + state["_steps_since_snapshot"])
+    return int(state["_num_yielded"])

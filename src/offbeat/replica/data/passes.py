@@ -1,0 +1,159 @@
+"""The progress of the run and of this worker over epochs and passes.
+
+Passes are numbered in the order in which a script begins them, so that all workers name the same one by the same `Key`.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ...runtime.protocol.leases import COUNTED, Grant, Key, Lease, LeaseRequest
+from ...runtime.worker.driver import Driver
+from ...runtime.worker.ranks import RankGroup
+from ..exit import ExitGuard
+from ..model_sync import ModelSync
+from .schedulers import advance
+from .script_epoch import ScriptEpochs, script_epoch
+from .sources import Clones
+
+if TYPE_CHECKING:
+    from .leased_pass import LeasedPass
+
+
+class Plan(NamedTuple):
+    """What a Trainer knows about a pass, and a plain loop does not say. Positions count the steps of all passes."""
+
+    first: int | None = None
+    """The position before the pass, if the passes before it have other lengths."""
+    start: int = 0
+    """The position up to which the steps were taken before the run."""
+    stop: int | None = None
+    """The position at which the training ends."""
+    minibatches: int | None = None
+    """How many minibatches of the data a pass has at most."""
+    set_epoch: Callable[[int], None] = lambda epoch: None
+    """Gives samplers and data the order of an epoch."""
+    short_step: bool = True
+    """Whether a stream's last minibatches make a step if they are fewer than those of the other steps."""
+
+    def limit(self, first: int) -> int | None:
+        """How many steps may follow the position ``first``; None: any number."""
+        return None if self.stop is None else max(0, self.stop - first)
+
+
+class Passes:
+    """The passes of one replica."""
+
+    def __init__(self, worker: Driver, ranks: RankGroup, guard: ExitGuard, model: ModelSync, alone: bool) -> None:
+        """``alone``: the run has no host, and ends with this process."""
+        self.worker, self.ranks, self.guard, self.model, self.alone = worker, ranks, guard, model, alone
+        self.clones: Clones = weakref.WeakKeyDictionary()
+        self.leased: list[LeasedPass] = []
+        """Passes over leased data that have not ended, the innermost last."""
+        self.running = 0
+        """Number of passes, over any data, that have not ended."""
+        self.ended = False
+        """Whether a pass has ended since the last step."""
+        self.completed = 0
+        """Number of epochs that have ended, or of passes outside of epochs."""
+        self.minibatches = 0
+        """Number of minibatches that this worker has begun."""
+        self.position = 0
+        """The position of the last one among all minibatches of all passes in the run, from 1 on."""
+        self.reached = 0
+        """The position at which the last complete pass has ended."""
+        self.before_first: list[Callable[[int, int], None]] = []
+        """Called before this worker's first minibatch, with the passes and the minibatches that precede it in the run."""
+        self._script_epochs = ScriptEpochs()
+        self._counted = 0  # passes that have begun outside of any epoch
+        self._current: int | None = None  # the epoch of the loop over `epochs`
+        self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
+        self._logged = set[str]()
+
+    def epochs(self, epochs: range, scheduler: Any = None) -> Iterator[int]:
+        """See `Replica.epochs`."""
+        if epochs.step != 1 or epochs.start < 0:
+            raise ValueError(f"epochs: {epochs} must go up by one, from 0 or more")
+        self.model.offer_initial()
+        first = max(self.run_epoch(len(epochs)), epochs.start)
+        if first > epochs.start:
+            self.warn_once("epoch", f"the run is at epoch {first}, and this worker begins there")
+            if first >= epochs.stop:  # its work is done without a step, and the run need not wait for it
+                self.guard.unfinished = False
+        try:
+            for self._current in range(first, epochs.stop):
+                if scheduler is not None:
+                    advance(scheduler, self._current)
+                yield self._current
+                if self._complete():
+                    return
+        finally:
+            self._current = None
+
+    def run_epoch(self, count: int = 0) -> int:
+        """The epoch that the run is in. ``count`` is how many there will be, 0 if unknown."""
+        return int(self.request(LeaseRequest(epoch=True, epochs=count)).epoch)
+
+    def stopped(self) -> bool:
+        """Whether a worker has ended the run for all workers."""
+        return not self.worker.left and self.request(LeaseRequest(epoch=True)).stopped
+
+    def _complete(self) -> bool:
+        """Whether no minibatch is left for another epoch, because a worker has ended the run or its total is leased.
+
+        Otherwise the loops of all later epochs would be empty, and a resumed run would begin after them.
+        """
+        if self.worker.left:
+            return False
+        grant = self.request(LeaseRequest(epoch=True))
+        return grant.stopped or grant.complete
+
+    def next_key(self, given: int | None, least: int = 0) -> Key:
+        """The series and number of a pass that begins now: in the ``given`` epoch, or else in that of the loop over
+        `epochs`. Outside of epochs its number is at ``least`` this one."""
+        index = self._current if given is None else given
+        if index is None:
+            number = max(self._counted, least)
+            if not self.alone and (label := script_epoch()) is not None:
+                number = self._script_epochs.number(label, number, self.note)
+            self._counted = number + 1
+            return COUNTED, number
+        if index != self._epoch:
+            self._epoch, self._in_epoch = index, 0
+        self._in_epoch += 1
+        return self._in_epoch - 1, index
+
+    def first(self, plan: Plan) -> int:
+        """The position before a pass that begins now, as far as this worker knows."""
+        return self.reached if plan.first is None else plan.first
+
+    def count(self, lease: Lease, position: int) -> None:
+        """Count a minibatch that this worker begins, at ``position`` in the run."""
+        if lease.series > 0:  # only the first pass of an epoch counts
+            return
+        while self.before_first:
+            self.before_first.pop(0)(lease.number, position - 1)
+        self.minibatches += 1
+        self.position = max(self.position, position)
+
+    def note(self, name: str, text: str | None = None) -> str:
+        """The run's note of this ``name``, after it was set to ``text`` if there is one: see `LeaseRequest.note`."""
+        return self.request(LeaseRequest(note=(name, text))).note
+
+    def request(self, request: LeaseRequest) -> Grant:
+        """Send a request about passes to the host: see `LeaseRequest`. Raises ``ValueError`` if it refuses."""
+        with self.guard.driving():
+            grant = self.worker.request_leases(request)
+        if grant.refused:
+            raise ValueError(grant.refused)
+        if grant.warning:
+            self.warn_once(grant.warning, grant.warning)
+        return grant
+
+    def warn_once(self, kind: str, text: str) -> None:
+        """Log ``text``, unless a warning of this ``kind`` was logged before."""
+        if kind not in self._logged:
+            self._logged.add(kind)
+            self.worker.log.warning(text)

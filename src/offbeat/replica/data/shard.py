@@ -1,0 +1,116 @@
+"""Iterating over data that all workers share: `Replica.shard`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from ...runtime.protocol.leases import Key
+from .leased_pass import LeasedPass
+from .loader_state import LoaderState
+from .passes import Passes, Plan
+from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
+from .streamed_pass import StreamedPass
+
+if TYPE_CHECKING:
+    from ..replica import Replica
+
+T = TypeVar("T")
+
+
+class Shard(Generic[T]):
+    """This worker's part of the data: see `Replica.shard`. Each iteration over it is one pass.
+
+    Its length is that of the whole pass. Other attributes are those of the data.
+    """
+
+    current_pass: LeasedPass | StreamedPass
+    """The pass from which the last item was requested."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        data: Iterable[Any],
+        epoch: int | None = None,
+        accumulate: int | None = None,
+        skip: int = 0,
+        plan: Plan | None = None,
+    ) -> None:
+        """Arguments as for `Replica.shard`. Only a Trainer has a ``plan``."""
+        if isinstance(data, Shard):
+            raise ValueError("shard: this is sharded already: give the loader itself")
+        for name, value, least in (("epoch", epoch, 0), ("accumulate", accumulate, 1), ("skip", skip, 0)):
+            if value is not None and (type(value) is not int or value < least):
+                raise ValueError(f"shard: {name} = {value!r}: it must be a whole number from {least} on")
+        self._replica = replica  # which would leave its run if nothing referred to it
+        self._data, self._epoch, self._accumulate = data, epoch, accumulate
+        self._skip, self._plan = skip, plan or Plan()
+        self._source = _source(data, accumulate, self._plan.minibatches, replica.passes)
+        is_copied = plan is None and isinstance(self._source, DataSource)
+        self._state = LoaderState.of(data, replica.passes) if is_copied else None
+
+    def __iter__(self) -> Iterator[T]:
+        passes, skip, self._skip = self._replica.passes, self._skip, 0
+        if self._state is None:
+            return self._pass(passes.next_key(self._epoch), skip)
+        key = self._state.begin(passes, self._epoch)
+        return self._pass(key, skip or math.ceil(self._state.done / (self._accumulate or 1)))
+
+    def __len__(self) -> int:
+        return math.ceil(len(self._data) / (self._accumulate or 1))  # type: ignore[arg-type]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__dict__["_data"], name)
+
+    def _pass(self, key: Key, skip: int) -> Generator[T]:
+        """This worker's items of one pass, of which the first ``skip`` are left out."""
+        passes, source, state = self._replica.passes, self._source, self._state
+        guard, model = passes.guard, passes.model
+        guard.check()
+        guard.unfinished = True
+        model.offer_initial()
+        model.show_own()
+        passes.running += 1
+        try:
+            current: LeasedPass | StreamedPass
+            if isinstance(source, StreamSource):
+                current = self.current_pass = StreamedPass(passes, source, key, self._plan)
+            else:
+                current = self.current_pass = LeasedPass(passes, source, key, self._plan)
+            with closing(current.items(skip)) as items:
+                for item in items:
+                    guard.unfinished = True  # the end of a nested pass has reset it
+                    if state is not None:
+                        state.done = max(state.done, current.done * (self._accumulate or 1))
+                    yield item
+        finally:
+            passes.running -= 1
+            if key[0] <= 0:  # not the second or a later pass of an epoch
+                passes.completed = max(passes.completed, key[1] + 1)
+        if key[0] <= 0:
+            passes.reached = current.end
+        if state is not None:
+            state.end()
+        with guard.driving():
+            model.show_shipped()
+            passes.ended = True
+        guard.unfinished = False
+
+
+def _source(data: Any, accumulate: int | None, most: int | None, passes: Passes) -> DataSource | StreamSource:
+    """How ``data`` can be shared. With ``accumulate``, a pass has at ``most`` so many minibatches."""
+    is_loader = isinstance(data, DataLoader)
+    sized = hasattr(type(data), "__len__") and hasattr(type(data), "__getitem__")
+    stream = isinstance(data.dataset, IterableDataset) if is_loader else not sized
+    if stream or isinstance(data, Mapping | IterableDataset):
+        return StreamSource(data, accumulate, most)
+    source: DataSource
+    if is_loader:
+        source = LoaderSource(data, passes.ranks, passes.clones, passes.guard.worker_init)
+    else:
+        source = SequenceSource(data, passes.ranks)
+    return source if accumulate is None else AccumulatedSource(source, accumulate, most)

@@ -1,0 +1,259 @@
+"""The data that `Replica.shard` can share among workers.
+
+A `DataSource` lists the order of a pass as indices, and makes the minibatches for those indices that were leased to
+this worker. A `DataLoader` goes on making minibatches in its own way: only its batch sampler is replaced by one that
+yields the leased indices. Data without indices are a `StreamSource`: worker i of n takes the items i, i + n, ...
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, Sampler, Subset
+
+from ...runtime.worker.ranks import RankGroup
+from .orders import GeneratorStates, Order, digest
+
+WorkerInit = Callable[[int], None]
+Clones = weakref.WeakKeyDictionary[Any, tuple[Any, "LeasedSampler"]]
+"""The copy of each loader, with its `LeasedSampler`. Kept between passes, because it owns persistent processes."""
+COPIED = "_offbeat_copied"
+"""The attribute of such a copy with the loader's attributes at the last pass."""
+
+
+class DataSource(ABC):
+    """Data whose minibatches can be made from indices."""
+
+    name: str
+    """The type of the data, for messages."""
+    length: int | None
+    """Minibatches in a pass; None if unknown before its end."""
+    owners: list[Any]
+    """Objects that may change while an order is listed: see `orders.preserved`."""
+
+    @abstractmethod
+    def order(self) -> Iterator[list[Any]]:
+        """The indices of each minibatch of a pass."""
+
+    @abstractmethod
+    def too_small(self, indices: list[Any]) -> bool:
+        """Whether a minibatch has fewer examples than the worker has ranks, and is left out."""
+
+    @abstractmethod
+    def digest(self, order: Order) -> str:
+        """Identifies the data and their ``order``, so that the run can refuse a worker with other ones."""
+
+    @abstractmethod
+    def load(self, leased: Iterable[list[Any]]) -> Iterator[Any]:
+        """This rank's part of each minibatch whose indices ``leased`` yields."""
+
+
+class SequenceSource(DataSource):
+    """A sequence or map-style data set: each minibatch is one item for each rank."""
+
+    kind = "sequence"
+
+    def __init__(self, data: Any, ranks: RankGroup) -> None:
+        self.data, self.ranks, self.name = data, ranks, type(data).__name__
+        self.owners = []
+        self.items = len(data) // ranks.size
+        self.length = self.items
+        if len(data) and not self.items:
+            raise ValueError(
+                f"shard: the {type(data).__name__} has {len(data)} items, and there are {ranks.size} ranks"
+            )
+
+    def order(self) -> Iterator[list[Any]]:
+        return ([i * self.ranks.size + self.ranks.rank] for i in range(self.items))
+
+    def too_small(self, indices: list[Any]) -> bool:
+        return False
+
+    def digest(self, order: Order) -> str:
+        with order.generators():
+            return f"{self.kind} {digest(self.data[0]) if self.items else ''}"
+
+    def load(self, leased: Iterable[list[Any]]) -> Iterator[Any]:
+        return (self.data[i] for (i,) in leased) if self.items else iter(())
+
+
+class LoaderSource(DataSource):
+    """A `DataLoader` with a map-style data set: its own samplers make the minibatches."""
+
+    kind = "loader"
+
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        ranks: RankGroup,
+        clones: Clones,
+        wrap_init: Callable[[WorkerInit | None], WorkerInit],
+    ) -> None:
+        """``wrap_init`` is applied to the ``worker_init_fn`` of the loader's copy."""
+        self.loader, self.ranks, self.clones, self.wrap_init = loader, ranks, clones, wrap_init
+        self.name, self.batched = type(loader).__name__, loader.batch_sampler is not None
+        self.examples_each = 1 if self.batched else ranks.size  # examples that one draw of `sampler` stands for
+        samplers: tuple[Any, Any] = loader.sampler, loader.batch_sampler
+        self.sampler = samplers[self.batched]
+        self.owners = [loader, *_nested_samplers(loader.sampler), *_nested_samplers(loader.batch_sampler)]
+        if any(isinstance(owner, DistributedSampler) for owner in self.owners):
+            raise ValueError("the loader has a DistributedSampler: give one without, `shard` does its work")
+        self.length = None
+        with suppress(TypeError, NotImplementedError):  # the sampler has no length
+            self.length = len(self.sampler) // self.examples_each
+        if self.length == 0:
+            examples = len(loader.dataset)  # type: ignore[arg-type]
+            raise ValueError(f"the loader has no minibatch ({examples} examples): choose a smaller batch")
+
+    def order(self) -> Iterator[list[Any]]:
+        if self.batched:
+            return (list(batch) for batch in self.sampler)
+        size, indices = self.ranks.size, iter(self.sampler)
+        groups = iter(lambda: list(islice(indices, size)), [])
+        return (group[self.ranks.rank : self.ranks.rank + 1] for group in groups if len(group) == size)
+
+    def too_small(self, indices: list[Any]) -> bool:
+        return len(indices) * self.examples_each < self.ranks.size
+
+    def digest(self, order: Order) -> str:
+        data = self.loader.dataset
+        about = type(data).__qualname__, len(data) if isinstance(data, Sized) else None, self.batched, _chosen(data)
+        return f"{self.kind} {order.digest()} {digest(about)}"
+
+    def load(self, leased: Iterable[list[Any]]) -> Iterator[Any]:
+        clone, sampler = self.clones.get(self.loader) or (None, LeasedSampler(self.sampler))
+        clone = self._copy(self.loader, sampler, clone)
+        self.clones[self.loader] = clone, sampler
+        rank, size = self.ranks.rank, self.ranks.size
+        sampler.leased = iter(indices[rank::size] if self.batched else indices[0] for indices in leased)
+        return iter(clone)
+
+    def _copy(self, loader: Any, sampler: LeasedSampler, clone: Any = None) -> Any:
+        """A copy of the user's loader, of the same class and with the same attributes, that draws from ``sampler``.
+
+        ``clone`` is that of the pass before, if any. It gets the attributes that the script has changed since. Others
+        stay, because the clone may have changed them itself, as a loader does that counts its passes.
+        """
+        clone = object.__new__(type(loader)) if clone is None else clone
+        attributes, now = vars(clone), dict(vars(loader))
+        before = attributes.get(COPIED, {})
+        changed = {name: value for name, value in now.items() if name not in before or before[name] is not value}
+        iterator = attributes.get("_iterator")
+        attributes.update(changed)
+        attributes[COPIED] = now
+        inner = [name for name, value in now.items() if isinstance(value, DataLoader)]
+        for name in inner:  # the loader wraps another one, as those of accelerate do
+            attributes[name] = self._copy(now[name], sampler, None if name in changed else attributes[name])
+        if not inner:
+            attributes["batch_sampler" if self.batched else "sampler"] = sampler
+            attributes["worker_init_fn"] = self.wrap_init(loader.worker_init_fn)
+            attributes["_iterator"] = iterator
+        return clone
+
+
+class LeasedSampler(Sampler[Any]):
+    """Replaces a loader's sampler: yields the indices that were leased to this worker. All else is the ``original``
+    sampler's."""
+
+    def __init__(self, original: Any) -> None:
+        self.original = original
+        self.leased: Iterator[Any] = iter(())
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.leased
+
+    def __len__(self) -> int:
+        return len(self.original)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__dict__["original"], name)
+
+
+class AccumulatedSource(DataSource):
+    """Groups another source's minibatches into lists of ``count``, for one step each. The last may have fewer."""
+
+    def __init__(self, source: DataSource, count: int, most: int | None = None) -> None:
+        """A pass has at ``most`` so many minibatches of ``source``."""
+        self.source, self.count, self.most, self.owners, self.name = source, count, most, source.owners, source.name
+        self.length = None if source.length is None else math.ceil(min(source.length, most or math.inf) / count)
+
+    def order(self) -> Iterator[list[Any]]:
+        whole = islice((indices for indices in self.source.order() if not self.source.too_small(indices)), self.most)
+        return iter(lambda: list(islice(whole, self.count)), [])
+
+    def too_small(self, indices: list[Any]) -> bool:
+        return not indices
+
+    def digest(self, order: Order) -> str:
+        return self.source.digest(order)
+
+    def load(self, leased: Iterable[list[Any]]) -> Iterator[list[Any]]:
+        sizes, group = deque[int](), list[Any]()
+
+        def minibatches() -> Iterator[Any]:
+            for indices in leased:
+                sizes.append(len(indices))
+                yield from indices
+
+        for minibatch in self.source.load(minibatches()):
+            group.append(minibatch)
+            if sizes and len(group) >= sizes[0]:
+                sizes.popleft()
+                yield group
+                group = []
+
+
+class StreamSource:
+    """Any other iterable: worker i of n gets the items i, i + n, ..."""
+
+    kind = "stream"
+
+    def __init__(self, items: Iterable[Any], accumulate: int | None, most: int | None = None) -> None:
+        """A pass has at ``most`` so many of the ``items``. With ``accumulate`` they come in lists of that many."""
+        self.items, self.accumulate, self.most, self.name = items, accumulate, most, type(items).__name__
+        for name, value in getattr(items, "__dict__", {}).items():
+            if isinstance(value, DataLoader) and not isinstance(items, DataLoader):
+                raise ValueError(
+                    f"shard: the loader is inside of a {type(items).__name__} (its {name}), where its minibatches "
+                    "cannot be shared: shard the loader itself, and wrap the result, as in tqdm(replica.shard(loader))"
+                )
+
+    def read(self, generators: GeneratorStates) -> Iterator[Any]:
+        """All items, drawn with ``generators``."""
+        with generators():
+            items = islice(self.items, self.most)
+        while True:
+            with generators():
+                group = list(islice(items, self.accumulate or 1))
+            if not group:
+                return
+            yield group if self.accumulate else group[0]
+
+
+def _chosen(data: Any) -> list[Any]:
+    """The indices that each `Subset` in ``data`` has, the outermost first."""
+    chosen = []
+    while isinstance(data, Subset):
+        with suppress(TypeError, ValueError):  # the indices are not numbers
+            chosen.append(torch.as_tensor(data.indices))
+        data = data.dataset
+    return chosen
+
+
+def _nested_samplers(sampler: Any) -> list[Any]:
+    """``sampler`` and all samplers that it holds, directly or through others."""
+    found, pending = list[Any](), [sampler]
+    while pending:
+        one = pending.pop()
+        if not isinstance(one, type) and hasattr(one, "__dict__") and not any(one is other for other in found):
+            found.append(one)
+            pending += [v for name, v in vars(one).items() if isinstance(v, Sampler) or "sampler" in name.lower()]
+    return found

@@ -1,0 +1,100 @@
+"""One worker's part of a pass over a stream: each worker reads all items, and keeps those of its lane.
+
+The run records how far each lane is used, so a restarted worker goes on there: see `offbeat.runtime.protocol.leases`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Generator, Iterator
+from itertools import chain, islice
+from typing import Any
+
+from ...core.seeds import derive
+from ...runtime.protocol.leases import Grant, Key, Lease, LeaseRequest, Opening
+from .orders import GeneratorStates, digest
+from .passes import Passes, Plan
+from .sources import StreamSource
+
+STOP_INTERVAL = 1.0
+"""Seconds after which a worker asks again whether another one has ended the run."""
+
+
+class StreamedPass:
+    """One worker's part of one pass. A worker of G ranks takes G items for each minibatch of its lane."""
+
+    def __init__(self, passes: Passes, source: StreamSource, key: Key, plan: Plan) -> None:
+        self.passes, self.source, self.key, self.plan = passes, source, key, plan
+        self.first = self.end = passes.first(plan)
+        """Positions: that before the pass, and that of the last minibatch that was read, which is finally its end."""
+        self.done = 0
+        """Minibatches of the pass, up to the last one that this worker has begun."""
+        self._stream: Iterator[Any] = iter(())
+        self._own: Iterator[tuple[int, Any]] = iter(())
+        self._ahead: deque[tuple[int, Any]] = deque()  # what `has_more` has read
+
+    def items(self, skip: int) -> Generator[Any]:
+        """This worker's items, but none of the first ``skip`` of the pass."""
+        passes, name = self.passes, self.source.name
+        passes.warn_once(
+            name,
+            f"shard: this {name} cannot be divided by index, so worker i of n takes the items i, i + n, ...: a slow "
+            "worker gets as many as a fast one, and those of a worker that does not return are lost; a DataLoader "
+            "whose data set has a length avoids that",
+        )
+        self._own = self._read(skip)
+        while self.has_more():
+            index, item = self._ahead.popleft()
+            lease, self.done = Lease(*self.key, index), index + 1
+            passes.model.show_own()
+            passes.worker.use(lease)
+            passes.count(lease, self.first + index + self._is_step(item))
+            yield item
+
+    def has_more(self) -> bool:
+        """Whether another item follows."""
+        if not self._ahead:
+            self._ahead.extend(islice(self._own, 1))
+        return bool(self._ahead)
+
+    def is_cut(self) -> bool:
+        """Whether the training ends before the pass does. It may be called once, when no item follows."""
+        return self.end == self.plan.stop and any(True for _ in self._stream)
+
+    def _is_step(self, item: Any) -> bool:
+        return self.plan.short_step or len(item) == self.source.accumulate
+
+    def _read(self, skip: int) -> Iterator[tuple[int, Any]]:
+        """The items that this rank has yet to use, each with the index of its minibatch."""
+        passes, terms, ranks = self.passes, self.passes.worker.terms, self.passes.ranks
+        self.plan.set_epoch(self.key[1])
+        stream = self.source.read(GeneratorStates(derive(terms.seed, *self.key)))
+        if not (head := list(islice(stream, 1))):
+            return
+        grant, self._stream = self._open(head[0]), chain(head, stream)
+        self.first = self.end = grant.first
+        skip, limit = max(skip, self.plan.start - self.first), self.plan.limit(self.first)
+        items = islice(self._stream, None if limit is None else limit * ranks.size)
+        checked, repeated = time.monotonic(), list[tuple[int, Any]]()
+        for k, item in enumerate(items):
+            index, rank = divmod(k, ranks.size)
+            self.end = self.first + index + self._is_step(item)
+            if index < skip or rank != ranks.rank or (index - terms.worker) % terms.workers:
+                continue
+            if any(index % lanes == lane and index < used for lane, lanes, used in grant.streamed):
+                repeated = [(index, item)] if grant.is_past else []
+                continue
+            if time.monotonic() > checked + STOP_INTERVAL:
+                checked = time.monotonic()
+                if passes.stopped():
+                    return
+            repeated = []
+            yield index, item
+        yield from repeated  # so that the body of the loop runs in a pass that a restarted script goes through again
+
+    def _open(self, item: Any) -> Grant:
+        """Open the pass, whose first ``item`` must be the same at all workers."""
+        passes, order = self.passes, f"{self.source.kind} {digest(item)}"
+        opening = Opening(*self.key, None, order, first=self.first, lanes=passes.worker.terms.workers)
+        return passes.request(LeaseRequest(open=opening))

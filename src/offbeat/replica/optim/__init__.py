@@ -1,0 +1,1 @@
+"""The optimizer of a script as the descent rule of a method."""

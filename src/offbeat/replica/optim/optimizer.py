@@ -1,0 +1,169 @@
+"""Puts the optimizer of a script, or only its learning rate, into the method of the run."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import fields
+from typing import Any
+
+from torch.optim import Optimizer
+
+from ..._base.log import WORKER
+from ...core.method import Method
+from ...core.rates import Dial, dial_of, rate_of, with_rate
+from ...core.schedule import Schedule
+from ...model.parameters import Parameters
+from ..edits import StepMonitor
+from .combined import CombinedOptimizer
+from .user_rule import UserRule, takes_rule, with_user_optimizer
+
+
+class OptionalOptimizer:
+    """An optimizer that takes the local steps if the method has any. If not, the method takes its learning rate only.
+
+    For scripts that always make an optimizer, as those of a Trainer do, and that may use any method. ``DanaZero()``
+    then has the rate and the schedule of the script's ``SGD(lr=0.1)``, and momentum and weight decay of its own. A
+    method that was given a rate must have the same one.
+    """
+
+    def __init__(self, *optimizers: Optimizer) -> None:
+        self.optimizer: Any = optimizers[0] if len(optimizers) == 1 else CombinedOptimizer(optimizers)
+
+    def explain_unused(self, method: Method) -> str:
+        """The message that ``method`` uses only the learning rate. Raises ``ValueError`` if that cannot be intended."""
+        kind, name = type(method).__name__, type(self.optimizer).__name__
+        if isinstance(self.optimizer, CombinedOptimizer):
+            raise ValueError(
+                f"{kind} takes one step on the gradient of the whole model, and this script has "
+                f"{len(self.optimizer.optimizers)} optimizers: take a method whose workers step themselves, such as "
+                "LocalSGD"
+            )
+        inner = method
+        while part := next((p for f in fields(inner) if isinstance(p := getattr(inner, f.name), Method)), None):
+            inner = part
+        group, own, default = self.optimizer.param_groups[0], rate_of(method), rate_of(type(inner)())
+        rate = float(group.get("initial_lr", group["lr"]))
+        if not isinstance(own, Schedule) and own not in (default, rate):
+            raise ValueError(
+                f"{kind} has the learning rate {own:g}, and {name} has {rate:g}: leave out that of the method, which "
+                "then uses the optimizer's, or make them equal"
+            )
+        return f"{kind} takes the steps: it uses the learning rate of {name} ({rate:g}), and nothing else of it"
+
+
+class OptimizerBinding:
+    """Puts the script's optimizer, or the learning rate that it sets, into the method each time that a worker joins."""
+
+    def __init__(self, optimizer: Any, flat: Parameters, monitor: StepMonitor) -> None:
+        """``optimizer`` is None, an `OptionalOptimizer`, or as for `UserRule`."""
+        self.optional = optimizer if isinstance(optimizer, OptionalOptimizer) else None
+        self.optimizer, self.flat, self.monitor = None if self.optional else optimizer, flat, monitor
+        self.rule: UserRule | None = None
+        """The optimizer as the rule of the current method."""
+        self.lr = math.nan
+        """The rate that the script has set, or else that of the method at its first step; nan if it has none."""
+        self._dial: Dial | None = None  # None: the method has no rate, or a schedule
+
+    def __call__(self, method: Method) -> Method:
+        if self.optional is not None:
+            if takes_rule(method):
+                self.optimizer = self.optional.optimizer
+            elif math.isnan(self.lr):
+                WORKER.warning(self.optional.explain_unused(method))
+        if self.optimizer is not None:
+            method, self.rule = with_user_optimizer(method, self.optimizer, self.flat, self.monitor)
+            return method
+        if math.isnan(self.lr) and (lr := rate_of(method)) is not None:
+            self.lr = float(lr(0)) if isinstance(lr, Schedule) else float(lr)
+            self._dial = dial_of(method)
+        return method if self._dial is None else with_rate(method, self._dial)
+
+    def set_rate(self, groups: list[dict[str, Any]], method: Method) -> bool:
+        """Use the rate of ``groups`` from the next gradient on; returns whether it has changed.
+
+        Raises ``ValueError`` if ``method`` cannot use it.
+        """
+        lr = float(groups[0]["lr"])
+        if len(groups) > 1 and len(rates := sorted({float(group["lr"]) for group in groups})) > 1:
+            raise ValueError(
+                f"{type(method).__name__} steps all parameters at one learning rate, and the groups of param_groups "
+                f"have {rates}: give them one, or take a method whose workers step themselves, such as LocalSGD"
+            )
+        if lr == self.lr:
+            return False
+        if math.isnan(self.lr):
+            if math.isnan(lr) and "initial_lr" not in groups[0]:  # a scheduler adds this key
+                return False
+            raise ValueError(
+                f"lr = {lr:g} in param_groups: {type(method).__name__} has no field `lr` that a script or its scheduler "
+                "could set; give its rate this name, or leave the rate to the method"
+            )
+        if self._dial is None:
+            raise ValueError(
+                f"lr = {lr:g} in param_groups: the rate of {type(method).__name__} is a schedule of its own; give the "
+                "method a number, or leave the rate to it"
+            )
+        if not 0 <= lr < math.inf:
+            raise ValueError(f"lr = {lr} in param_groups: must be a finite number, at least 0")
+        self._dial.value = self.lr = lr
+        return True
+
+    @property
+    def given(self) -> Any:
+        """The script's optimizer, used or not, which provides the replica's groups and state; or None."""
+        return self.optimizer if self.optional is None else self.optional.optimizer
+
+    @property
+    def optimizers(self) -> tuple[Any, ...]:
+        """Those of the script's optimizers that take steps."""
+        if isinstance(self.optimizer, CombinedOptimizer):
+            return self.optimizer.optimizers
+        return () if self.optimizer is None else (self.optimizer,)
+
+    @property
+    def custom(self) -> bool:
+        """Whether the optimizer is an object of the script's own, whose ``step`` may call other optimizers."""
+        return self.optimizer is not None and not isinstance(self.optimizer, Optimizer | CombinedOptimizer)
+
+    @property
+    def direct(self) -> UserRule | None:
+        """The rule if it steps in the model itself: see `UserRule.direct`."""
+        return self.rule if self.rule is not None and self.rule.direct else None
+
+
+def stepped_beside(stepped: Optimizer, given: Any, method: Method) -> str:
+    """The error when the script has called the ``step`` of an optimizer; ``given`` is that of the replica, or None."""
+    name = type(stepped).__name__
+    if stepped is given or (isinstance(given, CombinedOptimizer) and stepped in given.optimizers):
+        cure = (
+            "replica.step() calls it: leave optimizer.step() out, or call replica.exchange() after it in place of "
+            "replica.step()"
+        )
+    elif given is not None:
+        cure = (
+            f"the replica steps with the {type(given).__name__} that it was given: make one optimizer of both, and "
+            "leave this step out"
+        )
+    elif not takes_rule(method):
+        cure = f"{type(method).__name__} takes the steps: leave optimizer.step() out"
+    else:
+        cure = (
+            f"{type(method).__name__} steps by a rule of its own: give Replica optimizer=..., and leave "
+            "optimizer.step() out"
+        )
+    return f"{name}.step() was called beside replica.step(), so that each gradient would be applied twice; {cure}"
+
+
+def needs_gradients(method: Method, given: bool) -> str:
+    """The error when a method cannot continue from steps of the script's own; ``given`` if it has an optimizer."""
+    kind = type(method).__name__
+    if given:
+        return (
+            f"{kind} averages gradients, not models, so it needs step(): for steps of your own take LocalSGD(period=1)"
+        )
+    if not takes_rule(method):
+        return (
+            f"{kind} takes the steps, so it needs the gradients, by step(): for steps of your own take a method such "
+            "as LocalSGD"
+        )
+    return f"{kind} steps by a rule of its own here: for steps of your own make the Replica with optimizer=..."

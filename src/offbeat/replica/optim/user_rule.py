@@ -1,0 +1,329 @@
+"""The user's own ``torch.optim`` optimizer as the descent rule by which a method takes its local steps."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import math
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ...core.descent import Rule, count
+from ...core.method import GradientServer, Method, ServerMethod
+from ...core.periodic import OuterMethod, PeriodicMethod
+from ...core.server import ParameterServer
+from ...core.tree import finite, leaves, rebuild
+from ...kernels import heap
+from ...kernels.vector import dense, is_large
+from ...model.flat import local
+from ...model.parameters import Parameters
+from ..edits import StepMonitor
+from .combined import CombinedOptimizer
+
+
+class UserRuleState(NamedTuple):
+    """The optimizer's part of a worker's state. Its buffers stay in the optimizer, except just after an average."""
+
+    step: Tensor  # steps taken, 0-dim
+    rates: Tensor  # sum of their learning rates, 0-dim
+    resets: Tensor  # how often the buffers were emptied, 0-dim
+    loaded: tuple[Tensor, ...]  # averaged buffers [d] that the optimizer is to continue with; (): its own
+
+
+@dataclass
+class RuleCache:
+    """What a `UserRule` remembers between steps. It belongs to the optimizer, not to the state of a worker."""
+
+    resets: Tensor = field(default_factory=lambda: torch.zeros(()))
+    """`UserRuleState.resets` at the last `UserRule.follow`."""
+    loaded: tuple[Tensor, ...] = ()
+    """`UserRuleState.loaded` at the last `UserRule.follow`."""
+    lr: float = math.nan
+    """The learning rate of the last step."""
+    increments: tuple[Tensor, ...] = ()
+    """What a step at that rate adds to ``step`` and ``rates``, both 0-dim."""
+    names: list[str] | None = None
+    """`UserRule._names`, once it was called."""
+
+
+@dataclass(frozen=True, eq=False)
+class UserRule(Rule):
+    """Steps with a ``torch.optim`` optimizer over the parameters of the model. The learning rate is that of its first
+    group.
+
+    With `direct`, the optimizer steps in the model itself (`take`), outside of the method's handlers. `step` then only
+    reads how far the model has moved since it held the state's parameters, and moves the state as far. That includes
+    steps that the script has taken by itself, and anything else that it did to the weights.
+
+    Averages and resets act on the entries of the optimizer's state that have the shape of their parameter, such as
+    momentum. Other entries, such as Adam's step count, are kept by an average, and cleared by a reset.
+    """
+
+    lr: Any = 1.0
+    """Unused: the optimizer has its own."""
+    optimizer: Any = None
+    """A ``torch.optim`` optimizer, a `CombinedOptimizer`, or an object with ``param_groups``, ``state``, ``step``."""
+    flat: Any = None
+    """The `Parameters` of the model."""
+    monitor: Any = None
+    """The `StepMonitor` of the model, which is to ignore the optimizer's steps here."""
+    direct: bool = False
+    """Whether the method passes gradients to its rule unchanged and uses them for nothing else. They then stay in the
+    model, as ``backward()`` has made them, and the method gets an empty tensor instead."""
+    in_place: bool = False
+    """Whether the method uses neither the old parameters nor the gradient after a step, so that both may change."""
+    needs_closure: bool = False
+    """Whether the optimizer computes the loss itself, as LBFGS does."""
+    cache: RuleCache = field(default_factory=RuleCache)
+
+    def init(self, x: Tensor) -> UserRuleState:
+        return UserRuleState(count(x), count(x), count(x), ())
+
+    def take(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Let the optimizer step on the model's gradients. Returns what its ``step`` does."""
+        if closure is None and self.needs_closure:
+            raise RuntimeError(
+                f"{type(self.optimizer).__name__} evaluates the loss itself: give step a closure that clears the "
+                "gradients, computes the loss, calls backward and returns the loss, as in replica.step(closure)"
+            )
+        with self.monitor.ignored():
+            return self.optimizer.step() if closure is None else self.optimizer.step(closure)
+
+    def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
+        cache, flat = self.cache, self.flat
+        if self.direct:
+            before = flat.held
+            moved = flat.read()
+            if x is not before and not torch.equal(x, before):  # a visit has changed the state meanwhile
+                moved = x + (moved - before)
+        else:
+            flat.release(x, self.in_place)
+            flat.put_gradient(g)
+            self.take()
+            moved = flat.read()
+        lr = float(self.optimizer.param_groups[0]["lr"])
+        if lr != cache.lr:  # making new tensors at each step would cost more than adding them
+            cache.lr, cache.increments = lr, (count(x) + 1, count(x) + lr)
+        one, rate = cache.increments
+        return UserRuleState(state.step + one, state.rates + rate, state.resets, ()), moved
+
+    def follow(self, w: Any) -> None:
+        """Apply the averages and resets that the worker state ``w`` has had to the optimizer as well."""
+        cache, state = self.cache, rule_state(w)
+        if state.resets is not cache.resets:  # comparing the numbers would wait for the GPU
+            if int(state.resets) != int(cache.resets):
+                self.optimizer.state.clear()
+                if is_large(len(self.flat.held)):
+                    heap.trim()
+            cache.resets = state.resets
+        if state.loaded is not cache.loaded:
+            self._load(state.loaded)
+            cache.loaded = state.loaded
+
+    def buffers(self, state: UserRuleState) -> tuple[Tensor, ...]:
+        """A vector [d] for each of `_names`, the same at all workers; 0 for parameters without such an entry."""
+        return state.loaded or tuple(
+            self.flat.joined([self._entry(p, name) for p in self._parameters()]) for name in self._names()
+        )
+
+    def with_buffers(self, state: UserRuleState, buffers: tuple[Tensor, ...]) -> UserRuleState:
+        return state._replace(loaded=tuple(buffers))
+
+    def restart(self, state: UserRuleState) -> UserRuleState:
+        return state._replace(resets=state.resets + 1, loaded=())
+
+    def _parameters(self) -> list[Tensor]:
+        """The model's parameters in the optimizer's order, with frozen ones, so that messages keep their length."""
+        ours = set(self.flat.tensors)
+        return [p for group in self.optimizer.param_groups for p in group["params"] if p in ours]
+
+    def _value(self, p: Tensor, name: str) -> Tensor | None:
+        """The entry ``name`` of a parameter's state in the optimizer, or None."""
+        return dict(_shaped_entries(p, self.optimizer.state.get(p, {}))).get(name)
+
+    def _entry(self, p: Tensor, name: str) -> Tensor:
+        value = self._value(p, name)
+        return torch.zeros(()).expand(local(p).numel()) if value is None else local(value)
+
+    def _load(self, buffers: tuple[Tensor, ...]) -> None:
+        """Copy averaged buffers into the entries that the optimizer's state has."""
+        parameters = self._parameters()
+        sizes = [local(p).numel() for p in parameters]
+        for whole, name in zip(buffers, self._names() if buffers else (), strict=True):
+            for p, part in zip(parameters, torch.split(whole, sizes), strict=True):
+                value = self._value(p, name)
+                if value is not None:
+                    local(value).copy_(dense(part).view(local(value).shape))
+
+    def _names(self) -> list[str]:
+        """The entries with the shape of their parameter that any parameter has in the optimizer's state, sorted by
+        name.
+
+        For a parameter that has no state yet, because it got no gradient, a first step is tried on a copy. So the names
+        depend on the optimizer only, not on which minibatches a worker has seen, and workers agree on them.
+        """
+        if self.cache.names is None:
+            found: set[str] = set()
+            ours = set(self.flat.tensors)
+            combined = isinstance(self.optimizer, CombinedOptimizer)
+            for optimizer in self.optimizer.optimizers if combined else (self.optimizer,):
+                for group in optimizer.param_groups:
+                    for p in filter(ours.__contains__, group["params"]):
+                        state = optimizer.state.get(p) or _first_state(optimizer, group, p)
+                        found.update(name for name, _ in _shaped_entries(p, state))
+            self.cache.names = sorted(found)
+        return self.cache.names
+
+
+def _shaped_entries(p: Tensor, state: dict[str, Any]) -> Iterator[tuple[str, Tensor]]:
+    """The entries of a parameter's state that have its shape. A step count is none, even for a 0-dim parameter."""
+    for name, value in state.items():
+        if isinstance(value, Tensor) and value.shape == p.shape and value.layout is torch.strided and name != "step":
+            yield name, value
+
+
+def _first_state(optimizer: Any, group: dict[str, Any], p: Tensor) -> dict[str, Any]:
+    """The state after a first gradient of 0 for a parameter like ``p``; empty if such a step fails."""
+    kind = type(optimizer)
+    if kind.__module__.split(".")[:2] != ["torch", "optim"]:  # a step of other optimizers may have side effects
+        return {}
+    twin = object.__new__(kind)
+    twin.__dict__.update(optimizer.__dict__, state=defaultdict(dict))
+    twin.__dict__.update({name: OrderedDict() for name in vars(twin) if name.endswith("_hooks")})
+    for layout in (torch.strided, torch.sparse_coo):
+        q = torch.zeros_like(p, requires_grad=True)
+        q.grad = torch.zeros_like(q) if layout is torch.strided else torch.zeros_like(q).to_sparse()
+        twin.param_groups = [{**group, "params": [q]}]
+        with contextlib.suppress(RuntimeError, TypeError):  # it takes sparse gradients only, or needs a closure
+            kind.step(twin)  # not twin.step, which a scheduler has wrapped
+            return dict(twin.state[q])
+        twin.state.clear()
+    return {}
+
+
+def _needs_closure(optimizer: Any) -> bool:
+    """Whether ``step`` has a required argument, as that of LBFGS has."""
+    if isinstance(optimizer, CombinedOptimizer):
+        return any(map(_needs_closure, optimizer.optimizers))
+    _, *rest = inspect.signature(type(optimizer).step).parameters.values()
+    return any(p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) for p in rest)
+
+
+def rule_state(w: Any) -> UserRuleState:
+    """The part of a worker's state that belongs to its `UserRule`."""
+    if isinstance(w, UserRuleState):
+        return w
+    found = (rule_state(part) for part in w if isinstance(part, tuple) and part)
+    return next(filter(None, found), None)  # type: ignore[return-value]
+
+
+def with_rule(method: Method, rule: Rule) -> Method | None:
+    """``method`` with ``rule`` as the rule of its workers' local steps; None if they take none."""
+    for f in fields(method) if not isinstance(method, GradientServer) else ():  # its rule belongs to the server
+        part = getattr(method, f.name)
+        if isinstance(part, Rule):
+            return replace(method, **{f.name: rule})
+        if isinstance(part, Method):
+            inner = with_rule(part, rule)
+            return None if inner is None else replace(method, **{f.name: inner})
+    return None
+
+
+def takes_rule(method: Method) -> bool:
+    """Whether the workers of ``method`` take local steps, by a rule that can be replaced."""
+    return with_rule(method, UserRule()) is not None
+
+
+def with_user_optimizer(
+    method: Method, optimizer: Any, flat: Parameters, monitor: StepMonitor
+) -> tuple[Method, UserRule]:
+    """``method`` with ``optimizer`` as the rule of its local steps, and that rule.
+
+    Raises ``ValueError`` if the method takes no local steps, or if the optimizer has other parameters than the model.
+    """
+    ours = set(flat.tensors)
+    given = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad or p in ours]
+    theirs = set(given)
+    if len(theirs) < len(given):
+        raise ValueError(f"{len(given) - len(theirs)} parameters are in several optimizers: put each into one")
+    if ours != theirs:
+        raise ValueError(
+            f"the optimizer has {len(theirs)} trainable parameters, of which {len(ours & theirs)} are the model's "
+            f"{len(ours)}: make it of model.parameters()"
+        )
+    if not takes_rule(method):
+        raise ValueError(
+            f"{type(method).__name__} has no local rule that an optimizer could replace: leave the optimizer out, "
+            "or take a method such as LocalSGD, DiLoCo, SlowMo or SGP"
+        )
+    rule = UserRule(
+        optimizer=optimizer,
+        flat=flat,
+        monitor=monitor,
+        direct=_passes_gradient(method),
+        in_place=_steps_in_place(method),
+        needs_closure=_needs_closure(optimizer),
+    )
+    if rule.needs_closure and not rule.direct:
+        raise ValueError(
+            f"{type(optimizer).__name__} evaluates the loss several times in a step, and {type(method).__name__} "
+            "averages one gradient before each: take a method whose workers step by themselves, such as "
+            "LocalSGD(period=1)"
+        )
+    changed = with_rule(method, rule)
+    assert changed is not None
+    return changed, rule
+
+
+@dataclass(frozen=True, eq=False)
+class _Probe(UserRule):
+    """Records the gradients that it gets."""
+
+    gradients: list[Tensor] = field(default_factory=list)
+
+    def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
+        self.gradients.append(g)
+        return state, x
+
+
+@dataclass(frozen=True, eq=False)
+class _Spoiler(UserRule):
+    """Takes a step into new memory, and then spoils the old parameters and the gradient."""
+
+    def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
+        moved = x - g
+        x.fill_(math.nan)
+        g.fill_(math.nan)
+        return state, moved
+
+
+def _probed(method: Method, rule: UserRule) -> tuple[Method, Any]:
+    """``method`` with ``rule``, and its first state for a model of one number."""
+    probed, x = with_rule(method, rule), torch.zeros(1)
+    assert probed is not None
+    start = ParameterServer.start(probed.for_probe(1), x).join(0) if isinstance(probed, ServerMethod) else x
+    return probed, probed.init(start)
+
+
+def _passes_gradient(method: Method) -> bool:
+    """Whether ``local`` passes the gradient to the rule unchanged and does not keep it. Tried on one number."""
+    probe, g = _Probe(), torch.ones(1)
+    probed, w = _probed(method, probe)
+    w = probed.local(w, g)
+    return [given is g for given in probe.gradients] == [True] and not any(t is g for t in leaves(w))
+
+
+def _steps_in_place(method: Method) -> bool:
+    """Whether the state after a step is intact if the rule spoils its arguments. Tried on one number."""
+    while isinstance(method, OuterMethod):
+        method = method.inner
+    probed, w = _probed(method, _Spoiler())
+    w = probed.local(rebuild(w, [t.clone() for t in leaves(w)]), torch.ones(1))
+    if isinstance(probed, PeriodicMethod):
+        w = probed.absorb(w, probed.contribute(w))
+    return finite(w)

@@ -1,0 +1,1 @@
+"""The process that workers join, and the files that it writes."""

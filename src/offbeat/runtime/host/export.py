@@ -1,0 +1,89 @@
+"""The result of a run as the files that ``from_pretrained``, PEFT or ``safetensors.torch.load_model`` load.
+
+The worker has described them (`describe`), so the host imports none of these libraries.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from torch import Tensor
+
+from ..._base.files import whole_file
+from ..protocol.description import ModelDescription
+from .safetensors_files import CODES, is_ours, remove_tensors, weight_files, write_tensors
+
+
+class Convention(NamedTuple):
+    """How a library names its files, and the call that loads them."""
+
+    stem: str
+    config: str
+    call: str
+
+
+CONVENTIONS = {
+    "torch": Convention("model", "", "safetensors.torch.load_model(model, {file!r})"),
+    "transformers": Convention("model", "config.json", "from_pretrained({folder!r})"),
+    "peft": Convention("adapter_model", "adapter_config.json", "PeftModel.from_pretrained(base, {folder!r})"),
+}
+GENERATION_CONFIG = "generation_config.json"
+FILES = ("*.safetensors", "*.safetensors.index.json", "config.json", "adapter_config.json", GENERATION_CONFIG)
+"""Patterns for all files that `export` may write."""
+INSTEAD = "load model.pt into the model that the script begins with, by load_state_dict(..., strict=False)"
+
+
+def export(folder: Path, model: Mapping[str, Tensor], description: ModelDescription, log: logging.Logger) -> None:
+    """Write the tensors of the ``state_dict`` ``model`` that ``description`` names, and its configurations. The log
+    says how to load them, or why there are none. Raises ``OSError``.
+
+    If a tensor is missing, nothing is written: ``from_pretrained`` would give it random values. Files that offbeat has
+    not written are never replaced, such as those of a script that saves its model to the run's folder.
+    """
+    convention = CONVENTIONS[description.library]
+    texts = {convention.config: description.config, GENERATION_CONFIG: description.generation_config}
+    texts = {name: text for name, text in texts.items() if name and text}
+    weights = weight_files(folder, convention.stem)
+    foreign = [path for path in weights if not is_ours(path)]
+    foreign += [] if weights else [folder / name for name in texts if _differs(folder / name, texts[name])]
+    if foreign:
+        log.warning(f"no safetensors are written, because offbeat has not written {foreign[0]}: the result is model.pt")
+        return
+    names = description.names or [(key, key) for key in model]
+    if obstacle := _obstacle(model, [key for _, key in names]):
+        remove_tensors(folder, convention.stem)  # of the run before it was resumed
+        level = logging.INFO if description.library == "torch" else logging.WARNING
+        log.log(level, f"no safetensors are written, because {obstacle}: {INSTEAD}")
+        return
+    tensors = {name: model[key] for name, key in names}
+    if description.library == "torch":  # `load_model` wants one name of tied tensors
+        tensors = dict({id(t): (name, t) for name, t in reversed(tensors.items())}.values())
+    file = write_tensors(folder, convention.stem, tensors, sharded=description.library != "peft")  # PEFT reads no index
+    for name, text in texts.items():
+        with whole_file(folder / name) as config:
+            config.write(text.encode())
+    call = convention.call.format(file=str(file), folder=str(folder))
+    if description.library == "torch" and file.suffix == ".json":
+        call = "safetensors.torch.load_file, for each file that it names"
+    log.info(f"{', '.join([file.name, *texts])} written beside model.pt: load with {call}")
+
+
+def loading_calls(folder: Path) -> list[str]:
+    """The calls of transformers or PEFT that load what `export` has written to ``folder``."""
+    configured = [c for c in CONVENTIONS.values() if c.config and (folder / c.config).exists()]
+    return [c.call.format(folder=str(folder)) for c in configured if any(map(is_ours, weight_files(folder, c.stem)))]
+
+
+def _obstacle(model: Mapping[str, Tensor], keys: list[str]) -> str:
+    """Why the tensors with these keys cannot be written; empty if they can."""
+    if missing := [key for key in keys if key not in model]:
+        return f"the host lacks {len(missing):,} of {len(keys):,} tensors, such as {missing[0][:200]}, which is not trained"
+    return next((f"they have no {model[k].dtype} for {k[:200]}" for k in keys if model[k].dtype not in CODES), "")
+
+
+def _differs(path: Path, text: str) -> bool:
+    """Whether the file exists, with another content."""
+    return path.exists() and path.read_bytes() != text.encode()

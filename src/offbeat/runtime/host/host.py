@@ -1,0 +1,532 @@
+"""The host of a run: the process that workers join. It runs a `HostMachine` on a network and writes the run's files.
+
+One thread serves all connections. Meanwhile the thread that calls `Host.run` writes files and starts evaluations.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from ..._base.cpus import memory
+from ..._base.provenance import versions
+from ..._base.token import require_secret
+from ...core.gossip import GossipMethod
+from ...core.loops import messages
+from ...core.method import Method
+from ...core.periodic import PeriodicMethod
+from ...core.problem import Problem
+from ...kernels import pages
+from ...kernels.vector import dense
+from ...trace import Evaluation, Incident
+from ..io.actor import Actor
+from ..io.network import ProcessNetwork
+from ..meter import Meter
+from ..protocol.config import RunConfig
+from ..protocol.coordinator import CoordinatorMachine
+from ..protocol.events import Effect, Event, Received, Record, Save, Transmit
+from ..protocol.frames import Hello, Model
+from ..protocol.host import HostMachine
+from ..protocol.needs import MIN_STAGING
+from ..protocol.server import ServerMachine
+from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
+from . import snapshot
+from .archive import Archive
+from .evaluation import Evaluator
+from .model_file import model_content, write_model
+from .snapshot_format_1 import is_format_1, migrated
+from .trace_writer import WriteReporter
+from .traffic import TrafficCounter, carried
+
+Parse = Callable[[str], Any]
+RETRY_PAUSE = 5.0
+"""Seconds before a failed snapshot is retried, or `RunConfig.every` if that is shorter."""
+PATIENCE, STOP_PATIENCE = 120.0, 60.0
+"""Seconds for which failed writes of the last files are retried: at the end of the run, and after `Host.stop`."""
+EVALUATION_PATIENCE = 600.0
+"""Seconds for which the host waits for the last evaluation."""
+INTERVAL, COST_FACTOR = 30.0, 20.0
+"""Unless `RunConfig.every` is given, snapshots are so many seconds apart, or so many times as long as one takes."""
+COPY_RATE = 5e8
+"""Bytes per second at which a snapshot is expected to enter the file system's cache: see `Host.save`."""
+MODEL_PATIENCE = 2.0
+"""Seconds for which a coordinator that is asked to stop waits for the models of its peers, or its grace if longer."""
+
+
+class Host(Actor):
+    """The host of one run, whose files are in ``folder``. ``parse`` makes a method or a task from its ``repr``."""
+
+    machine: HostMachine
+
+    def __init__(
+        self,
+        config: RunConfig,
+        token: str,
+        folder: Path,
+        parse: Parse,
+        log: logging.Logger,
+        host: str = "127.0.0.1",
+        port: int = 0,
+        tls: bool = False,
+    ) -> None:
+        """``tls``: encrypt connections from other machines. Workers then dial ``tls://HOST:PORT``.
+
+        Raises ``ValueError`` if other machines can reach ``host`` and ``token`` is too short.
+        """
+        require_secret(host, token)
+        super().__init__(ProcessNetwork(token, config.timeout, local=config.transport != "tcp", encrypted=tls), log)
+        self.config, self.folder, self.parse = config, folder, parse
+        self.archive = Archive(folder, log)
+        self.traffic = TrafficCounter()
+        self._create_machine(config)
+        self.stopping = threading.Event()  # ends the thread that serves connections
+        self.attention = threading.Event()  # wakes the thread that calls `run`
+        self.snapshot_requested = False
+        self.stop_requested = self.stop_repeated = False
+        self.stop_requested_at = math.inf  # in seconds of the monotonic clock
+        self.grace = 0.0  # seconds that workers have to leave after `stop`
+        self.launcher_died = False  # the host then ends after `RunConfig.linger` seconds without a worker
+        self.failure = ""  # the error that ends the run in this process
+        self.ending = ""  # what the host does after the end of the run, as text for users
+        self.threads: list[threading.Thread] = []
+        self.listener = self.network.listen(host, port, self, log.warning)
+        self.port = self.listener.port
+
+    def _create_machine(self, config: RunConfig, resumed: bool = False) -> None:
+        """Create the `HostMachine` for ``config.method``: that of a server if the first worker is to name the
+        method. ``resumed``: see `HostMachine`."""
+        self.config = config
+        epoch = time.time_ns() // 1_000_000
+        self.machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch, resumed)
+        self.machine.vault = self.archive.vault
+        self.machine.memory_limit = memory() if config.memory is None else config.memory * 1e9
+
+    @property
+    def lock(self) -> threading.RLock:
+        """The lock that protects the state of the run."""
+        return self.network.lock
+
+    # the course of the run
+
+    def run(self, watch: Callable[[], None] = lambda: None, evaluations: int = 0) -> bool:
+        """Serve workers until the run is over or `stop` is called. Then write the last snapshot and the model.
+
+        ``watch`` is called several times a second. A task's model is evaluated ``evaluations`` times during training,
+        and at the end. Returns False if the host has failed or could not write its files; the log has the reason.
+        Raises ``FileExistsError`` if the folder has snapshots from which this run was not resumed.
+        """
+        if not self.machine.running and snapshot.list_snapshots(self.archive.snapshots):
+            self.close()
+            raise FileExistsError(
+                f"{self.archive.snapshots} belongs to an earlier run: resume it, or choose another folder"
+            )
+        self.network.owners.append(self)
+        self.spawn("the connection thread", self.network.wait, self.stopping.is_set)
+        evaluator = Evaluator(self, evaluations)
+        try:
+            self._main_loop(watch, evaluator)
+        except Exception as error:
+            self.fail("the host", error)
+        return self.close(watch, evaluator) and not self.failure
+
+    def _main_loop(self, watch: Callable[[], None], evaluator: Evaluator) -> None:
+        """Write the trace and snapshots, and start evaluations, until the run is over or this process must end."""
+        snapshot_due, meter = time.monotonic() + (self.config.every or INTERVAL), Meter()
+        while not self.must_end:
+            self.attention.wait(0.2 if not self.stop_requested else 0.02)
+            self.attention.clear()
+            if self.over():
+                if problem := self.machine.miscounted:
+                    self.log.error(problem)
+                    self.failure = problem
+                return
+            if self.stop_requested:  # a worker that joined now would lose its connection at once
+                with self.network.locked():
+                    self.listener.close()
+            watch()
+            evaluator.begin_if_due()
+            with self.lock:
+                if self.machine.running and (load := meter.read(self.machine.gradients)):
+                    self.archive.trace.add(load._replace(seconds=self.seconds, worker=-1))
+                    self._record_traffic()
+            self.flush()
+            if self.snapshot_requested or (time.monotonic() >= snapshot_due and self.has_model_since(snapshot_due)):
+                self.snapshot_requested = False
+                snapshot_due = self._save_regularly()
+        self._await_models(watch)
+
+    def _save_regularly(self) -> float:
+        """Write a snapshot. Returns when the next one is due."""
+        uploads = self.machine.upload_seconds if isinstance(self.machine, CoordinatorMachine) else 0.0
+        began = time.monotonic()
+        saved, now = self.save(), time.monotonic()
+        pause = self.config.every or max(INTERVAL, COST_FACTOR * (now - began + uploads))
+        return now + (pause if saved else min(pause, RETRY_PAUSE))
+
+    def has_model_since(self, moment: float) -> bool:
+        """Whether the model of the host is as new as ``moment``, on the monotonic clock, or cannot become so in time.
+
+        A coordinator asks its peers for their models if it is not.
+        """
+        with self.lock:
+            if not isinstance(self.machine, CoordinatorMachine):
+                return True
+            if self.machine.models_requested_at < moment:
+                self.machine.request_models(time.monotonic())
+            overdue = time.monotonic() - moment > (self.config.every or INTERVAL) and not self.network.staging.receiving
+            return not self.machine.is_collecting or overdue
+
+    def _await_models(self, watch: Callable[[], None]) -> None:
+        """Before the last snapshot of a run that is stopped, get the models of peers that still train."""
+        began = time.monotonic()
+        while not (self.failure or self.stop_repeated or self.has_model_since(began)):
+            if time.monotonic() - began > max(MODEL_PATIENCE, self.grace) and not self.network.staging.receiving:
+                self.log.warning("no peer has begun a block in time: the last snapshot has an earlier model of theirs")
+                return
+            watch()
+            time.sleep(0.02)
+
+    def handle(self, event: Event) -> None:
+        if isinstance(event, Received) and event.payload.numel():
+            self._handle_payload(event)
+        else:
+            super().handle(event)
+        if not self.machine.holds_payload:
+            self.network.staging.pause(0.0)
+        elif isinstance(event, Received) and isinstance(event.frame, Model):
+            self.network.staging.pause(self.config.timeout)
+        if isinstance(event, Received) and isinstance(event.frame, Hello):
+            self.network.staging.limit = max(MIN_STAGING, self.machine.staging_bytes)
+        # the first worker's method needs the other kind of `HostMachine`; the worker will join again
+        if self.machine.other_method is not None:
+            self.perform(self.machine.disconnect_all())
+            self._create_machine(replace(self.config, method=self.machine.other_method), self.machine.resumed)
+        if self.machine.over:
+            self.attention.set()
+
+    def _handle_payload(self, event: Received) -> None:
+        """Handle a frame, and count its payload unless it has become a part of a gradient's event."""
+        steps, worker, size = self.machine.steps, self._worker_at(event.link), carried(event.payload)
+        before = steps.get(worker)
+        super().handle(event)
+        if steps.get(worker) == before:
+            self.traffic.received(worker, event.frame, size)
+
+    def perform(self, effects: Iterable[Effect]) -> None:
+        super().perform(map(self._counted, effects))
+
+    def _counted(self, effect: Effect) -> Effect:
+        """``effect``, with a payload whose bytes are counted for the trace."""
+        if not isinstance(effect, Transmit) or effect.payload is None:
+            return effect
+        link, frame = effect.link, effect.frame
+        return Transmit(link, frame, self.traffic.sending(self._worker_at(link), frame, effect.payload))
+
+    def _worker_at(self, link: Any) -> int:
+        """The number of the worker at the other end of a connection; -1 if there is none."""
+        session = self.machine.links.get(link)
+        return -1 if session is None else session.worker
+
+    def _record_traffic(self) -> None:
+        """Add the bytes since the last call to the trace. The caller holds the lock."""
+        for note in self.traffic.take(self.seconds):
+            self.archive.trace.add(note)
+
+    def perform_other(self, effect: Any) -> None:
+        match effect:
+            case Record(entry):
+                if self.archive.trace is None:
+                    self.archive.open(0, self._header())
+                if isinstance(entry, Incident):  # so that the notes of two incarnations stay apart
+                    self._record_traffic()
+                self.archive.trace.add(entry)
+            case Save():
+                self.snapshot_requested = True
+                self.attention.set()
+            case _:
+                super().perform_other(effect)
+
+    def spawn(self, name: str, run: Callable[..., Any], *args: Any) -> threading.Thread:
+        """Call ``run(*args)`` in a new thread. If it raises, the run ends; otherwise the error would go unnoticed."""
+
+        def guarded() -> None:
+            try:
+                run(*args)
+            except BaseException as error:
+                self.fail(name, error)
+
+        thread = threading.Thread(target=guarded, name=name, daemon=True)
+        thread.start()
+        self.threads.append(thread)
+        return thread
+
+    def fail(self, name: str, error: BaseException) -> None:
+        """End the run in this process because ``name`` has failed. It can be resumed from the last snapshot."""
+        self.log.error(
+            f"{name} failed ({error!r}): the run ends with a snapshot\n{''.join(traceback.format_exception(error))}"
+        )
+        self.failure = self.failure or f"{name} failed ({error!r})"
+        self.stop_requested = True
+        self.attention.set()
+
+    @property
+    def running_threads(self) -> list[str]:
+        """Names of the threads that still run. Python aborts at its exit if one of them is inside torch."""
+        return [thread.name for thread in self.threads if thread.is_alive()]
+
+    def over(self) -> bool:
+        """Whether the run is over: see `HostMachine.over`."""
+        with self.lock:
+            return self.machine.over
+
+    @property
+    def must_end(self) -> bool:
+        """Whether this process must end although the run is not over.
+
+        After `stop`, the host waits up to `grace` seconds for its workers to leave. It ends earlier if each remaining
+        worker has delivered gradients twice, later than `SIGNAL_SKEW` after that: such a worker was not asked to stop.
+        """
+        if self.failure or self.stop_repeated:
+            return True
+        with self.lock:
+            if not self.stop_requested:
+                return self.launcher_died and self.machine.idle() >= self.config.linger
+            late = time.monotonic() - self.stop_requested_at >= self.grace
+            signalled = self.stop_requested_at + SIGNAL_SKEW - self.machine.began  # in seconds of the run
+            return late or all(sum(t > signalled for t, _ in s.moments) > 1 for s in self.machine.sessions.values())
+
+    def stop(self, grace: float = 0.0) -> None:
+        """End the run as soon as possible, with a snapshot.
+
+        ``grace``: seconds that workers have to finish a step and leave, if a batch system signals them at the same
+        time. A second call, more than `SAME_SIGNAL` seconds later, gives up files that cannot be written. A signal
+        handler may call this function, so it takes no lock and sets no event.
+        """
+        now = time.monotonic()
+        if not self.stop_requested:
+            self.stop_requested_at, self.grace = now, grace
+        self.stop_requested, self.stop_repeated = True, self.stop_repeated or now - self.stop_requested_at > SAME_SIGNAL
+
+    def close(self, watch: Callable[[], None] = lambda: None, evaluator: Evaluator | None = None) -> bool:
+        """Close the connections, write the last snapshot and the model, and evaluate it. Returns whether all is
+        written."""
+        with self.network.locked():
+            self.listener.close()
+            self.perform(self.machine.disconnect_all())
+        self.stopping.set()
+        self.network.wake()
+        if self.machine.running:
+            complete = self._write_last(watch)
+            if evaluator is not None:
+                self._evaluate_last(evaluator, watch)
+            with self.archive.writing:
+                complete = self.archive.trace.close() and complete
+        else:
+            complete = True
+        until = time.monotonic() + 2.0
+        for thread in self.threads:
+            thread.join(max(0.0, until - time.monotonic()))
+        self.network.close()
+        return complete
+
+    def _write_last(self, watch: Callable[[], None]) -> bool:
+        """Write the last snapshot and the model, with retries for a while. Returns whether both are written."""
+        saved, reporter = False, WriteReporter("the model", self.folder, self.log)
+        if omission := self.machine.model_state.omission:
+            self.log.warning(omission)
+        self.ending = "writing the model"
+        pages.trim()
+        began = time.monotonic()
+        while True:
+            saved = saved or self.save()
+            try:
+                write_model(self.folder, self.x(), self.machine.admission, self.machine.model_state, self.log)
+                reporter.succeeded()
+                if saved:
+                    return True
+            except OSError as error:
+                reporter.failed(error)
+            patience = STOP_PATIENCE if self.stop_requested else PATIENCE
+            if self.stop_repeated or time.monotonic() - began > patience:
+                missing = "the last snapshot" if reporter.error is None else "the model"
+                seconds = time.monotonic() - began
+                self.log.warning(f"{missing} could not be written for {seconds:.1f} s: make room, and resume the run")
+                return False
+            watch()
+            time.sleep(min(1.0, patience / 10))
+
+    def _evaluate_last(self, evaluator: Evaluator, watch: Callable[[], None]) -> None:
+        """Evaluate the final model and wait for the result, unless the host was asked to stop."""
+        self.ending = "evaluating the model"
+        deadline, begun = time.monotonic() + EVALUATION_PATIENCE, False
+        while not self.stop_requested and time.monotonic() < deadline:
+            if not evaluator.busy:
+                if begun:
+                    return
+                evaluator.begin()
+                begun = True
+            watch()
+            time.sleep(0.02)
+        if evaluator.busy:
+            self.log.warning("an evaluation was aborted: the run ends")
+
+    # model, snapshots and status
+
+    @property
+    def seconds(self) -> float:
+        """How long the run has lasted, in seconds."""
+        return self.network.now() - self.machine.began
+
+    def x(self) -> Tensor:
+        """The model that would be shipped now. [d]"""
+        with self.lock:
+            return self.machine.x()
+
+    def model(self) -> dict[str, Any]:
+        """The content of the file ``model.pt``: the model that would be shipped now, or this host's part of it."""
+        return model_content(self.x(), self.machine.admission, self.machine.model_state)
+
+    def save(self) -> bool:
+        """Write a snapshot while the run goes on. Returns whether it is written.
+
+        The snapshot keeps the blocks of the state until it has written them. A visit meanwhile would need new ones. So
+        large messages wait, but only for as long as a copy into the file system's cache takes, and never for a disk.
+        """
+        archive, staging = self.archive, self.network.staging
+        with archive.writing:
+            with self.lock:
+                if not self.machine.running:
+                    return False
+                self.machine.now = self.network.now()
+                self._record_traffic()
+                content, model, entries = self.machine.snapshot(), self.machine.content(), len(archive.trace.pending)
+                staging.hold(self.machine.state_bytes / COPY_RATE)
+            try:
+                release = partial(staging.hold, 0.0)
+                return archive.trace.flush(entries) and archive.save(content, model, self.machine.model_state, release)
+            finally:
+                staging.hold(0.0)
+
+    def resume(self, restarted: bool = False) -> bool:
+        """Resume the run from the newest intact snapshot in the folder. Returns False if there is none.
+
+        The workers of the snapshot count as crashed and join again. Gradients since the snapshot are lost; the log has
+        their number. ``restarted``: all workers were started again, so none has ended its loop.
+        """
+        found = self.archive.newest(self._require_fit)
+        if found is None:
+            self.machine.resumed = (self.folder / "trace.jsonl").exists()  # then all its gradients are lost
+            return False
+        path, content = found
+        content = self._present(content)
+        self.machine.model_state = self.archive.read_state()
+        effects = self.machine.resume(content, str(path), self.network.now(), restarted)
+        lost, seconds = self.archive.open(content["trace"], self._header())
+        self.perform(effects)
+        self.log.warning(
+            f"resumed from {path.name} at {self.machine.gradients:,} gradients; lost since then: {lost:,} gradients, "
+            f"{max(0.0, seconds - content['seconds']):.1f} s"
+        )
+        return True
+
+    def _require_fit(self, path: Path, outline: dict[str, Any]) -> None:
+        """Raise ``ValueError`` if a snapshot is of another run, or too large. Its ``outline`` has no numbers."""
+        outline = self._present(outline)
+        if self.config.method is None:  # the first worker had named it; it determines the kind of machine
+            self._create_machine(replace(self.config, method=self.parse(outline["method"])))
+        self.machine.require_fit(outline, str(path))
+
+    def _present(self, content: dict[str, Any]) -> dict[str, Any]:
+        """The ``content`` of a snapshot in the present format."""
+        trace = self.folder / "trace.jsonl"
+        return migrated(content, trace, self.parse, self.config.method) if is_format_1(content) else content
+
+    def flush(self) -> None:
+        """Write the recorded entries to the trace file."""
+        with self.archive.writing:
+            if self.archive.trace is not None:
+                self.archive.trace.flush()
+
+    def evaluate(self, problem: Problem) -> None:
+        """Evaluate the model that would be shipped now, and record the figures. Training goes on meanwhile."""
+        with self.lock:
+            x, gradients = self.machine.x(), self.machine.gradients
+            seconds = self.seconds if self.machine.sessions else self.machine.last_gradient_at
+        figures = {name: float(value) for name, value in problem.evaluate(dense(x)).items()}
+        with self.lock:
+            self.archive.trace.add(Evaluation(seconds, gradients, figures))
+
+    def _header(self) -> dict[str, Any]:
+        """The header of the trace."""
+        admission, config = self.machine.admission, self.machine.config
+        assert admission.method is not None
+        return {
+            "engine": "runtime",
+            "method": repr(admission.method),
+            "problem": admission.problem,
+            "gradients": config.gradients,
+            "seed": config.seed,
+            "messages": messages(admission.method),
+            "parameters": admission.parameters,
+            "dtype": str(admission.dtype),
+            "shard": list(config.shard),
+            "transport": config.transport,
+            "versions": versions(),
+        }
+
+    def status(self) -> dict[str, Any]:
+        """The present state of the run and of each worker, for displays and for the launcher."""
+        with self.lock:
+            machine, now = self.machine, self.network.now()
+            workers = [
+                {
+                    "worker": s.worker,
+                    "gradients": machine.steps.get(s.worker, 0),
+                    "rate": _rate(s.moments),
+                    "lag": s.lag,
+                    "gap": s.gap,
+                    "loss": sum(s.losses) / len(s.losses) if s.losses else math.nan,
+                    "seen": now - s.last_received,
+                    "life": s.joins,
+                }
+                for _, s in sorted(machine.sessions.items())
+            ]
+            return {
+                "seconds": self.seconds,
+                "gradients": machine.gradients,
+                "minibatches": machine.leases.used,
+                "total": machine.leases.expected,
+                "launched": self.config.workers,
+                "refused": machine.refused,
+                "workers": workers,
+                "joins": dict(machine.joins),
+                "steps": dict(machine.steps),
+                "finished": sorted(machine.finished),
+                "ending": self.ending,
+                "shortage": machine.shortage,
+            }
+
+
+def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachine]:
+    """The class of the machine that hosts a run with ``method``; a server's for None, if the first worker is to name
+    it."""
+    return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod) else ServerMachine
+
+
+def _rate(moments: deque[tuple[float, int]]) -> float:
+    """Gradients per second over ``moments``: pairs of a time in seconds and the number of gradients until then."""
+    if len(moments) < 2:
+        return math.nan
+    (began, before), (now, count) = moments[0], moments[-1]
+    return (count - before) / (now - began) if now > began else math.nan

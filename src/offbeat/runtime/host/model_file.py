@@ -1,0 +1,132 @@
+"""The model as a host writes it, and the whole model of a run in which each host has a part of it.
+
+A host's vector is read a block at a time, and a large model is put together in a file (`spool`). So neither a host nor
+the launcher needs memory for a copy of the model.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..._base.files import whole_file
+from ..._base.json import dumps
+from ..._base.log import LAUNCH
+from ...core.fragments import Fragments
+from ..protocol.admission import Admission
+from ..protocol.description import ModelDescription
+from ..protocol.model import STATE_DTYPES, Layout, ParameterEntry
+from ..protocol.model_state import ModelState
+from . import snapshot
+from .export import export
+from .spool import Planned, Stretch, all_of, assemble, split
+
+MODEL = "model.pt"
+"""The name of the file."""
+DESCRIPTION = "description.json"
+"""The file, beside the part of one of several hosts, with the `ModelDescription` of the whole model."""
+
+
+def state_dict(
+    x: Sequence[Stretch], layout: Layout, state: ModelState, dtypes: Sequence[str] = (), spool: Path | None = None
+) -> dict[str, Tensor]:
+    """The module's ``state_dict`` with the parameters ``x``, each in its own dtype. ``spool``: see `assemble`."""
+    kinds = [STATE_DTYPES[name] for name in dtypes] or [x[0].vector.dtype] * len(layout)
+    parts = zip(layout, kinds, split(x, [math.prod(shape) for _, shape in layout]), strict=True)
+    return state.state_dict(assemble({name: Planned(shape, kind, part) for (name, shape), kind, part in parts}, spool))
+
+
+def file_content(
+    x: Tensor,
+    layout: Layout,
+    state: ModelState,
+    fragments: Fragments | None,
+    dtypes: Sequence[str] = (),
+    spool: Path | None = None,
+) -> dict[str, Any]:
+    """What a host with the parameters ``x`` writes to `MODEL`: a ``state_dict``, or its part for `unite_parts`. If the
+    parameters have no names, it is ``{"x": x}``.
+
+    ``fragments`` are those of the model of which ``x`` is a share; None: the parts of all hosts follow each other.
+    """
+    if layout and sum(math.prod(shape) for _, shape in layout) == len(x):
+        model = state_dict(all_of([x]), layout, state, dtypes, spool)
+        sharded = state.account is not None and not state.account.whole
+        return {"rows": model} if sharded else model
+    vector = assemble({"x": Planned((len(x),), x.dtype, all_of([x]))}, spool)
+    if not layout:
+        return vector
+    entries, rest = [tuple(entry) for entry in layout], ModelState(state.account, state.data | state.changed).content()
+    pieces = fragments and [[tuple(piece) for piece in pieces] for pieces in fragments.pieces]
+    return {"part": vector | {"fragments": pieces, "layout": entries, "state": rest, "dtypes": list(dtypes)}}
+
+
+def model_content(x: Tensor, admission: Admission, state: ModelState, spool: Path | None = None) -> dict[str, Any]:
+    """The `file_content` of a host with the parameters ``x``."""
+    fragments = admission.model_fragments() if admission.whole else None
+    return file_content(x, admission.layout, state, fragments, admission.description.dtypes, spool)
+
+
+def write_model(folder: Path, x: Tensor, admission: Admission, state: ModelState, log: logging.Logger) -> None:
+    """Write the files of the model with the parameters ``x``, or of this host's part. Raises ``OSError``."""
+    content, description = model_content(x, admission, state, folder), admission.description
+    if not description.names and state.account is not None:  # with these, `export` can tell what is missing
+        description = description._replace(names=[(key, key) for key, _ in state.account.keys])
+    snapshot.write_whole(folder / MODEL, content)
+    if admission.config.shard[1] == 1 and all(isinstance(value, Tensor) for value in content.values()):
+        export(folder, content, description, log)
+    else:
+        with whole_file(folder / DESCRIPTION) as file:
+            file.write(dumps(description.content()).encode())
+
+
+def unite_parts(parts: Sequence[dict[str, Any]], spool: Path | None = None) -> dict[str, Tensor]:
+    """The ``state_dict`` of the whole model. ``parts`` are the contents of the files of all hosts, in order."""
+    rows, first = (parts[0].get(name) for name in ("rows", "part"))
+    if isinstance(rows, dict):
+        return _unite_rows([part["rows"] for part in parts], spool)
+    if not isinstance(first, dict):  # each host has the whole model, as for peers of several ranks
+        return dict(parts[0])
+    shares = [part["part"]["x"] for part in parts]
+    layout = [ParameterEntry(name, tuple(shape)) for name, shape in first["layout"]]
+    x = _unite_shares(shares, Fragments.of(first["fragments"])) if first["fragments"] else all_of(shares)
+    return state_dict(x, layout, ModelState.restored(first["state"]), first.get("dtypes", ()), spool)
+
+
+def unite_files(folder: Path, hosts: int, log: logging.Logger = LAUNCH) -> None:
+    """Write the files of the whole model into ``folder``, from the parts that the hosts have written to ``shard-0``,
+    ``shard-1``, ... Raises ``OSError``."""
+    parts = [torch.load(folder / f"shard-{k}" / MODEL, weights_only=True, mmap=True) for k in range(hosts)]
+    model = unite_parts(parts, folder)
+    snapshot.write_whole(folder / MODEL, model)
+    if (described := folder / "shard-0" / DESCRIPTION).exists():  # earlier releases wrote none
+        export(folder, model, ModelDescription.restored(json.loads(described.read_bytes())), log)
+
+
+def _unite_rows(ranks: Sequence[dict[str, Tensor]], spool: Path | None) -> dict[str, Tensor]:
+    """``fully_shard`` gives each rank some rows of each parameter. Tied parameters stay one tensor."""
+    names = {id(t): name for name, t in reversed(ranks[0].items())}
+    plans = {}
+    for name in names.values():
+        rows = [rank[name] for rank in ranks]
+        shape = (sum(len(t) for t in rows), *rows[0].shape[1:])
+        plans[name] = Planned(shape, rows[0].dtype, all_of(t.reshape(-1) for t in rows))
+    tensors = assemble(plans, spool)
+    return {name: tensors[names[id(t)]] for name, t in ranks[0].items()}
+
+
+def _unite_shares(shares: Sequence[Tensor], fragments: Fragments) -> list[Stretch]:
+    """As `Fragments.join_shares`, without reading an element."""
+    slices = [split(all_of([share]), fragments.of_share(i, len(shares)).sizes) for i, share in enumerate(shares)]
+    placed: dict[int, list[Stretch]] = {}
+    for pieces, *of_hosts in zip(fragments.pieces, *slices, strict=True):
+        fragment = [stretch for stretches in of_hosts for stretch in stretches]
+        placed |= zip((p.start for p in pieces), split(fragment, (p.size for p in pieces)), strict=True)
+    return [stretch for start in sorted(placed) for stretch in placed[start]]

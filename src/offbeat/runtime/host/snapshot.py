@@ -1,0 +1,189 @@
+"""Snapshots: files that are written completely or not at all, and are read only if their hash is right.
+
+A snapshot has a line with the name of its format, and a line with the SHA-256 of the rest. In format 3 the rest is the
+length of a description in 8 bytes, the description, and the bytes of the large vectors. The description is the content
+as ``torch.save`` writes it, with a tensor on the meta device in the place of each large vector. In formats 1 and 2 the
+rest is the whole content as ``torch.save`` writes it. The content of format 1 has other entries: see `snapshot_format_1`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import logging
+import os
+import pickle
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from ..._base import formats
+from ..._base.files import whole_file
+from ...kernels import blocks, pages
+from ...kernels.blocks import Block
+from ...kernels.vector import Vector, is_large
+from ..protocol.parcel import aligned_bytes, view
+
+MAGIC = formats.SNAPSHOT.encode() + b"\n"
+EARLIER = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
+HEAD = len(MAGIC) + 65
+"""Bytes before a snapshot's content: the name of the format, and the content's hash."""
+Check = Callable[[Path, dict[str, Any]], None]
+"""May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta device."""
+
+
+class Damaged(ValueError):
+    """A file is not a snapshot, or is incomplete or changed."""
+
+
+class _WatchedFile:
+    """Remembers the error of a write, of which torch would make another exception."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.file = file
+        self.error: OSError | None = None
+
+    def write(self, data: Any) -> int:
+        try:
+            return self.file.write(data)
+        except OSError as error:
+            self.error = error
+            raise
+
+    def flush(self) -> None:
+        self.file.flush()
+
+
+def write(
+    folder: Path, number: int, content: dict[str, Any], keep: int = 3, written: Callable[[], None] = lambda: None
+) -> Path:
+    """Write ``content`` (tensors, numbers, text, and lists and dicts of them) as the snapshot ``number`` of ``folder``.
+
+    Each `Vector` in it gives up its blocks as they are written, and cannot be used afterwards. ``written`` is called
+    then, before anything waits for the disk. The file gets its name only when it is complete and synced to the disk, so
+    a kill at any moment leaves no damaged snapshot. The newest ``keep`` snapshots are kept, and the newest of an
+    earlier format, from which its release can still resume. Raises ``OSError``, and leaves nothing behind, if writing
+    fails.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    path, large = folder / f"{number:012d}.snapshot", list[list[Block]]()
+
+    def described(t: Tensor) -> Tensor:
+        if not (isinstance(t, Vector) or (t.dim() == 1 and is_large(len(t)))):
+            return t
+        vector = Vector.of(t)
+        large.append(vector.blocks[::-1])
+        vector.rebind([])
+        return torch.empty(len(vector), dtype=vector.dtype, device="meta")
+
+    torch.save(tree_map_only(Tensor, described, content), description := io.BytesIO())
+    with whole_file(path) as file:
+        file.write(bytes(HEAD) + description.tell().to_bytes(8, "little"))
+        file.write(description.getbuffer())
+        for rest in large:
+            while rest:
+                file.write(view(aligned_bytes(rest.pop().export())))
+        written()
+        file.seek(HEAD)
+        digest = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
+        file.seek(0)
+        file.write(MAGIC + digest.encode() + b"\n")
+    paths = list_snapshots(folder)
+    for old in set(paths[keep:]) - {next(filter(_is_earlier, paths), None)}:
+        old.unlink(missing_ok=True)
+    return path
+
+
+def _is_earlier(path: Path) -> bool:
+    with suppress(FileNotFoundError), open(path, "rb") as file:
+        return file.read(len(MAGIC)) in EARLIER
+    return False
+
+
+def write_whole(path: Path, content: dict[str, Any]) -> None:
+    """Write ``content`` to the file ``path``, for ``torch.load``. The file is never left incomplete. Raises
+    ``OSError``."""
+    with whole_file(path) as file:
+        watched = _WatchedFile(file)
+        try:
+            torch.save(content, watched)  # type: ignore[arg-type]
+        except Exception:
+            if watched.error is not None:
+                raise watched.error from None
+            raise
+
+
+def read(path: Path, check: Check | None = None) -> dict[str, Any]:
+    """The content of a snapshot. This never runs code that the file may contain.
+
+    Raises `Damaged` for a file that is not an intact snapshot, and `OtherVersion` for an unknown version of the format.
+    """
+    with open(path, "rb") as file:
+        head = file.read(HEAD)
+        earlier = head.startswith(EARLIER)
+        if not earlier:
+            formats.check(head.partition(b"\n")[0].decode("latin-1"), formats.SNAPSHOT, str(path))
+        if not (earlier or head.startswith(MAGIC)) or not file.read(1):
+            raise Damaged(f"{path} is not a snapshot")
+        file.seek(HEAD)
+        if hashlib.file_digest(file, "sha256").hexdigest().encode() != head[len(MAGIC) : -1]:
+            raise Damaged(f"{path} does not match its hash: it was cut short or changed")
+
+        def load(device: str) -> Any:
+            file.seek(HEAD)
+            try:
+                return torch.load(file, device, weights_only=True) if earlier else _load(file, device == "meta")
+            except (pickle.UnpicklingError, RuntimeError, EOFError) as error:
+                raise Damaged(f"{path} cannot be read ({str(error).splitlines()[0]})") from None
+
+        if check is not None:
+            check(path, load("meta"))
+        content: dict[str, Any] = load("cpu")
+    return content
+
+
+def _load(file: io.BufferedReader, outline: bool) -> Any:
+    """The content in a file of format 3, from its description on. An ``outline`` is the description alone."""
+
+    def block(size: int, dtype: torch.dtype) -> Tensor:
+        values = pages.empty(size, dtype)
+        if file.readinto(view(values.view(torch.uint8))) != values.nbytes:
+            raise EOFError("it ends inside of a vector")
+        return values
+
+    def filled(t: Tensor) -> Tensor:
+        if outline or not t.is_meta:
+            return t
+        sizes = (min(blocks.BLOCK, len(t) - start) for start in range(0, len(t), blocks.BLOCK))
+        return Vector.stored((block(size, t.dtype) for size in sizes), t.dtype)
+
+    length = min(int.from_bytes(file.read(8), "little"), os.fstat(file.fileno()).st_size)
+    return tree_map_only(Tensor, filled, torch.load(io.BytesIO(file.read(length)), weights_only=True))
+
+
+def vector(path: Path) -> Tensor:
+    """The tensors in a model's file, such as ``model.pt``, joined into one vector."""
+    return torch.cat([t.reshape(-1) for t in torch.load(path, weights_only=True).values()])
+
+
+def list_snapshots(folder: Path) -> list[Path]:
+    """The paths of the snapshots in a folder, newest first."""
+    return sorted(folder.glob("*.snapshot"), reverse=True)
+
+
+def newest(folder: Path, log: logging.Logger, check: Check | None = None) -> tuple[Path, dict[str, Any]] | None:
+    """The path and the content of the newest intact snapshot, or None. Damaged ones are logged.
+
+    Raises `OtherVersion` for a snapshot of an unknown version: to take an older one instead would lose a part of the run.
+    """
+    for path in list_snapshots(folder):
+        try:
+            return path, read(path, check)
+        except Damaged as damaged:
+            log.warning(f"{damaged}; trying the previous one")
+    return None

@@ -1,0 +1,71 @@
+"""Counts the payloads on a host's connections that are in no gradient's `Event.sent`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from ...trace import Traffic
+from ..protocol import frames as f
+from ..protocol.parcel import Chunk, Parcel, Payload
+
+
+class TrafficCounter:
+    """The bytes since the last `take`. All methods are called under the network's lock."""
+
+    def __init__(self) -> None:
+        self._up, self._down = Counter[tuple[int, str]](), Counter[tuple[int, str]]()
+
+    def received(self, worker: int, frame: f.Frame, size: int) -> None:
+        """Count a payload of ``size`` bytes from ``worker``."""
+        self._up[worker, _subject(frame)] += size
+
+    def sending(self, worker: int, frame: f.Frame, payload: Payload) -> Payload:
+        """Count a payload for ``worker``. Returns what to send instead: chunks count when they are sent."""
+        count = partial(self._add_sent, (worker, _subject(frame)))
+        if isinstance(payload, Parcel):
+            return _CountedParcel(payload, count)
+        count(payload.numel())
+        return payload
+
+    def _add_sent(self, key: tuple[int, str], size: int) -> None:
+        self._down[key] += size
+
+    def take(self, seconds: float) -> list[Traffic]:
+        """The notes for the trace, at ``seconds`` of the run."""
+        up, down, self._up, self._down = self._up, self._down, Counter(), Counter()
+        return [Traffic(seconds, *key, up[key], down[key]) for key in sorted(up + down)]
+
+
+class _CountedParcel(Parcel):
+    """A ``parcel`` that passes the size of each chunk to ``count``."""
+
+    def __init__(self, parcel: Parcel, count: Callable[[int], None]) -> None:
+        super().__init__((), parcel.length)
+        self._parcel, self._count = parcel, count
+
+    def take(self) -> Iterator[Chunk]:
+        return map(self._counted, self._parcel.take())
+
+    def _counted(self, chunk: Chunk) -> Chunk:
+        self._count(0 if isinstance(chunk, int) else chunk.numel())
+        return chunk
+
+
+def carried(payload: Payload) -> int:
+    """The bytes of a received payload, without the chunks that its sender has left out."""
+    left_out = sum(part for part in payload.parts if isinstance(part, int)) if isinstance(payload, Parcel) else 0
+    return payload.numel() - left_out
+
+
+def _subject(frame: f.Frame) -> str:
+    """`Traffic.what` for the payload of a frame."""
+    match frame:
+        case f.Reply():
+            return "replies"
+        case f.Model():
+            return "models"
+        case f.StateTensor():
+            return "frozen and buffers"
+    return "messages"

@@ -1,0 +1,86 @@
+"""Runs a machine of the protocol on a network: passes events to it, and carries out its effects."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Any
+
+from ...kernels.vector import settle
+from ..protocol.events import (
+    Close,
+    Connect,
+    Effect,
+    Event,
+    GroupSum,
+    KeepGroups,
+    Link,
+    Log,
+    Opened,
+    Received,
+    ShareMemory,
+    Store,
+    Transmit,
+)
+from ..protocol.frames import Corrupt, Frame
+from .network import ProcessNetwork
+
+
+class Actor:
+    """Owns the connections of a machine. All methods are called under the network's lock."""
+
+    machine: Any = None
+    collectives: Any = None
+    """The `io.collectives.Collectives` of a peer that takes averages in process groups."""
+
+    def __init__(self, network: ProcessNetwork, log: logging.Logger) -> None:
+        self.network, self.log = network, log
+        network.show_progress = log.info
+
+    @property
+    def deadline(self) -> float:
+        return float("inf") if self.machine is None else float(self.machine.deadline)
+
+    def handle(self, event: Event) -> None:
+        """Pass an event to the machine, and carry out its effects."""
+        if self.machine is None:  # before this process has joined, and after the end of an incarnation
+            if isinstance(event, Opened | Received):
+                event.link.close()
+            return
+        self.perform(self.machine.handle(event, self.network.now()))
+
+    def admit(self, link: Link, frame: Frame, length: int) -> None:
+        """Raise `Corrupt` unless ``frame`` is due with a payload of ``length`` bytes."""
+        if self.machine is None:
+            raise Corrupt("a frame for a process that is not in the run")
+        self.machine.admit(link, frame, length)
+
+    def perform(self, effects: Iterable[Effect]) -> None:
+        """Carry out the effects of a machine, in their order."""
+        for effect in effects:
+            match effect:
+                case Transmit(link, frame, payload):
+                    link.send(frame, payload)
+                case ShareMemory(link, sizes, places):
+                    try:
+                        link.create_shared_memory(sizes, places)
+                    except OSError as error:
+                        self.log.warning(f"{error}: payloads of {link.name} go over its socket")
+                case Store(states):
+                    settle(states)
+                case Close(link):
+                    link.close()
+                case Connect(key, address, name):
+                    self.network.dial(address, name, self, key)
+                case Log(text, level):
+                    self.log.log(level, text)
+                case GroupSum() if self.collectives is not None:
+                    self.collectives.all_reduce(effect)
+                case KeepGroups(groups) if self.collectives is not None:
+                    self.collectives.keep(groups)
+                case _:
+                    self.perform_other(effect)
+
+    def perform_other(self, effect: Any) -> None:
+        """Carry out an effect that only some machines have."""
+        raise TypeError(f"{type(self).__name__} cannot carry out {effect!r}")

@@ -1,0 +1,347 @@
+"""The driver of a worker: through it, `Replica` and the workers of a task take part in a run."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+from ...core.loops import Begin, Gradient, Node
+from ...core.method import Message, Method
+from ...core.problem import Problem
+from ...core.tree import finite, leaves, rebuild
+from ...errors import Diverged, LinkLost, MessageRejected
+from ...simulator.faults import Fault
+from ...simulator.speed import Speed
+from ...trace import Trace
+from ..meter import Meter
+from ..protocol.frames import Progress
+from ..protocol.history import PassHistory
+from ..protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, remedy
+
+T = TypeVar("T")
+
+
+class Terms(NamedTuple):
+    """The terms of a run, which a worker receives when it joins."""
+
+    worker: int
+    method: Method
+    seed: int
+    workers: int
+    step: int  # gradients that earlier incarnations of this worker have taken
+    reply: Message  # the server's first reply; None without a server
+
+
+MAX_FAILURES = 8
+"""The worker gives up after so many incarnations in a row that ended before a message was accepted."""
+MAX_NONFINITE = 8
+"""How many gradients in a row a `Replica` skips because they are not finite. One more raises `Diverged`."""
+SHOWN = 32
+"""How many examples of a minibatch are listed in a message."""
+
+
+class Driver(ABC):
+    """Runs the loop of a method. A training loop repeats two steps: take a gradient at `x`, and pass it to `step`."""
+
+    terms: Terms
+    node: Node
+    request: Gradient | Begin
+
+    def __init__(self, log: logging.Logger) -> None:
+        self.log = log
+        self.lock = threading.RLock()  # held while the driver is in use, because another thread may call `leave`
+        self.left = False
+        self.current_pass: Opening | None = None  # the pass from which minibatches are drawn
+        self.leases: dict[Key, deque[Lease]] = {}  # received and not yet drawn, for each open pass
+        self.unused: list[Lease] = []  # leases that will not be used; the next request returns them
+        self.history = PassHistory()
+        self.begun_leases: list[Lease] = []  # of minibatches that were begun since the last step
+        self.step_leases: list[Lease] = []  # of the minibatches in the last step
+        self.report = Progress()  # sent to the host with the next message
+        self.examples: dict[Lease, list[Any]] = {}  # of the minibatches that were begun last, for messages
+        self.drawn_order, self.may_get_more = "", False  # see `draw`
+        self.rate: float | None = None  # the learning rate, if the script has set one; None: the method's own
+        self.max_nonfinite = 0  # how many gradients in a row may be skipped because they are not finite
+        self.hands_in = False  # see `ServerMethod.hands_in`; the run of a task ends as its simulation does
+        self.nonfinite = 0  # how many gradients in a row were not finite
+        self.joins = 0  # how often the worker has joined, each time as a new incarnation
+        self.failures = 0  # incarnations in a row that ended before a message was accepted
+        # when the current gradient or exchange began, and how many seconds the exchange before the gradient took
+        self._phase_start, self._waited = time.perf_counter(), 0.0
+        self.meter = Meter()
+
+    @property
+    def x(self) -> Tensor:
+        """The point at which to take the next gradient. [d]"""
+        return self.request.x
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        """Inside of ``with``, no other thread reads or changes the worker's state and messages."""
+        return nullcontext()
+
+    def replace_point(self, x: Tensor) -> bool:
+        """Put ``x`` [d], which equals the point of the next gradient, in its place in the worker's state.
+
+        Other fields of the state that refer to the same vector stay. Returns False if the point is no field.
+        """
+        method, state = self.node.method, self.node.state
+        tensors = leaves(state)
+        for k, t in enumerate(tensors):
+            if t is self.x and method.params(changed := rebuild(state, [*tensors[:k], x, *tensors[k + 1 :]])) is x:
+                self.node.state, self.request = changed, self.request._replace(x=x)
+                return True
+        return False
+
+    @property
+    def may_pause(self) -> bool:
+        """Whether this worker can pause between two steps without delaying other workers."""
+        return True
+
+    @property
+    def free(self) -> bool:
+        """Whether all gradients are delivered, so that nothing is lost if the worker leaves now."""
+        return self.request.free
+
+    def draw(self, opening: Opening = TASK, served: bool = True, this_pass_only: bool = False) -> Lease | None:
+        """Lease a minibatch of the pass ``opening``; None if there is none, or if the worker has left.
+
+        The lease may belong to another pass, unless ``this_pass_only``. ``served`` says whether this worker has already
+        had a minibatch of this pass. `Leases.take` describes the rules.
+
+        Afterwards `drawn_order` is the order of the pass to which the lease belongs. If there was no lease,
+        `may_get_more` says whether there may be one later.
+
+        Raises ``ValueError`` if other workers have opened this pass with another length or order.
+        """
+        with self.lock:
+            self.current_pass, queue = opening, self.leases.setdefault(opening.key, deque())
+            self.drawn_order, self.may_get_more = opening.order, False
+            if not queue and not self.left:
+                grant = self.request_leases(
+                    LeaseRequest(open=opening, minibatches=1, served=served, this_pass_only=this_pass_only)
+                )
+                if grant.refused:
+                    raise ValueError(grant.refused)
+                if grant.warning:
+                    self.log.warning(grant.warning)
+                queue.extend(grant.leases)
+                self.drawn_order, self.may_get_more = grant.order or opening.order, grant.wait
+            self.history.empty = None if served or queue else opening
+            return queue.popleft() if queue and not self.left else None
+
+    def close_pass(self, opening: Opening, completed: bool = True) -> None:
+        """Stop drawing from a pass. The next message returns the leases of it that were not drawn.
+
+        If the loop over the pass was not ``completed``, that message also returns those that were begun and not yet
+        used by a step. Nothing is sent here, because the garbage collector may call this method at any time.
+        """
+        self.unused.extend(self.leases.pop(opening.key, ()))
+        if not completed:
+            self.unused.extend(lease for lease in self.begun_leases if lease.key == opening.key)
+            self.begun_leases = [lease for lease in self.begun_leases if lease.key != opening.key]
+        else:
+            self.history.complete(opening)
+        self.current_pass = None if self.current_pass == opening else self.current_pass
+
+    @property
+    def _undrawn(self) -> int:
+        """How many leases of the current pass are left to draw without a request."""
+        return 0 if self.current_pass is None else len(self.leases.get(self.current_pass.key, ()))
+
+    def use(self, lease: Lease, examples: list[Any] | None = None) -> None:
+        """Record that a minibatch is begun. ``examples`` are its examples, for messages about it."""
+        self.begun_leases.append(lease)
+        if examples is not None:
+            self.examples[lease] = examples
+            if len(self.examples) > 2 * SHOWN:
+                del self.examples[next(iter(self.examples))]
+
+    def _add_leases(self, leases: Iterable[Lease]) -> None:
+        """Store leases that came with a reply. Those of a pass that is closed here are unused."""
+        for lease in leases:
+            self.leases.get(lease.key, self.unused).append(lease)
+
+    def _drop_leases(self) -> None:
+        """Forget the leases of the previous incarnation, which the host has taken back, and its report."""
+        for queue in self.leases.values():
+            queue.clear()
+        self.unused, self.begun_leases, self.report = [], [], Progress()
+        self.history.rejoin()
+
+    def _pop_unused(self) -> list[Lease]:
+        unused, self.unused = self.unused, []
+        return unused
+
+    def _full_request(self, request: LeaseRequest) -> LeaseRequest:
+        """``request`` with the unused leases and, once in each incarnation, the finished passes."""
+        return request._replace(returned=self._pop_unused(), finished=self.history.report())
+
+    def _skip_gradient(self, problem: str, step: int) -> None:
+        """Log that a gradient is skipped, because it is not finite. Raises `Diverged` after too many in a row."""
+        self.nonfinite += 1
+        known = [(lease, self.examples[lease]) for lease in self.step_leases if lease in self.examples]
+        for lease, examples in known[:8]:
+            more = ", ..." if len(examples) > SHOWN else ""
+            problem += f"; {lease} has the examples {', '.join(map(str, examples[:SHOWN]))}{more}"
+        if self.nonfinite > self.max_nonfinite:
+            several = f"; {self.nonfinite} gradients in a row were not finite" if self.max_nonfinite else ""
+            raise Diverged(problem + several, Trace(), self.terms.worker, step)
+        self.log.warning(f"{problem}; this gradient is skipped")
+
+    def _finite_or_zero(self, g: Tensor) -> Tensor:
+        """``g`` [d] if it is finite, else 0. The step is taken anyway, because others may wait for its exchange."""
+        is_finite = finite(g)
+        self._record_leases(self.step_leases, is_finite)
+        if is_finite:
+            self.nonfinite = 0
+            return g
+        problem = (
+            f"worker {self.terms.worker}, step {self.node.step}: its gradient is not finite; {remedy(self.step_leases)}"
+        )
+        self._skip_gradient(problem, self.node.step)
+        return torch.zeros_like(g)
+
+    def _record_leases(self, leases: list[Lease], is_finite: bool) -> None:
+        """Report minibatches as used, or as failed if their gradient was not finite."""
+        (self.report.used if is_finite else self.report.failed).extend(leases)
+
+    def _prepare_rejoin(self, lost: LinkLost, action: str) -> None:
+        """Log why an incarnation has ended, and which ``action`` follows.
+
+        From the second failure in a row on, this also sleeps. After `MAX_FAILURES` it raises `LinkLost`. If
+        the host has refused a gradient that is not finite, the gradient is skipped instead, which may raise `Diverged`.
+        """
+        if isinstance(lost, MessageRejected):
+            self._skip_gradient(str(lost), lost.step)
+            return
+        self.failures += 1
+        if self.failures >= MAX_FAILURES:
+            problem = (
+                f"{MAX_FAILURES} incarnations in a row ended before a message was accepted: "
+                "see the log of the other end"
+            )
+            raise LinkLost(f"{lost}; {problem}") from None
+        self.log.warning(f"{lost}; {action}")
+        if self.failures > 1:
+            self._sleep(min(0.05 * 2**self.failures, 1.0))
+
+    def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    def _rejoin(self, lost: LinkLost) -> None:
+        """After a lost connection, join again as a new incarnation. A driver without a connection raises ``lost``."""
+        raise lost
+
+    def _retry(self, call: Callable[[], T]) -> T:
+        """The result of ``call``. Whenever the connection is lost, the worker joins again and repeats the call."""
+        while True:
+            try:
+                return call()
+            except LinkLost as lost:
+                self._rejoin(lost)
+
+    def _end_gradient(self, loss: float) -> None:
+        """Report the gradient that was just computed. Its exchange begins."""
+        now = time.perf_counter()
+        self.meter.begin_exchange()
+        self.history.stepped = self.current_pass
+        report = self.report
+        report.losses.append(loss)
+        report.compute.append(now - self._phase_start)
+        report.waited.append(self._waited)
+        report.rates.append(self.rate)
+        self._waited, self._phase_start = 0.0, now
+
+    def _begin_gradient(self) -> None:
+        """Record that the exchange is over and the next gradient begins."""
+        self.meter.end_exchange()
+        now = time.perf_counter()
+        self._waited, self._phase_start = now - self._phase_start, now
+
+    @abstractmethod
+    def step(self, g: Tensor, loss: float) -> None:
+        """Continue the method with the gradient ``g`` [d], taken at `x`. Exchange messages if they are due."""
+
+    def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
+        """Continue from ``x`` [d], to which the script has changed the model. False if the method cannot do so.
+
+        ``before`` [d] is what the model held before. If messages of other workers have changed this worker's parameters
+        meanwhile, the script's change is added to them. ``before`` is None if the model held other parameters than this
+        worker's: it then continues from ``x`` itself.
+        """
+        method, w = self.node.method, self.node.state
+        now = method.params(w)
+        if before is not None and now is not before and not torch.equal(now, before):
+            x = now + (x - before)
+        state = method.moved(w, x, self.request.free)
+        if state is None:
+            return False
+        self.node.state = state
+        self.request = self.request._replace(x=method.params(state))
+        return True
+
+    def offer_initial(self, x: Tensor) -> bool:
+        """Offer weights ``x`` [d], which the script has loaded before its first step, as the initial model of the run.
+
+        If the run has begun, this worker continues from the run's model instead. Returns False if neither is possible,
+        or if each worker has initial weights of its own.
+        """
+        return False
+
+    @abstractmethod
+    def request_leases(self, request: LeaseRequest) -> Grant:
+        """Return leases, request others, or open a pass: see `Leases.handle`."""
+
+    @abstractmethod
+    def master(self) -> Tensor:
+        """The model that the run would ship now, as far as this worker knows it. [d]"""
+
+    def leave(self, done: bool) -> None:
+        """Leave the run in good order, unless the worker has left. ``done`` says that its work is complete."""
+        with self.lock:
+            if not self.left:
+                self.left = True
+                self._leave(done)
+
+    @abstractmethod
+    def _leave(self, done: bool) -> None:
+        """Leave the run in good order."""
+
+
+def train(
+    worker: Driver,
+    problem: Problem,
+    speed: Speed | None = None,
+    faults: Sequence[Fault] = (),
+    stopped: Callable[[], bool] = lambda: False,
+) -> None:
+    """Take gradients of ``problem`` until there are no more minibatches, or ``stopped()`` is true. Then leave.
+
+    With ``speed`` a gradient takes at least as long as on that simulated machine, and ``faults`` slow it further: the
+    rest of the time is slept.
+    """
+    number, began = worker.terms.worker, time.monotonic()
+    times = speed.stream(worker.terms.seed, number) if speed else None
+    while not (stopped() and worker.free) and (lease := worker.draw()) is not None:
+        worker.use(lease)
+        start = time.monotonic()
+        g, loss = problem.grad(worker.x, number, worker.node.step)
+        duration = max(time.monotonic() - start, next(times) if times else 0.0)
+        for fault in faults:
+            duration *= fault.slowdown(number, start - began)
+        time.sleep(max(0.0, duration - (time.monotonic() - start)))
+        with worker.lock:
+            if worker.left:  # another thread has called `leave`
+                return
+            worker.node.count_of(problem, worker.node.step)
+            worker.step(g, float(loss))
+    worker.leave(done=not stopped())

@@ -1,0 +1,69 @@
+"""A worker's separate connections to its hosts, by which it gets the result of the run after it has left.
+
+They are opened before the worker leaves, so the hosts stay until they are closed. Meanwhile worker 0 can evaluate and
+save the result, and tell the others by a note what it has saved.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from ...core.fragments import Fragments
+from ...errors import LinkLost
+from ..io.network import ProcessNetwork
+from ..protocol import frames as f
+from ..protocol.form import Form
+from ..protocol.leases import LeaseRequest
+from ..rendezvous import Rendezvous
+from .joining import HostLink
+from .own_model import OwnModel
+
+
+class Ending:
+    """The end of a run, as ``worker`` sees it. The constructor and all methods but `close` may raise `LinkLost`."""
+
+    def __init__(self, run: Rendezvous, worker: int) -> None:
+        self.worker, self.hosts = worker, list[HostLink]()
+        self.network = ProcessNetwork(run.token, run.timeout)
+        try:
+            self.hosts += (HostLink(self.network, server, "the host") for server in run.servers)
+            self.wait("now")
+        except BaseException:
+            self.close()
+            raise
+        self.network.background()
+
+    def wait(self, stage: Literal["now", "trained", "saved"]) -> None:
+        """Wait for a stage of the end: see `frames.AwaitEnd`."""
+        for host in self.hosts:
+            host.send(f.AwaitEnd(self.worker, stage))
+            host.start_heartbeats(host.receive(f.EndReached, "the end of the other workers")[0])
+
+    def result(self, model: OwnModel, fragments: Fragments | None) -> Tensor:
+        """The parameters [d] that the run ships, once no worker trains. Several servers have shares of ``fragments``."""
+        self.wait("trained")
+        shares, count = [], len(self.hosts)
+        for k, host in enumerate(self.hosts):
+            size = model.size if fragments is None else sum(fragments.of_share(k, count).sizes)
+            form = Form(torch.empty(size, dtype=model.dtype, device="meta"))
+            host.max_payload = form.bytes
+            host.send(f.AskModel())
+            try:
+                shares.append(form.unpack(host.receive(f.Model, "the result", form.bytes)[1], model.state_device))
+            except f.Corrupt as corrupt:
+                raise LinkLost(str(corrupt)) from None
+        return shares[0] if fragments is None else fragments.join_shares(shares)
+
+    def note(self, name: str, text: str | None = None) -> str:
+        """The run's note of this ``name``, after it was set to ``text`` if there is one: see `LeaseRequest.note`."""
+        self.hosts[0].send(f.AskLeases(LeaseRequest(note=(name, text))))
+        return self.hosts[0].receive(f.LeaseAnswer, "a note")[0].grant.note
+
+    def close(self) -> None:
+        """Let the hosts end the run."""
+        for host in self.hosts:
+            host.close()
+        self.network.close()

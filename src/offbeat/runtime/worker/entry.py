@@ -1,0 +1,120 @@
+"""How a process joins a run: as a worker of a server, as a peer, or alone."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+from torch import Tensor
+
+from ...core.gossip import GossipMethod
+from ...core.method import Method, ServerMethod
+from ...core.periodic import PeriodicMethod
+from ...core.shares import for_share, sends_shares
+from ...kernels.home import Home
+from ..io.network import ProcessNetwork
+from ..protocol.admission import OtherKind
+from ..rendezvous import Rendezvous
+from .driver import Driver
+from .exchange import RemoteServer
+from .frozen import SharedState
+from .own_model import OwnModel
+from .peer import Peer
+from .ranks import RankGroup, ShardedExchange
+from .standalone import StandalonePeer
+from .worker import StandaloneServer, Worker
+
+
+def enter(
+    run: Rendezvous,
+    x0: Tensor | Home,
+    method: Method | None,
+    hello: dict[str, Any],
+    parse: Callable[[str], Any],
+    log: logging.Logger,
+    stopped: Callable[[], bool] = lambda: False,
+    adapt: Callable[[Method], Method] = lambda method: method,
+    ranks: RankGroup | None = None,
+    shared: SharedState | None = None,
+    network: ProcessNetwork | None = None,
+) -> Driver:
+    """Join the run that ``run`` describes, or run alone if it names no server. Returns the worker's driver.
+
+    - ``x0``: the model's parameters: a vector [d], or their `Home`, for which the worker's state is in blocks.
+    - ``method``: the run's method; None if the host is to name it.
+    - ``hello``: fields of the `frames.Hello` that describe the model and the task.
+    - ``parse``: makes a method from its ``repr``.
+    - ``stopped``: returns whether the worker is asked to stop. It then makes no more attempts to connect.
+    - ``adapt``: puts this worker's own optimizer into the run's method. Raises ``ValueError`` if that is impossible.
+    - ``ranks``: the ranks that form this worker; None: this process alone.
+    - ``shared``: the frozen parameters and buffers of the model; None: there are none to compare.
+    - ``network``: used for all connections; None: a new one.
+
+    Raises ``ValueError`` if the method, the ranks and the servers do not fit together, and the exceptions of
+    `joining.join_with_retries`.
+    """
+    model = OwnModel(x0)
+    shapes, d = dict(hello.get("layout", ())), model.size
+
+    @cache
+    def warn_once(text: str) -> None:
+        log.warning(text)
+
+    def fitted(method: Method) -> Method:
+        if run.backend and not isinstance(method, PeriodicMethod):
+            warn_once(f"OFFBEAT_BACKEND = {run.backend!r} has no effect: {method.name} takes no averages")
+        return adapt(method).for_model(d, shapes)
+
+    def fitted_to_rank(method: Method) -> Method:
+        method = fitted(method)
+        assert isinstance(method, ServerMethod)
+        assert ranks is not None
+        return for_share(method, ranks.rank, ranks.size)
+
+    if not run.servers:
+        if method is None:
+            raise ValueError("method = None: give one, or start the script with `offbeat launch --method NAME`")
+        if not isinstance(method, ServerMethod):
+            return StandalonePeer(fitted(method), model.read(), log)
+        return Worker(StandaloneServer(method, model.read(), shapes), log, fitted)
+    ranks = ranks or RankGroup()
+    if ranks.size > 1:
+        if len(run.servers) != ranks.size:
+            raise ValueError(
+                f"a worker of {ranks.size} ranks, and {len(run.servers)} servers in OFFBEAT_SERVER: each rank needs "
+                f"one; start the script with offbeat launch --ranks {ranks.size}"
+            )
+        if method is None:
+            raise ValueError(
+                "method = None: a worker of several ranks must know it; give one, or --method to the launcher"
+            )
+        if ranks.whole and isinstance(method, ServerMethod) and not sends_shares(method):
+            raise ValueError(
+                f"{method!r} packs its messages so that they cannot be cut into parts, so the ranks of a worker cannot "
+                "each have the whole model; shard it with fully_shard, or use Compressed with a Code of your own"
+            )
+        if ranks.whole and isinstance(method, GossipMethod):
+            raise ValueError(
+                f"{method!r}: gossip does not arrive at all ranks at once, so they cannot each have the whole model; "
+                "shard it with fully_shard, or take a method with a server or with averages"
+            )
+        run = replace(run, servers=(run.servers[ranks.rank],))
+    # the first rank exchanges it with the host, and `SharedState.joined` copies it to the others
+    rank_shared = None if ranks.rank and ranks.whole else shared
+    hello = {**hello, "method": "" if method is None else repr(method)}
+    if method is None or isinstance(method, ServerMethod):
+        if method is not None:
+            fitted(method)  # raises an error before any connection is made
+        if ranks.size > 1:
+            assert method is not None
+            shard, fragments = (ranks.rank, ranks.size), method.divide(d, shapes) if ranks.whole else None
+            remote = RemoteServer(run, model, hello, parse, shard, rank_shared, stopped, log, network, fragments)
+            return Worker(ShardedExchange(remote, ranks), log, fitted_to_rank if ranks.whole else fitted)
+        remote = RemoteServer(run, model, hello, parse, None, shared, stopped, log, network)
+        with contextlib.suppress(OtherKind):  # the host has named a method without a server
+            return Worker(remote, log, fitted)
+    return Peer(run, model, hello, parse, log, fitted, stopped, ranks, rank_shared, network)

@@ -1,0 +1,366 @@
+"""One peer of a run without a server. Each of its incarnations is a `protocol.peer.PeerMachine` on a network."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import secrets
+import sys
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..._base.token import require_secret
+from ...core.gossip import PairGossipMethod
+from ...core.method import Method, ServerMethod
+from ...core.periodic import PeriodicMethod
+from ...errors import Diverged, LinkLost
+from ...kernels.home import Home
+from ...kernels.vector import Vector
+from ...trace import Trace
+from ..io.actor import Actor
+from ..io.network import TLS, ProcessNetwork
+from ..protocol import frames as f
+from ..protocol.form import Form
+from ..protocol.leases import Grant, LeaseRequest, remedy
+from ..protocol.parcel import digests
+from ..protocol.peer import PeerMachine, PeerState, spent
+from ..protocol.wire import DTYPES
+from ..rendezvous import Rendezvous, resolve
+from .driver import Driver, Terms
+from .frozen import SharedState
+from .joining import HostLink, agree_on_terms, join_with_retries
+from .own_model import OwnModel
+from .ranks import RankGroup
+
+SWITCH = 3e-4
+"""Python's thread switch interval, in seconds, while other peers visit this one. A thread answers them during the
+script's own computation, and the default of 5 ms takes as long as a gradient."""
+
+
+class Peer(Driver):
+    """Runs the loop of a method without a server."""
+
+    def __init__(
+        self,
+        run: Rendezvous,
+        x0: Tensor | Home | OwnModel,
+        hello: dict[str, Any],
+        parse: Callable[[str], Any],
+        log: logging.Logger,
+        adapt: Callable[[Method], Method] = lambda method: method,
+        stopped: Callable[[], bool] = lambda: False,
+        ranks: RankGroup | None = None,
+        shared: SharedState | None = None,
+        network: ProcessNetwork | None = None,
+    ) -> None:
+        """The arguments are those of `entry.enter`."""
+        super().__init__(log)
+        self.run, self.model, self.hello, self.parse, self.adapt = run, OwnModel.of(x0), hello, parse, adapt
+        self.stopped, self.ranks, self.shared = stopped, ranks or RankGroup(), shared
+        self.worker, self.named = run.worker, run.worker is not None
+        self.process = secrets.token_hex(8)
+        self.rounds_ahead = 1  # how far ahead several ranks ask to enter, because other peers continue meanwhile
+        self.block_minibatches = 0  # minibatches that were used in the current block of rounds
+        self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that block began
+        self.switch_interval = sys.getswitchinterval()
+        self.scheme = TLS if resolve(run.servers[0]).startswith(TLS) else ""  # of the addresses of all peers
+        self.network = network or ProcessNetwork(run.token, run.timeout, encrypted=bool(self.scheme))
+        self.actor = Actor(self.network, log)
+        self.network.owners.append(self.actor)
+        self.listener: Any = None
+        self._join()
+        self.network.background()
+
+    # joining
+
+    @property
+    def machine(self) -> PeerMachine:
+        """The machine of the current incarnation."""
+        machine: PeerMachine = self.actor.machine
+        return machine
+
+    def _join(self) -> None:
+        """Begin an incarnation. Its first state comes from the coordinator or from another peer."""
+        join_with_retries(
+            self._enter, self._disconnect, self.run.patience, self.network, self.log, self.stopped, self.ranks.any
+        )
+
+    def _enter(self) -> None:
+        """Join with all ranks of this worker, which begin in the same round: the first that is open to all of them."""
+        welcome: Any = None
+        for rank in range(self.ranks.size):  # in turn: the first rank's coordinator assigns the number
+            with self.ranks:
+                if rank == self.ranks.rank:
+                    welcome = self._agree_on_terms()
+            self.worker = self.ranks.broadcast(self.worker)
+        machine = self.machine
+        must_align = self.ranks.size > 1 and machine.has_rounds  # the ranks must begin in the same round
+        running = must_align and self.ranks.any(welcome.running)
+        first_round = self.ranks.maximum(welcome.round + (self.rounds_ahead if running else 0))
+        if running and isinstance(machine.method, PeriodicMethod):
+            first_round = machine.method.boundary(first_round)
+        with self.ranks:
+            self._perform(lambda now: machine.enter(first_round, now))
+            self._wait(lambda: machine.first_round is not None)
+        if must_align and self.ranks.any(machine.first_round != first_round):  # one rank has asked too late
+            self.rounds_ahead *= 2
+            raise LinkLost(f"round {first_round} is no longer open to all ranks of this worker")
+        with self.ranks:
+            self._wait(lambda: machine.state == PeerState.COMPUTING)
+        if must_align and self.ranks.any(machine.node.step != self.ranks.broadcast(machine.node.step)):
+            raise LinkLost("the ranks of this worker were given different first rounds")
+        self.node, self.request = machine.node, machine.request
+        if isinstance(machine.method, PairGossipMethod):  # other peers visit this one, and wait for its answer
+            self.network.urgent = True
+            sys.setswitchinterval(min(SWITCH, sys.getswitchinterval()))
+        self._drop_leases()
+        self.block_minibatches, self.begin_round_count = 0, machine.begin_round_count
+        self.terms = Terms(machine.worker, machine.method, welcome.seed, welcome.workers, machine.node.step, None)
+        self.joins += 1
+        self._phase_start = time.perf_counter()
+
+    def _agree_on_terms(self) -> f.Welcome:
+        """Agree with the coordinator on the terms of the run, and make the machine of this incarnation."""
+        host = HostLink(self.network, self.run.servers[0], "the coordinator")
+        try:
+            x0 = self.model.read()
+            address = self.run.host or host.link.address  # at which other peers reach this one
+            own_address = address
+            if self.run.host:  # it may be a router's address, so this peer listens at all of its own
+                own_address = "::" if ":" in address else "0.0.0.0"
+                require_secret(own_address, self.run.token)
+            self.listener = self.network.listen(own_address, 0, self.actor)
+            endpoint = None
+            if self.run.backend:
+                self.actor.collectives = self.network.collectives(
+                    self.run.backend, self.model.device, address, self.actor
+                )
+                endpoint = self.actor.collectives.endpoint
+            bracketed = f"[{address}]" if ":" in address else address
+            hello = f.Hello(
+                self.process, len(x0), DTYPES.index(x0.dtype), self.worker,
+                self.named or self.ranks.rank > 0, (self.ranks.rank, self.ranks.size), **self.hello,
+                address=f"{self.scheme}{bracketed}:{self.listener.port}", endpoint=endpoint, blocks=digests(x0),
+            )  # fmt: skip
+            host.max_payload = x0.nbytes + 8
+            welcome = agree_on_terms(host, hello, self.parse, self.shared)
+            method = self.parse(welcome.method)
+            if not isinstance(method, Method) or isinstance(method, ServerMethod):
+                raise ValueError(f"{host.name} hosts {welcome.method[:100]}, which has no peers")
+            method = self.adapt(method)
+            if welcome.first:
+                host.send(f.Model(), Form.of(x0).pack(x0))
+            cut = self.ranks.cut if self.ranks.size > 1 else None
+            with self.network.locked():
+                self.actor.machine = PeerMachine(host.link, welcome, method, x0, self.network.now(), cut)
+                self.machine.reducer.backend_device = self.model.device
+                self.machine.reducer.narrow = str(torch.bfloat16) in hello.description.dtypes
+                host.hand_over(self.actor)
+        except BaseException:
+            host.close()
+            raise
+        self.worker = welcome.worker
+        return welcome
+
+    # the machine
+
+    def _perform(self, act: Callable[[float], Any]) -> None:
+        """Carry out the effects that ``act`` returns for the present time."""
+        with self.network.locked():
+            self.actor.perform(act(self.network.now()))
+
+    def _wait(self, condition: Callable[[], bool]) -> None:
+        """Wait until ``condition()`` is true, or this incarnation has ended in good order.
+
+        Raises `LinkLost` if it has ended otherwise, `Diverged`, and any exception of the method.
+        """
+        machine = self.machine
+        self.network.wait(lambda: condition() or machine.state == PeerState.GONE, spin=True)
+        if machine.failure is not None:
+            raise machine.failure
+        if machine.diverged:
+            self._raise_diverged(machine.diverged)
+        if machine.end_reason:
+            raise LinkLost(machine.end_reason)
+
+    def _finish_exchange(self) -> None:
+        """Wait until the machine needs the next gradient. Join the ranks' parts of averages meanwhile."""
+        machine = self.machine
+        while True:
+            self._wait(lambda: machine.state == PeerState.COMPUTING or machine.average_part is not None)
+            if machine.average_part is None:
+                self.request = machine.request
+                return
+            message = self.ranks.join(machine.average_part, self.model.size)
+            self._perform(lambda now: machine.continue_with_average(message, now))  # noqa: B023
+
+    def _disconnect(self) -> None:
+        """End this incarnation."""
+        with self.network.locked():
+            if self.actor.machine is not None:
+                self.actor.perform(self.actor.machine.end("this incarnation is over"))
+            if self.listener is not None:
+                self.listener.close()
+                self.listener = None
+            collectives, self.actor.collectives = self.actor.collectives, None
+            if collectives is not None:
+                collectives.close()
+        self.actor.machine = None
+
+    # the methods of a driver
+
+    def step(self, g: Tensor, loss: float) -> None:
+        self._end_gradient(loss)
+        self.block_minibatches += len(self.begun_leases)
+        self.step_leases, self.begun_leases = self.begun_leases, []
+        g = self._finite_or_zero(g)
+        machine, self.request = self.machine, spent(self.request)
+        try:
+            with self.ranks:
+                if isinstance(g, Vector) and isinstance(machine.method, PeriodicMethod):
+                    self._send_requested_model()
+                with self.network.locked():
+                    self._submit_report()
+                    self.actor.perform(machine.step(g, self.network.now()))
+                self._finish_exchange()
+            self.failures = 0
+            self._share_leases()
+        except LinkLost as lost:
+            self._rejoin(lost)
+        self._begin_gradient()
+
+    def _send_requested_model(self) -> None:
+        """Send all of a requested model before a step changes the parameters, so that they need not be copied."""
+        machine = self.machine
+        self._wait(lambda: machine.may_proceed)
+        self._perform(machine.send_requested_model)
+        self._wait(lambda: not machine.link.pending)
+
+    def _submit_report(self) -> None:
+        """Give the machine the next report, and a request for as many leases as this block of rounds has used."""
+        report, self.report = self.report, f.Progress()
+        report.load = self.meter.read(self.node.step)
+        if self.ranks.rank:
+            report.used, report.failed = [], []  # the first rank reports the worker's minibatches
+        count = 0
+        if self.current_pass is not None and not self.ranks.rank:
+            count = max(0, self.block_minibatches - self._undrawn)
+        machine = self.machine
+        with self.network.lock:
+            machine.set_report(
+                report, LeaseRequest(returned=self._pop_unused(), minibatches=count, this_pass_only=True)
+            )
+
+    def _share_leases(self) -> None:
+        """Store the leases that the first rank has received, at all ranks."""
+        machine = self.machine
+        with self.network.lock:
+            new_leases, machine.new_leases = machine.new_leases, []
+            if machine.begin_round_count != self.begin_round_count:
+                self.block_minibatches, self.begin_round_count = 0, machine.begin_round_count
+        self._add_leases(self.ranks.broadcast(new_leases))
+
+    def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
+        with self.network.locked():
+            accepted = super().accept_edit(x, before)
+            if accepted:
+                self.machine.replace_request(self.request)
+            return accepted
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        return self.network.locked()
+
+    def replace_point(self, x: Tensor) -> bool:
+        replaced = super().replace_point(x)
+        if self.actor.machine is not None:
+            self.machine.request = self.request
+        return replaced
+
+    def _skip_gradient(self, problem: str, step: int) -> None:
+        if self.nonfinite >= self.max_nonfinite:
+            self._submit_report()  # with the minibatches of this gradient
+            self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
+            self._raise_diverged("its gradient is not finite")
+        super()._skip_gradient(problem, step)
+
+    def _raise_diverged(self, reason: str) -> None:
+        """End this incarnation and raise `Diverged`, before numbers that are not finite reach another peer."""
+        machine, leases = self.machine, self.machine.nonfinite_leases
+        self._disconnect()
+        message = f"worker {machine.worker}, step {self.node.step}: {reason}; {remedy(leases)}"
+        raise Diverged(message, Trace(), machine.worker, self.node.step)
+
+    def request_leases(self, request: LeaseRequest) -> Grant:
+        return self._retry(lambda: self._request_leases(request))
+
+    def _request_leases(self, request: LeaseRequest) -> Grant:
+        machine = self.machine
+        with self.ranks:
+            self._wait(lambda: machine.may_proceed)
+        self._share_leases()
+        if request.minibatches and self._undrawn:
+            return Grant()
+        with self.ranks:
+            if not self.ranks.rank:
+                full_request = self._full_request(request)
+                self._perform(lambda now: machine.request_leases(full_request, now))
+                self._wait(lambda: machine.grant is not None)
+        grant: Grant = self.ranks.broadcast(machine.grant or Grant())
+        return grant
+
+    @property
+    def may_pause(self) -> bool:
+        return not self.machine.has_rounds
+
+    def offer_initial(self, x: Tensor) -> bool:
+        # if the run has begun, this peer has received its model; otherwise each peer begins with weights of its own
+        return self.node.step > 0
+
+    def master(self) -> Tensor:
+        with self.network.lock:
+            x: Tensor = self.machine.method.params(self.node.state)
+            return x
+
+    def _leave(self, done: bool) -> None:
+        """Leave in good order. If the connection is lost before the coordinator knows that this worker is done, join
+        again to report it."""
+        while (machine := self.actor.machine) is not None:  # None once it has left, or if it could not join again
+            try:
+                self._submit_last_report(done)
+                self._perform(partial(machine.leave, done))
+                self._wait(lambda: False)
+            except LinkLost as lost:
+                if done and not machine.may_leave:
+                    with contextlib.suppress(LinkLost, ValueError):
+                        self._rejoin(lost)
+                        # else the run has begun anew. Step 0 alone does not show that: it may be a slow donor's.
+                        done = self.ranks.any(self.machine.welcome.known) or self.node.step > 0
+                        continue
+                self.log.warning(f"{lost}, while this worker was leaving")
+            self._disconnect()
+        self.network.close()
+        sys.setswitchinterval(self.switch_interval)
+
+    def _submit_last_report(self, done: bool) -> None:
+        """Give the machine the last report, and send buffers that have changed in training."""
+        if done:  # else other workers get the minibatches that this one has begun
+            self.report.used += self.begun_leases
+        self.begun_leases = []
+        with self.network.locked():
+            for entry, data in self.shared.changed() if self.shared is not None else ():
+                self.machine.link.send(entry, data)
+        self._submit_report()
+
+    def _sleep(self, seconds: float) -> None:
+        self.network.sleep(seconds)
+
+    def _rejoin(self, lost: LinkLost) -> None:
+        self._disconnect()
+        self._prepare_rejoin(lost, "reconnecting as a new incarnation")
+        self._join()

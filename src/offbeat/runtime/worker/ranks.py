@@ -1,0 +1,238 @@
+"""A worker of several ranks: they form a process group, train in lockstep, and exchange a part of each message each.
+
+If each rank has the whole model (DistributedDataParallel), rank r of G exchanges the r-th part of each message with the
+r-th server, or with the r-th ranks of other workers. The ranks then join the parts. If each rank has a shard of the
+model (FSDP2), the shard is its part. This is exact, because methods work on each element by itself, or name the sums
+that the ranks add up. The 0-dim tensors of a message are taken from the first rank. An error at one rank is raised at
+all of them, so that they join the run again together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from itertools import pairwise
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ...core.fragments import boundaries
+from ...core.method import Message
+from ...core.tree import leaves, rebuild
+from ...errors import LinkLost, MessageRejected
+from ...kernels import blocks, pages
+from ...kernels.vector import Vector
+from ..protocol.frames import Corrupt, Progress
+from ..protocol.leases import Grant, LeaseRequest
+from .driver import Terms
+from .exchange import RemoteServer
+from .worker import Exchange
+
+T = TypeVar("T")
+
+
+class Agreed(LinkLost):
+    """Raised at all ranks if one of them has lost its connection."""
+
+
+class AgreedRejection(Agreed, MessageRejected):
+    """Raised at all ranks if the part of a message that one of them has sent was refused as not finite."""
+
+
+def collective_device(config: str, model_device: torch.device) -> torch.device:
+    """The device for the tensors of a process group whose backends are ``config``, such as ``cpu:gloo,cuda:nccl``.
+
+    It is the model's if that has a backend of its own. gloo would only copy them to main memory.
+    """
+    backends = {kind: backend for kind, _, backend in (entry.partition(":") for entry in config.split(","))}
+    if backends.get(model_device.type, "gloo") != "gloo":
+        return model_device
+    if "cpu" in backends:
+        return blocks.CPU
+    return model_device if model_device.type in backends else torch.device(next(iter(backends)))
+
+
+class RankGroup:
+    """The ranks of the process group ``group``, which form one worker; None: this process alone.
+
+    ``whole`` says that each rank has the whole model, and ``model_device`` is where. All ranks must call the same
+    methods in the same order.
+    """
+
+    def __init__(
+        self, group: dist.ProcessGroup | None = None, whole: bool = True, model_device: torch.device = blocks.CPU
+    ) -> None:
+        self.group, self.whole = group, whole
+        self.rank, self.size, self.device = 0, 1, torch.device("cpu")
+        if group is not None:
+            self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
+            self.device = collective_device(dist.get_backend_config(group), model_device)
+
+    def part(self, parameters: int) -> slice:
+        """The part of a vector of ``parameters`` elements that this rank exchanges."""
+        if not self.whole:
+            return slice(0, parameters)
+        return slice(*boundaries(parameters, self.size)[self.rank : self.rank + 2])
+
+    def cut(self, message: Message) -> Message:
+        """This rank's part of a message that all ranks have."""
+        if self.size == 1:
+            return message
+        return rebuild(message, [t[self.part(len(t))] if t.dim() else t for t in leaves(message)])
+
+    def join(self, message: Message, parameters: int) -> Message:
+        """The whole message, of which each rank passes its part. Its vectors have ``parameters`` elements."""
+        lengths = [stop - start for start, stop in pairwise(boundaries(parameters, self.size))]
+        return self.unite(message, lengths, torch.cat)
+
+    def unite(self, message: Message, lengths: Sequence[int], unite: Callable[[list[Tensor]], Tensor]) -> Message:
+        """The whole message, if the vectors of each rank have one of ``lengths``, and ``unite`` makes one of them."""
+        if self.size == 1:
+            return message
+
+        def whole(t: Tensor) -> Tensor:
+            if t.dim():
+                return unite(self._gathered(t, lengths)) if self.whole else t
+            number = t.detach().clone().to(self.device)
+            dist.broadcast(number, group_src=0, group=self.group)
+            return number.to(t.device)
+
+        return rebuild(message, [whole(t) for t in leaves(message)])
+
+    def _gathered(self, t: Tensor, lengths: Sequence[int]) -> list[Tensor]:
+        """The vector ``t`` of each rank, in blocks if this one is. One block of each is under way at a time."""
+        own, received = Vector.of(t).blocks, [list[Tensor]() for _ in lengths]
+        for k, start in blocks.paced(enumerate(range(0, max(lengths), blocks.BLOCK))):
+            size = min(max(lengths) - start, blocks.BLOCK)  # gloo gathers tensors of equal length only
+            sent, *row = (self._empty(size, t.dtype) for _ in range(self.size + 1))
+            if k < len(own):
+                sent[: own[k].size].copy_(own[k].peek({}))
+            dist.all_gather(row, sent, group=self.group)
+            for parts, values, length in zip(received, row, lengths, strict=True):
+                if start < length:
+                    parts.append(values[: length - start].to(t.device))
+        if isinstance(t, Vector):
+            return [Vector.stored(parts, t.dtype) for parts in received]
+        return [torch.cat(parts) if parts else t.new_empty(0) for parts in received]
+
+    def _empty(self, size: int, dtype: torch.dtype) -> Tensor:
+        """Memory for a block, on the device of the process group."""
+        if self.device == blocks.CPU:
+            return pages.empty(size, dtype)
+        return torch.empty(size, dtype=dtype, device=self.device)
+
+    def broadcast(self, value: T) -> T:
+        """The first rank's value, broadcast to all ranks. It must be picklable."""
+        if self.size == 1:
+            return value
+        box = [value]
+        dist.broadcast_object_list(box, group_src=0, group=self.group, device=self.device)
+        return box[0]
+
+    def maximum(self, number: int) -> int:
+        """The maximum over all ranks."""
+        if self.size == 1:
+            return number
+        maximum = torch.tensor([number], device=self.device)
+        dist.all_reduce(maximum, dist.ReduceOp.MAX, group=self.group)
+        return int(maximum)
+
+    def total(self, numbers: Tensor) -> Tensor:
+        """The sum of ``numbers`` over all ranks."""
+        total = numbers.to(self.device, copy=True)
+        dist.all_reduce(total, group=self.group)
+        return total.to(numbers.device)
+
+    def any(self, flag: bool) -> bool:
+        """Whether the flag is set at any rank."""
+        return bool(self.maximum(int(flag)))
+
+    def __enter__(self) -> None:
+        """If a connection is lost at one rank inside of ``with``, all ranks raise `Agreed` at its end."""
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        lost = isinstance(error, LinkLost | Corrupt)
+        if isinstance(error, Agreed) or (error is not None and not lost):
+            return
+        worst = self.maximum(2 if isinstance(error, MessageRejected) else int(lost))
+        if worst == 2:
+            step = error.step if isinstance(error, MessageRejected) else -1
+            raise AgreedRejection(
+                str(error or "another rank's part of this worker's message is not finite"), step
+            ) from error
+        if worst:
+            raise Agreed(str(error or "another rank of this worker has lost its connection")) from error
+
+
+class ShardedExchange(Exchange):
+    """The exchange of a worker of several ranks: each rank exchanges its part with a server of its own."""
+
+    def __init__(self, server: RemoteServer, ranks: RankGroup) -> None:
+        """``server`` takes this rank's part of the model."""
+        self.server, self.ranks = server, ranks
+
+    def join(self) -> Terms:
+        terms: Terms | None = None
+        for rank in range(self.ranks.size):  # in turn: the first rank's server assigns the worker's number
+            with self.ranks:
+                if rank == self.ranks.rank:
+                    terms = self.server.join()
+            self.server.worker = self.ranks.broadcast(self.server.worker)
+        assert terms is not None
+        reply = self._whole_model(terms.reply)
+        terms, self.server.stamp = self.ranks.broadcast((terms._replace(reply=()), self.server.stamp))
+        return terms._replace(reply=reply)
+
+    def _whole_model(self, message: Message) -> Message:
+        """The message about the whole model, of which each rank passes its share."""
+        fragments, count = self.server.fragments, self.ranks.size
+        lengths = [sum(fragments.of_share(rank, count).sizes) for rank in range(count)]
+        return self.ranks.unite(self._placed(message, sum(lengths)), lengths, fragments.join_shares)
+
+    def _placed(self, message: Message, size: int) -> Message:
+        """``message``, in blocks if the vectors of ``size`` elements that the ranks make of it are to be."""
+        if self.server.model.state_device is not None or size <= blocks.BLOCK or not self.ranks.whole:
+            return message
+        return rebuild(message, [Vector.of(t) if t.dim() else t for t in leaves(message)])
+
+    def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
+        with nullcontext() if request is None else self.ranks:  # the ranks leave one after the other
+            self.server.push(msg, report, request)
+        if self.server.needs_sums and request is not None:
+            for is_turn in not self.ranks.rank, self.ranks.rank > 0:  # the first server puts the workers in order
+                with self.ranks:
+                    if is_turn:
+                        sums = self.server.sums(self.server.shards)
+            self.server.send_totals(self.ranks.total(sums))
+
+    def reply(self) -> tuple[Message, Grant]:
+        with self.ranks:
+            reply, grant = self.server.reply()
+        grant, self.server.stamp = self.ranks.broadcast((grant, self.server.stamp))
+        size = self.server.fragments.sizes[self.server.fragment]
+        return self.ranks.join(self._placed(reply, size), size), grant
+
+    def would_wait(self) -> bool:
+        return self.ranks.any(self.server.would_wait())
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        return self.server.exclusive()
+
+    def request_leases(self, request: LeaseRequest) -> Grant:
+        with self.ranks:
+            grant = self.server.request_leases(request) if not self.ranks.rank else Grant()
+        return self.ranks.broadcast(grant)
+
+    def master(self) -> Tensor:
+        with self.ranks:
+            part = self.server.master()
+        x: Tensor = self._whole_model(part)
+        return x
+
+    def leave(self, done: bool, report: Progress) -> None:
+        try:
+            self.server.leave(done, report)
+        except LinkLost:  # the ranks leave one after the other, so none can join again
+            self.server.leave(False, report)

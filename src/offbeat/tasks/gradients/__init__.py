@@ -1,0 +1,1 @@
+"""How a supervised problem computes its gradients."""

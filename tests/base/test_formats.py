@@ -1,0 +1,245 @@
+"""Formats have numbers. Another version is not taken for damage, but refused with both numbers and the cure."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import socket
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from pathlib import Path
+from typing import Any, get_args
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat import cli
+from offbeat._base import formats
+from offbeat._base.formats import OtherVersion, check
+from offbeat.cli.command import UsageError, usage_errors
+from offbeat.experiment import Comparison
+from offbeat.names import read
+from offbeat.runtime.host import snapshot
+from offbeat.runtime.host.host import Host
+from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.handshake import GREETING, NONCE
+from offbeat.runtime.protocol.leases import Opening
+from offbeat.runtime.worker.joining import HostLink
+from offbeat.trace import Note, line
+from tests import ROOT
+from tests.support.runs import ServerThread, connect_worker, make_logger, wait_until
+
+
+def test_check_accepts_its_format_refuses_other_versions_and_rejects_the_rest() -> None:
+    assert check("offbeat trace 3", "offbeat trace 3", "x")
+    for unknown in (
+        "offbeat snapshot 3",
+        "offbeat trace",
+        "offbeat trace -1",
+        "offbeat trace 3 4",
+        "offbeat trace 3\xa0",
+        "",
+        None,
+        3,
+    ):
+        assert not check(unknown, "offbeat trace 3", "x")
+    with pytest.raises(OtherVersion) as newer:
+        check("offbeat trace 12", "offbeat trace 3", "the file x", "7.0.1")
+    assert str(newer.value) == (
+        f"the file x has the format 'offbeat trace 12', written by offbeat 7.0.1, and offbeat {ob.__version__} knows "
+        "'offbeat trace 3': install a newer offbeat, or read it with the version that wrote it, or run again with this one"
+    )
+    with pytest.raises(OtherVersion, match=r"knows 'offbeat trace 3': read it with the version that wrote it, or run"):
+        check("offbeat trace 2", "offbeat trace 3", "the file x")
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The folder of a small run, without a page."""
+    monkeypatch.setattr("offbeat.report.page", lambda result, folder: folder)
+    assert cli.main(["simulate", "--task", "quadratic", "--gradients", "20", "--out", str(tmp_path / "run")]) == 0
+    return tmp_path / "run"
+
+
+@pytest.mark.parametrize("number", [0, 3, 10])
+def test_a_trace_of_another_version_is_refused(run: Path, number: int, capsys: pytest.CaptureFixture[str]) -> None:
+    path = run / "trace.jsonl"
+    header, *rest = path.read_text().splitlines()
+    other = json.loads(header) | {"format": f"offbeat trace {number}"}
+    other["versions"] = other["versions"] | {"offbeat": "9.8.7"}
+    path.write_text("\n".join([json.dumps(other), *rest]) + "\n")
+    with pytest.raises(OtherVersion, match=rf"'offbeat trace {number}', written by offbeat 9\.8\.7, and offbeat"):
+        ob.Trace.read(path)
+    with pytest.raises(OtherVersion):
+        ob.Cluster.from_trace(path)
+    capsys.readouterr()
+    for command in ("report", "replay"):
+        assert cli.main([command, str(run)]) == 2
+        message = " ".join(capsys.readouterr().err.split())
+        assert f"{path}: it has the format 'offbeat trace {number}'" in message
+        assert "the version that wrote it" in message
+
+
+def test_a_comparison_of_another_version_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "comparison.json").write_text('{"format": "offbeat comparison 2"}')
+    with pytest.raises(OtherVersion, match=r"'offbeat comparison 2', and offbeat .* knows 'offbeat comparison 1'"):
+        Comparison.read(tmp_path)
+
+
+def renumber(path: Path, number: int) -> None:
+    """Give an intact snapshot another version."""
+    content = path.read_bytes()
+    path.write_bytes(content.replace(formats.SNAPSHOT.encode(), f"offbeat snapshot {number}".encode(), 1))
+
+
+@pytest.mark.parametrize("number", [0, 4, 10])
+def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: int) -> None:
+    """To resume from the one before it, or to start the run again, would silently lose progress."""
+    old, new = (snapshot.write(tmp_path, n, {"x": torch.ones(3)}) for n in (1, 2))
+    renumber(new, number)
+    log_lines: list[str] = []
+    with pytest.raises(OtherVersion, match=f"'offbeat snapshot {number}', and offbeat .* knows '{formats.SNAPSHOT}'"):
+        snapshot.newest(tmp_path, make_logger(log_lines))
+    assert log_lines == []
+    new.write_bytes(b"offbeat snapshot two\n" * 9)  # this is damage
+    found = snapshot.newest(tmp_path, make_logger(log_lines))
+    assert found is not None
+    assert found[0] == old
+    assert len(log_lines) == 1
+
+
+def test_resume_refuses_a_snapshot_of_another_version(tmp_path: Path) -> None:
+    renumber(snapshot.write(tmp_path / "snapshots", 1, {"x": torch.ones(3)}), 99)
+    host = Host(RunConfig(), "", tmp_path, read, make_logger())
+    with pytest.raises(UsageError, match="offbeat snapshot 99"), usage_errors():
+        host.resume()
+    host.close()
+
+
+FIELDS = {
+    "offbeat trace 2": {
+        "Event": "seconds worker step lag gap normalised_gap loss compute waited sent transit",
+        "incident": "seconds worker what lost undone",
+        "evaluation": "seconds gradients figures",
+        "operations": "worker life operations",
+        "load": "seconds worker gradients wall processor exchange queued busy cores machine",
+        "traffic": "seconds worker what sent received",
+    },
+    "offbeat comparison 1": {
+        "": "format task methods workers seeds gradients warmup speed network faults alone parameters provenance "
+        "versions cells",
+        "cell": "label workers seed figures failure message trace",
+    },
+    "offbeat snapshot 3": {
+        "": "method default problem layout parameters whole dtype shard description seed buffers seconds incarnation "
+        "steps joins finished leases version trace",
+        "server": "state members",
+        "coordinator": "x round",
+        "leases": "done passes first over skipped stopped numbered notes",
+        "pass": "key length order end next returned again failed drained first streamed",
+    },
+}
+"""What each format has. An entry never changes after a release: a change needs a new number, and a migration."""
+
+
+def fields(format: str) -> dict[str, set[str]]:
+    return {part: set(names.split()) for part, names in FIELDS[format].items()}
+
+
+def test_a_trace_has_the_fields_of_its_number() -> None:
+    def written(kind: Any) -> dict[str, Any]:
+        return dict(json.loads(line(kind(*({} if name == "extra" else 0 for name in kind._fields)))))
+
+    found = {name: set(content) for kind in get_args(Note) for name, content in written(kind).items()}
+    assert found | {"Event": set(written(ob.Event))} == fields(formats.TRACE)
+
+
+def test_a_comparison_has_the_fields_of_its_number(tmp_path: Path) -> None:
+    ob.compare(ob.Grid(("asgd",), ob.tasks.Quadratic(), (1,), (0,), gradients=2), jobs=1).write(tmp_path)
+    content = json.loads((tmp_path / "comparison.json").read_text("utf-8"))
+    assert {"": set(content), "cell": set(content["cells"][0])} == fields(formats.COMPARISON)
+
+
+@pytest.mark.parametrize("host", ["server", "coordinator"])
+def test_a_snapshot_has_the_fields_of_its_number(host: str, tmp_path: Path) -> None:
+    """The host continues a stored run, so that it needs no worker."""
+    stored = ROOT / "tests/releases/754b600/stored" / ("dana-zero" if host == "server" else "diloco")
+    resumed = Host(RunConfig(), "", Path(shutil.copytree(stored, tmp_path / "run")), read, make_logger())
+    assert resumed.resume()
+    resumed.machine.leases.open(0, Opening(0, 9, 5, ""))
+    resumed.close()
+    content, known = snapshot.read(snapshot.list_snapshots(tmp_path / "run/snapshots")[0]), fields(formats.SNAPSHOT)
+    assert set(content) == known[""] | known[host]
+    assert (set(content["leases"]), set(content["leases"]["passes"][-1])) == (known["leases"], known["pass"])
+
+
+def test_the_shared_states_of_methods_are_those_that_snapshots_have() -> None:
+    """A snapshot has the tensors of a state in a row, without their names."""
+    recorded = json.loads(Path(__file__).with_name("server_states.json").read_text("utf-8"))[formats.SNAPSHOT]
+    for text, paths in recorded.items():
+        assert state_paths(read(text).for_probe(64).init_server(torch.zeros(64))) == paths.split(), text
+
+
+def state_paths(tree: Any, path: str = "") -> list[str]:
+    """The place of each tensor in a state, with its number of dimensions."""
+    if isinstance(tree, torch.Tensor):
+        return [f"{path[1:]}:{tree.dim()}"]
+    parts = tree.items() if isinstance(tree, dict) else zip(getattr(tree, "_fields", count()), tree, strict=False)
+    return [found for name, part in parts for found in state_paths(part, f"{path}.{name}")]
+
+
+def test_the_memory_of_a_host_is_checked_before_a_snapshot_takes_any(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = ROOT / "tests/releases/754b600/stored/dana-zero/snapshots"
+    content = snapshot.read(snapshot.list_snapshots(stored)[0])
+    snapshot.write(tmp_path / "snapshots", 1, content | {"state": [torch.zeros(1 << 21)], "parameters": 1 << 21})
+    monkeypatch.setattr(snapshot.pages, "empty", lambda *_: pytest.fail("a block was read"))
+    host = Host(RunConfig(memory=0.01), "", tmp_path, read, make_logger())
+    with pytest.raises(ValueError, match=r"this host needs .* and has 10 MB"):
+        host.resume()
+    host.close()
+
+
+def greeting(number: int) -> bytes:
+    """The first bytes that a process with another version of the protocol sends."""
+    return f"offbeat protocol {number}".ljust(len(GREETING) - 1).encode() + b"\n" + bytes(NONCE)
+
+
+@pytest.mark.parametrize("number", [0, 1, 99_999])
+def test_a_worker_reports_that_its_host_has_another_protocol(number: int) -> None:
+    """It must not take this for a lost connection, which it would try again for a minute."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+
+        def answer() -> None:
+            with listener.accept()[0] as sock:
+                sock.recv(len(GREETING) + NONCE, socket.MSG_WAITALL)
+                sock.sendall(greeting(number))
+                sock.recv(1)  # until the other end has gone
+
+        pool.submit(answer)
+        network = ProcessNetwork("t" * 16, 20.0)
+        with pytest.raises(OtherVersion) as refused:
+            HostLink(network, address, "the server")
+        network.close()
+    assert f"the server at {address} speaks 'offbeat protocol {number}', and" in str(refused.value)
+    assert str(refused.value).endswith(f"here '{formats.PROTOCOL}': install the same version of offbeat at both ends")
+
+
+def test_a_host_refuses_a_worker_with_another_protocol_and_goes_on(serve: Callable[..., ServerThread]) -> None:
+    run = serve(RunConfig(ob.methods.ASGD(), workers=1, beat=0.05))
+    with socket.create_connection(("127.0.0.1", run.server.port)) as sock:
+        sock.sendall(greeting(7))
+        assert sock.recv(len(GREETING), socket.MSG_WAITALL) == GREETING  # so the other end can report it as well
+        while sock.recv(1000):
+            pass
+    wait_until(lambda: run.log_lines, "a line in the host's log")
+    assert "speaks 'offbeat protocol 7', and offbeat" in run.log_lines[0]
+    assert run.log_lines[0].endswith("install the same version of offbeat at both ends: the connection is closed")
+    connect_worker(run.rendezvous(0), ob.tasks.Quadratic()).leave(done=True)
+    run.join()
+    assert run.succeeded

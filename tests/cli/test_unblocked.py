@@ -1,0 +1,61 @@
+"""The output of a server never blocks it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import BinaryIO, TextIO
+
+import pytest
+
+from offbeat._base.log import SERVER, Lines, lines_to
+from offbeat.cli import unblocked
+from offbeat.cli.unblocked import unblocked_output
+from tests.support.runs import wait_until
+
+Pipe = tuple[BinaryIO, TextIO]
+
+
+@pytest.fixture
+def pipe() -> Iterator[Pipe]:
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb") as reader, open(write_end, "w") as writer:
+        yield reader, writer
+
+
+def test_lines_wait_while_nothing_reads_them(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are far more than a pipe holds. The newest are written in order, and the others are counted."""
+    reader, writer = pipe
+    monkeypatch.setattr(sys, "stderr", writer)
+    monkeypatch.setattr(unblocked, "WAITING", 100)
+    monkeypatch.setattr(unblocked, "PATIENCE", 120.0)
+    with ThreadPoolExecutor(1) as pool:
+        with unblocked_output(), lines_to(Lines("%(message)s")):
+            for number in range(1000):
+                SERVER.info(f"{number} {'.' * 2000}")
+            output = pool.submit(reader.read)
+        writer.close()
+        lines = [line.split() for line in output.result().decode().splitlines()]
+    numbers = [int(words[0]) for words in lines if words[0].isdecimal()]
+    dropped = sum(int(words[1]) for words in lines if words[0] == "offbeat:")
+    assert (numbers, numbers[-100:]) == (sorted(numbers), list(range(900, 1000)))
+    assert 0 < dropped == 1000 - len(numbers)
+
+
+def test_a_process_ends_although_its_output_is_blocked(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stderr", pipe[1])
+    monkeypatch.setattr(unblocked, "PATIENCE", 0.01)
+    with unblocked_output():
+        print("." * (1 << 21), file=sys.stderr)
+    assert sys.stderr is pipe[1]
+    assert pipe[0].read((1 << 21) + 1).endswith(b".\n")
+
+
+def test_the_end_of_the_reader_is_raised(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server learns by it that its launcher has died."""
+    monkeypatch.setattr(sys, "stdout", pipe[1])
+    pipe[0].close()
+    with unblocked_output(), pytest.raises(BrokenPipeError):
+        wait_until(lambda: print("a status"), "the error")

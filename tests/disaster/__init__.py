@@ -1,4 +1,0 @@
-"""Runs the real machines and drivers of the protocol in a simulated world with random failures.
-
-``python -m tests.disaster SEED`` repeats one schedule and prints all its events.
-"""

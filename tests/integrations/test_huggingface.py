@@ -1,0 +1,459 @@
+"""Hugging Face's Trainer: one worker trains as without the library, and several workers share the steps."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector
+from torch.utils.data import IterableDataset
+
+import offbeat as ob
+from offbeat.integrations.trainers import Steps
+from offbeat.replica.data.passes import Plan
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.passes import Pass
+from tests.support.cases import matrix_except
+from tests.support.runs import ServerThread
+
+transformers = pytest.importorskip("transformers")
+from offbeat.integrations.huggingface import distribute  # noqa: E402
+
+Serve = Callable[..., ServerThread]
+
+
+class Net(nn.Module):
+    """A classifier as the Trainer expects it: it receives ``labels`` and returns the loss."""
+
+    def __init__(self, dropout: float = 0.0) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.drop = nn.Dropout(dropout)
+        self.inside, self.norm, self.out = nn.Linear(4, 8), nn.LayerNorm(8), nn.Linear(8, 2)
+
+    def forward(self, x: Tensor, labels: Tensor | None = None) -> dict[str, Tensor]:
+        logits = self.out(self.norm(self.drop(self.inside(x).relu())))
+        return (
+            {"logits": logits}
+            if labels is None
+            else {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
+        )
+
+
+def examples(count: int = 50) -> list[dict[str, Tensor]]:
+    x = torch.randn(count, 4, generator=torch.Generator().manual_seed(0))
+    return [{"x": row, "labels": (row.sum() > 0).long()} for row in x]
+
+
+class Endless(IterableDataset):  # type: ignore[type-arg]
+    def __iter__(self) -> Iterator[Any]:
+        while True:
+            yield from examples()
+
+
+class Finite(IterableDataset):  # type: ignore[type-arg]
+    def __iter__(self) -> Iterator[Any]:
+        return iter(examples(14))
+
+
+class Events(transformers.TrainerCallback):  # type: ignore[misc,name-defined]
+    """Records each event, with what a callback can see at it."""
+
+    def __init__(self) -> None:
+        self.seen: list[tuple[Any, ...]] = []
+
+    def __getattribute__(self, name: str) -> Any:
+        if not name.startswith("on_") or name == "on_init_end":
+            return super().__getattribute__(name)
+        return lambda args, state, control, train_dataloader, **_: self.seen.append(
+            (name, state.global_step, round(state.epoch, 9), args.gradient_accumulation_steps, type(train_dataloader))
+        )
+
+
+class At(transformers.TrainerCallback):  # type: ignore[misc,name-defined]
+    """Calls ``act`` after the first step from ``step`` on."""
+
+    def __init__(self, step: int, act: Callable[[], Any]) -> None:
+        self.step, self.acts = step, [act]
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.global_step >= self.step and self.acts:
+            self.acts.pop()()
+
+
+def interrupt() -> None:
+    raise KeyboardInterrupt
+
+
+def trainer(
+    folder: Path,
+    *,
+    data: Any = None,
+    callbacks: Any = None,
+    model: nn.Module | None = None,
+    kind: Any = None,
+    **args: Any,
+) -> Any:
+    """A plain Trainer, which reads the data in order."""
+    usual = {
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": 2,
+        "num_train_epochs": 2,
+        "learning_rate": 0.01,
+        "weight_decay": 0.1,
+        "warmup_steps": 3,
+        "max_grad_norm": 0.5,
+        "train_sampling_strategy": "sequential",
+        "logging_steps": 4,
+        "save_strategy": "no",
+        "eval_strategy": "epoch",
+        "report_to": "none",
+        "use_cpu": True,
+        "disable_tqdm": True,
+        "dataloader_pin_memory": False,
+    }
+    return (kind or transformers.Trainer)(
+        model=model or Net(),
+        args=transformers.TrainingArguments(str(folder), **usual | args),
+        train_dataset=examples() if data is None else data,
+        eval_dataset=examples(10),
+        callbacks=callbacks,
+    )
+
+
+def weights(trainer: Any) -> Tensor:
+    return parameters_to_vector(trainer.model.parameters()).detach()
+
+
+def figures(trainer: Any) -> list[dict[str, float]]:
+    """The logged numbers, without times."""
+    timed = ("runtime", "second")
+    return [{k: v for k, v in line.items() if not any(t in k for t in timed)} for line in trainer.state.log_history]
+
+
+def checkpoints(trainer: Any) -> dict[str, Any]:
+    """The saved files, with the content of those for weights, optimizer, scheduler and state."""
+    from safetensors.torch import load_file
+
+    folder, saved = Path(trainer.args.output_dir), dict[str, Any]()
+    for path in folder.rglob("*"):
+        content: Any = None
+        if path.name in ("model.safetensors", "optimizer.pt", "scheduler.pt"):
+            content = load_file(path) if path.suffix == ".safetensors" else torch.load(path)
+            content = torch.utils._pytree.tree_map_only(Tensor, Tensor.tolist, content)
+        elif path.name == "trainer_state.json":
+            content = json.loads(path.read_text("utf-8").replace(str(folder), "")) | {"log_history": None}
+        saved[str(path.relative_to(folder))] = content
+    return saved
+
+
+class OwnStep(transformers.Trainer):  # type: ignore[misc,name-defined]
+    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+        loss: Tensor = model(**inputs)["loss"] / self.args.gradient_accumulation_steps
+        loss.backward()
+        return loss.detach()
+
+
+STEPS = {"eval_strategy": "steps", "eval_steps": 5, "save_strategy": "steps", "save_steps": 5}
+OPTIONS: dict[str, dict[str, Any]] = {
+    "epochs": {},
+    "cosine": {"gradient_accumulation_steps": 1, "lr_scheduler_type": "cosine"},
+    "short steps": {"gradient_accumulation_steps": 3, "num_train_epochs": 1.5, **STEPS},
+    "max_steps": {"max_steps": 17, "logging_first_step": True, **STEPS},
+    "stream": {"data": Endless(), "max_steps": 9, **STEPS},
+    "stream again": {"data": Finite(), "max_steps": 11, "save_strategy": "epoch"},
+    "processes": {"dataloader_num_workers": 1, "dataloader_prefetch_factor": 3, "num_train_epochs": 1},
+    "shuffled": {"train_sampling_strategy": "random", "num_train_epochs": 3},
+    "data_seed": {"train_sampling_strategy": "random", "data_seed": 3, "dataloader_drop_last": True},
+    "best": {"load_best_model_at_end": True, "save_total_limit": 1, "learning_rate": 0.5, **STEPS},
+    "save best": {"save_strategy": "best", "metric_for_best_model": "loss", "eval_on_start": True},
+    "own step": {"kind": OwnStep},
+    "plateau": {"lr_scheduler_type": "reduce_lr_on_plateau", "metric_for_best_model": "loss", "warmup_steps": 0},
+    "bf16": {"bf16": True, "logging_strategy": "epoch"},
+    "adafactor": {"optim": "adafactor"},
+    "only model": {"save_only_model": True, "save_strategy": "epoch"},
+}
+
+
+@pytest.mark.usefixtures("each_size")
+@pytest.mark.parametrize("name", matrix_except(OPTIONS, "short steps", "stream again", "shuffled", "best", "own step"))
+def test_one_worker_trains_like_the_plain_trainer(name: str, tmp_path: Path) -> None:
+    """Weights, logs, checkpoints and the events of callbacks are equal, with dropout and the Trainer's own optimizer."""
+    results = []
+    for folder in ("plain", "ours"):
+        events = Events()
+        one = trainer(
+            tmp_path / folder, model=Net(dropout=0.2 * ("stream" not in name)), callbacks=[events], **OPTIONS[name]
+        )
+        (one if folder == "plain" else distribute(one, ob.methods.LocalSGD(period=1))).train()
+        results.append((weights(one).tolist(), figures(one), checkpoints(one), events.seen))
+    for plain, ours in zip(*results, strict=True):
+        assert ours == plain
+
+
+def test_a_server_uses_the_learning_rate_and_schedule_of_the_trainer(tmp_path: Path) -> None:
+    """Adam at a server with one worker equals the Trainer's Adam."""
+    args = {"weight_decay": 0.0}
+    plain, ours = trainer(tmp_path, **args), trainer(tmp_path, **args)
+    plain.train()
+    distribute(ours, ob.methods.AsyncAdam()).train()
+    torch.testing.assert_close(weights(ours), weights(plain), rtol=1e-4, atol=1e-6)
+    rates = [[line["learning_rate"] for line in figures(t) if "learning_rate" in line] for t in (plain, ours)]
+    assert rates[0] == rates[1]
+    assert len(set(rates[0])) > 3
+
+
+@pytest.mark.parametrize(
+    ("method", "args", "message"),
+    [
+        (
+            ob.methods.DanaZero(lr=0.3),
+            {},
+            r"DanaZero has the learning rate 0.3, and AdamW has 0.01: leave out that of the method",
+        ),
+        (ob.methods.Overlap(ob.methods.DanaZero(lr=0.3)), {}, r"Overlap has the learning rate 0.3"),
+        (ob.methods.LocalSGD(), {"auto_find_batch_size": True}, r"TrainingArguments\(auto_find_batch_size=...\)"),
+    ],
+)
+def test_incompatible_settings_are_refused(method: ob.Method, args: Any, message: str, tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match=message):
+        distribute(trainer(tmp_path, **args), method).train()
+
+
+def test_a_late_worker_continues_where_the_run_is(serve: Serve, tmp_path: Path) -> None:
+    """A worker leaves in the second of four epochs. Another one joins afterwards, and each step is taken once."""
+    run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2, beat=0.05, timeout=2.0))
+
+    args = {"num_train_epochs": 4, "weight_decay": 0.0}
+    first = trainer(tmp_path, callbacks=[At(20, interrupt)], **args)
+    with pytest.raises(KeyboardInterrupt):
+        distribute(first, rendezvous=run.rendezvous(0)).train()
+    first.replica.leave()
+    second = distribute(trainer(tmp_path, **args), rendezvous=run.rendezvous(1))
+    second.train()
+    run.join()
+    assert second.state.global_step == 4 * 13
+    assert len(run.trace()) == run.server.machine.leases.expected == 4 * 13
+    rates = [event.extra["lr"] for event in run.trace()]
+    assert rates[3:] == sorted(rates[3:], reverse=True), "the learning rate rises after the warm-up"
+    assert len(set(rates)) > 48
+    assert not second.state.is_world_process_zero
+    assert not [line for line in second.state.log_history if "loss" in line], "a worker other than 0 has logged a loss"
+
+
+def test_early_stopping_ends_the_run(serve: Serve, tmp_path: Path) -> None:
+    """Worker 0 decides, and all workers end with its best model."""
+    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0))
+    stopping = transformers.EarlyStoppingCallback(early_stopping_patience=1, early_stopping_threshold=10.0)
+    args = {"num_train_epochs": 50, "save_strategy": "epoch", "load_best_model_at_end": True}
+    ours = distribute(trainer(tmp_path, callbacks=[stopping], **args), rendezvous=run.rendezvous(0))
+    ours.train()
+    assert ours.state.global_step == 26, "it has not stopped after two of fifty epochs"
+    late = distribute(trainer(tmp_path, **args), rendezvous=run.rendezvous(1))
+    late.train()
+    assert late.state.global_step == 0
+    run.join()
+    assert late.state.best_model_checkpoint == ours.state.best_model_checkpoint is not None
+    assert torch.equal(weights(late), weights(ours))
+    assert [one.args.should_save for one in (ours, late)] == [True, False], "only worker 0 deletes checkpoints"
+    assert type(pickle.loads(pickle.dumps(late.args))) is transformers.TrainingArguments
+
+
+def test_a_returned_minibatch_does_not_advance_the_trainer_beyond_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first minibatch comes last in its epoch, as that of a crashed worker may. No later one is skipped for it."""
+    draw, drawn = Pass.draw, list[int]()
+
+    def draw_the_first_last(pass_: Pass, worker: int, count: int, reserved: int) -> Iterator[int]:
+        if not drawn:
+            pass_.next, pass_.retries = 1, [0]
+        for index in draw(pass_, worker, count, reserved):
+            drawn.append(index)
+            yield index
+
+    monkeypatch.setattr(Pass, "draw", draw_the_first_last)
+    ours = distribute(trainer(tmp_path), ob.methods.LocalSGD(period=1))
+    ours.train()
+    assert drawn == [*range(1, 13), 0, *range(13)]
+    assert ours.replica.passes.minibatches == ours.state.global_step == 26
+
+
+@pytest.mark.parametrize(
+    ("name", "step"), matrix_except([("shuffled", 17), ("shuffled", 13), ("stream", 5)], ("shuffled", 17))
+)
+def test_a_trainer_resumes_from_its_checkpoint(name: str, step: int, tmp_path: Path) -> None:
+    """The checkpoint is the plain Trainer's. The result equals that of its uninterrupted training."""
+    args = OPTIONS[name] | {"save_strategy": "steps", "save_steps": step, "eval_strategy": "no"}
+    dropout = 0.2 * (name != "stream")
+    uninterrupted = trainer(tmp_path / "a", model=Net(dropout), **args)
+    uninterrupted.train()
+    resumed = distribute(trainer(tmp_path / "b", model=Net(dropout), **args), ob.methods.LocalSGD(period=1))
+    resumed.train(resume_from_checkpoint=str(tmp_path / "a" / f"checkpoint-{step}"))
+    assert resumed.state.global_step == uninterrupted.state.global_step
+    assert torch.equal(weights(resumed), weights(uninterrupted))
+
+
+@pytest.mark.parametrize("name", ["max_steps", "stream"])
+def test_a_slow_worker_0_evaluates_and_saves_the_result(name: str, serve: Serve, tmp_path: Path) -> None:
+    """During its third step, another worker takes all that it can get."""
+    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=50), workers=2, beat=0.05, timeout=20.0))
+    args = OPTIONS[name] | {"max_steps": 10}
+    model = Net()
+    other = ob.Replica(model, rendezvous=run.rendezvous(1))
+    loader = trainer(tmp_path, **args).get_train_dataloader()
+
+    def overtake() -> None:
+        for step in Steps(other, loader, 0, 2, Plan(stop=10)):
+            model(**step[0])["loss"].backward()
+            other.step()
+        other.leave()
+
+    ours = distribute(trainer(tmp_path, callbacks=[At(3, overtake)], **args), rendezvous=run.rendezvous(0))
+    ours.train()
+    run.join()
+    assert ours.replica.passes.position < ours.state.global_step == len(run.trace()) == 10
+    assert [line["step"] for line in figures(ours) if "eval_loss" in line][-1] == 10
+    result = {name: x.tolist() for name, x in torch.load(run.folder / "model.pt").items()}
+    ours.save_model(tmp_path / "final")
+    assert (
+        checkpoints(ours)["checkpoint-10/model.safetensors"] == checkpoints(ours)["final/model.safetensors"] == result
+    )
+
+
+def test_a_restarted_worker_0_continues_the_state_of_the_trainer(serve: Serve, tmp_path: Path) -> None:
+    """The best checkpoint is from before the restart, and a better one of an earlier run is in the folder."""
+    args = {"num_train_epochs": 9, "save_strategy": "epoch", "load_best_model_at_end": True, "save_total_limit": 2}
+    trainer(tmp_path, **args | {"num_train_epochs": 1, "gradient_accumulation_steps": 1}).train()
+    args |= {"metric_for_best_model": "loss", "greater_is_better": True, "lr_scheduler_type": "constant"}
+    run = serve(RunConfig(method=ob.methods.LocalSGD(period=1), workers=1, beat=0.05, timeout=20.0))
+    first = trainer(tmp_path, callbacks=[transformers.EarlyStoppingCallback(4), At(45, interrupt)], **args)
+    with pytest.raises(KeyboardInterrupt):
+        distribute(first, rendezvous=run.rendezvous(0)).train()
+    first.replica.leave(done=False)
+    second = trainer(tmp_path, callbacks=[transformers.EarlyStoppingCallback(4)], **args)
+    distribute(second, rendezvous=run.rendezvous(0)).train()
+    assert [line["step"] for line in figures(second) if "eval_loss" in line] == [13, 26, 39, 52, 65]
+    assert second.state.best_model_checkpoint == str(tmp_path / "checkpoint-13")
+    assert second.evaluate()["eval_loss"] == first.state.best_metric
+
+
+def test_a_worker_without_a_number_knows_that_it_is_not_the_first(serve: Serve, tmp_path: Path) -> None:
+    """Trackers ask at the beginning of the training."""
+    run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2, beat=0.05, timeout=20.0))
+    with ob.Replica(Net(), rendezvous=run.rendezvous(0)):
+        ours = distribute(trainer(tmp_path, callbacks=[At(1, interrupt)]), rendezvous=run.rendezvous())
+        with pytest.raises(KeyboardInterrupt):
+            ours.train()
+        ours.replica.leave()
+    assert not (ours.state.is_world_process_zero)
+    assert not (ours.state.is_local_process_zero)
+
+
+@pytest.mark.parametrize("method", [ob.methods.LocalSGD(period=1), ob.methods.AsyncAdam()], ids=lambda x: x.name)
+def test_weights_outside_of_the_model_are_trained(method: ob.Method, tmp_path: Path) -> None:
+    class Tempered(transformers.Trainer):  # type: ignore[misc,name-defined]
+        def create_optimizer(self) -> None:
+            self.temperature = nn.Parameter(torch.ones(()))
+            self.optimizer = torch.optim.Adam([*self.model.parameters(), self.temperature], 0.01)
+
+        def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Tensor:
+            self.temperature.grad = None  # the Trainer clears only those of the model
+            return nn.functional.cross_entropy(model(inputs["x"])["logits"] * self.temperature, inputs["labels"])
+
+    plain, ours = (trainer(tmp_path, kind=Tempered, eval_strategy="no") for _ in range(2))
+    plain.train()
+    distribute(ours, method).train()
+    assert ours.temperature.item() == pytest.approx(plain.temperature.item(), abs=1e-5)
+    assert abs(plain.temperature.item() - 1) > 0.01
+
+
+@pytest.mark.usefixtures("each_size")
+def test_a_schedule_free_optimizer_is_evaluated_at_its_average(tmp_path: Path) -> None:
+    pytest.importorskip("schedulefree")
+    args = {"optim": "schedule_free_adamw", "lr_scheduler_type": "constant"}
+    for options in (args, args | STEPS):
+        plain, ours = (trainer(tmp_path, **options) for _ in range(2))
+        plain.train()
+        distribute(ours, ob.methods.LocalSGD(period=4)).train()
+        for line, expected in zip(figures(ours), figures(plain), strict=True):
+            assert line == pytest.approx(expected, rel=1e-4)
+        torch.testing.assert_close(weights(ours), weights(plain), rtol=0, atol=1e-5)
+
+
+def test_repeated_minibatches_are_refused_for_several_workers(serve: Serve, tmp_path: Path) -> None:
+    run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2, beat=0.05, timeout=20.0))
+    ours = distribute(trainer(tmp_path), rendezvous=run.rendezvous(0))
+    ours.args.num_iterations = 3
+    with pytest.raises(ValueError, match=r"num_iterations = 3, .* make gradient_accumulation_steps \(2\) a multiple"):
+        ours.train()
+    ours.replica.leave(done=False)
+
+
+def test_an_old_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ours = trainer(tmp_path)
+    monkeypatch.setattr("offbeat.integrations.huggingface.transformers.__version__", "5.18.2")
+    with pytest.raises(ValueError, match=r"transformers 5.18.2 is too old: pip install 'transformers>=5.19'"):
+        distribute(ours, ob.methods.LocalSGD())
+
+
+def tokenizer() -> Any:
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    words = Tokenizer(models.WordLevel({str(k): k for k in range(40)}, "2"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="1", unk_token="2")
+
+
+def trainer_of(library: str, folder: Path) -> Any:
+    """A trainer of another library, with a tiny model."""
+    datasets = pytest.importorskip("datasets")
+    args = {"num_train_epochs": 2, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "bf16": False}
+    args |= {"output_dir": str(folder), "learning_rate": 0.01, "logging_steps": 1, "save_strategy": "epoch"}
+    args |= {"report_to": "none", "use_cpu": True, "disable_tqdm": True, "dataloader_pin_memory": False}
+    texts = [" ".join(str(3 + (k + i) % 37) for i in range(2 + k % 3)) for k in range(10)]
+    torch.manual_seed(0)
+    if library == "sentence-transformers":
+        st = pytest.importorskip("sentence_transformers")
+        from sentence_transformers.sentence_transformer import losses, modules
+
+        encoder = st.SentenceTransformer(modules=[modules.StaticEmbedding(tokenizer(), embedding_dim=8)], device="cpu")
+        pairs = datasets.Dataset.from_dict({"a": texts, "b": texts[::-1], "label": [0, 1] * 5})
+        arguments = st.SentenceTransformerTrainingArguments(**args)
+        return st.SentenceTransformerTrainer(encoder, arguments, pairs, loss=losses.SoftmaxLoss(encoder, 8, 2))
+    trl, peft = pytest.importorskip("trl"), pytest.importorskip("peft")
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = transformers.LlamaForCausalLM(
+        transformers.LlamaConfig(vocab_size=40, pad_token_id=0, eos_token_id=1, **sizes)
+    )
+    common = {"processing_class": tokenizer()}
+    if library == "GRPO":
+        arguments = trl.GRPOConfig(**args, num_generations=2, max_completion_length=3, shuffle_dataset=False)
+        common["train_dataset"] = datasets.Dataset.from_dict({"prompt": texts})
+        return trl.GRPOTrainer(
+            model, lambda completions, **_: [float(len(c)) for c in completions], arguments, **common
+        )
+    common["train_dataset"] = datasets.Dataset.from_dict({"text": texts})
+    lora = peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"]) if library == "PEFT" else None
+    return trl.SFTTrainer(model, trl.SFTConfig(**args), peft_config=lora, **common)
+
+
+@pytest.mark.matrix(shown="integrations/test_huggingface.py::test_one_worker_trains_like_the_plain_trainer")
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("library", ["SFT", "PEFT", "GRPO", "sentence-transformers"])
+def test_one_worker_trains_like_the_trainer_of_another_library(library: str, tmp_path: Path) -> None:
+    plain = trainer_of(library, tmp_path / "plain")
+    before = weights(plain).clone()
+    plain.train()
+    ours = distribute(trainer_of(library, tmp_path / "ours"), ob.methods.LocalSGD(period=1))
+    ours.train()
+    assert torch.equal(weights(ours), weights(plain))
+    assert not torch.equal(weights(ours), before)
+    assert [line.get("loss") for line in figures(ours)] == [line.get("loss") for line in figures(plain)]
+    assert checkpoints(ours).keys() == checkpoints(plain).keys()

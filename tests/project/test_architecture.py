@@ -1,0 +1,115 @@
+"""The structure of the package: which part may import which (methods -> core <- simulator, tasks -> core, and only the
+outermost modules import all others)."""
+
+from __future__ import annotations
+
+import ast
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import offbeat
+
+ROOT = Path(offbeat.__file__).parent
+FILES = sorted(ROOT.rglob("*.py"))
+PARTS = {path.stem if path.parent == ROOT else path.relative_to(ROOT).parts[0] for path in FILES}
+
+ALL_PARTS, ANY_PACKAGE = PARTS | {"__version__"}, None
+
+ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
+    # part of the package: (parts it may import, third-party packages it may import)
+    "core": ({"core"}, {"torch"}),
+    "methods": ({"core", "methods"}, {"torch"}),
+    "_base": ({"_base", "__version__"}, {"torch"}),
+    "errors": ({"trace"}, set()),
+    "trace": ({"_base"}, {"msgspec", "torch"}),
+    "model": ({"_base", "core", "kernels", "model", "runtime"}, {"torch"}),
+    "tasks": ({"core", "model", "tasks"}, ANY_PACKAGE),
+    "watch": ({"_base", "tracking", "watch"}, set()),
+    "integrations": (
+        {"_base", "core", "integrations", "ray", "replica", "runtime"},
+        {"lightning", "ray", "torch", "transformers"},
+    ),
+    "ray": ({"_base", "core", "errors", "launcher", "names", "replica", "runtime", "trace"}, {"ray", "torch"}),
+    "tracking": ({"_base", "tracking"}, {"mlflow", "torch", "wandb"}),
+    "kernels": ({"core", "kernels"}, {"torch"}),
+    "simulator": ({"_base", "core", "errors", "kernels", "simulator", "trace"}, {"torch"}),
+    "runtime": (
+        {"_base", "core", "errors", "kernels", "model", "runtime", "simulator", "trace"},
+        {"msgspec", "torch"},
+    ),
+    "launcher": ({"_base", "errors", "launcher", "runtime", "watch"}, {"fsspec"}),
+    "replica": ({"_base", "core", "errors", "kernels", "launcher", "model", "names", "replica", "runtime"}, {"torch"}),
+    "experiment": (ALL_PARTS, ANY_PACKAGE),
+    "reproduce": (ALL_PARTS, {"matplotlib", "torch"}),
+    "report": (ALL_PARTS, ANY_PACKAGE),
+    "predict": ({"core", "errors", "names", "predict", "report", "simulator", "tasks", "trace"}, {"torch"}),
+    "names": (ALL_PARTS, ANY_PACKAGE),
+    "cli": (ALL_PARTS, ANY_PACKAGE),
+    "__main__": (ALL_PARTS, ANY_PACKAGE),
+    "__init__": ({"api", "core", "methods"}, set()),
+    "api": (ALL_PARTS, {"torch"}),
+}
+
+
+def imports(tree: ast.AST, package: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    """The name of each module that the source of a module in ``package`` imports anywhere, split at the dots."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (tuple(alias.name.split(".")) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            base = package[: len(package) + 1 - node.level] if node.level else ()
+            base += tuple(node.module.split(".")) if node.module else ()
+            yield from ((*base, alias.name) for alias in node.names)
+
+
+@pytest.mark.parametrize("path", FILES, ids=lambda p: str(p.relative_to(ROOT)))
+def test_each_part_imports_only_what_it_may(path: Path) -> None:
+    relative = path.relative_to(ROOT)
+    part = relative.parts[0].removesuffix(".py")
+    assert part in ALLOWED_IMPORTS, f"no entry for {part} in ALLOWED_IMPORTS"
+    parts, packages = ALLOWED_IMPORTS[part]
+    for module in imports(ast.parse(path.read_text("utf-8")), (ROOT.name, *relative.parent.parts)):
+        top = module[0]
+        if top == ROOT.name:
+            target = module[1] if len(module) > 1 else "__init__"
+            assert target in parts, f"{relative} must not import {'.'.join(module)}"
+        elif top not in sys.stdlib_module_names:
+            assert packages is None or top in packages, f"{relative} must not import {top}"
+
+
+FORBIDDEN_MODULES = {
+    "socket",
+    "selectors",
+    "select",
+    "threading",
+    "queue",
+    "time",
+    "os",
+    "subprocess",
+    "asyncio",
+    "logging",
+}
+
+
+@pytest.mark.parametrize("path", sorted((ROOT / "runtime/protocol").glob("*.py")), ids=lambda p: p.name)
+def test_the_protocol_has_no_socket_thread_or_clock(path: Path) -> None:
+    """The effects of a machine depend on its events alone, so that each of its failures can be reproduced."""
+    package = (ROOT.name, *path.parent.relative_to(ROOT).parts)
+    for module in imports(ast.parse(path.read_text("utf-8")), package):
+        assert module[0] not in FORBIDDEN_MODULES, f"{path.name} must not import {module[0]}"
+        allowed = module[:2] != (ROOT.name, "runtime") or module[:3] == (ROOT.name, "runtime", "protocol")
+        assert allowed or module[2:3] == ("leases",), f"{path.name} must not import {'.'.join(module)}"
+
+
+def test_every_form_of_import_is_found() -> None:
+    text = "import a.b\ndef f():\n    from ..tasks import x\n    from . import y\n    from .. import z\nfrom offbeat.cli import w"
+    assert set(imports(ast.parse(text), ("offbeat", "core"))) == {
+        ("a", "b"),
+        ("offbeat", "tasks", "x"),
+        ("offbeat", "core", "y"),
+        ("offbeat", "z"),
+        ("offbeat", "cli", "w"),
+    }

@@ -1,0 +1,61 @@
+"""`make test` skips cases that are marked `matrix`, but still covers every test and every file."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import pytest
+
+from tests import ROOT
+from tests.support.cases import COLLECTED
+
+TESTS = ROOT / "tests"
+
+
+def uncovered(cases: dict[str, list[pytest.Mark | None]], covered: set[str]) -> list[str]:
+    """The tests and files that `make test` does not cover, with the cure. ``cases`` has the `matrix` marker, or None,
+    of each case of each test; ``covered`` names the tests of which `make test` runs a case."""
+    problems = []
+    for name, marks in cases.items():
+        if all(marks):
+            substitutes = {mark.kwargs.get("shown") for mark in marks if mark}
+            if substitutes == {None}:
+                problems.append(
+                    f"{name}: make test runs none of its cases; unmark one, or name the test that covers it in shown="
+                )
+            elif not substitutes <= covered:
+                problems.append(f"{name}: shown= names {substitutes - covered}, which make test does not run")
+    for file in {name.partition("::")[0] for name in cases}:
+        if all(mark for name, marks in cases.items() for mark in marks if name.partition("::")[0] == file):
+            problems.append(f"{file}: make test runs none of its tests")
+    return sorted(problems)
+
+
+def test_make_test_covers_every_test_and_file(request: pytest.FixtureRequest) -> None:
+    """Checks the test files that this run has collected: all of them, if the whole suite runs."""
+    if any("::" in word for word in request.config.args):
+        pytest.skip("single tests were selected, and all of their cases may be marked matrix")
+    cases: dict[str, list[pytest.Mark | None]] = defaultdict(list)
+    for item in request.config.stash[COLLECTED]:
+        name = item.nodeid.partition("[")[0]
+        cases[f"{item.path.relative_to(TESTS).as_posix()}::{name.partition('::')[2]}"].append(
+            item.get_closest_marker("matrix")
+        )
+    covered = {name for name, marks in cases.items() if not all(marks)}
+    for name in {mark.kwargs["shown"] for marks in cases.values() for mark in marks if mark and "shown" in mark.kwargs}:
+        file, _, test = name.partition("::")  # its file was not collected
+        if (TESTS / file).is_file() and not any(n.startswith(f"{file}::") for n in cases):
+            covered |= {name} if f"def {test}(" in (TESTS / file).read_text() else set()
+    assert uncovered(cases, covered) == []
+
+
+def test_uncovered_tests_and_files_are_reported() -> None:
+    plain, shown = pytest.mark.matrix.mark, pytest.mark.matrix(shown="a.py::x").mark
+    assert uncovered({"a.py::x": [None, plain], "b.py::y": [None], "b.py::z": [shown]}, {"a.py::x"}) == []
+    assert uncovered({"a.py::x": [plain, plain], "a.py::y": [None]}, {"a.py::y"}) == [
+        "a.py::x: make test runs none of its cases; unmark one, or name the test that covers it in shown="
+    ]
+    assert uncovered({"b.py::y": [None], "b.py::z": [shown]}, {"b.py::y"}) == [
+        "b.py::z: shown= names {'a.py::x'}, which make test does not run"
+    ]
+    assert uncovered({"b.py::z": [shown]}, {"a.py::x"}) == ["b.py: make test runs none of its tests"]

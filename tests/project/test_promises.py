@@ -1,0 +1,203 @@
+"""Programs for earlier releases give the results that they gave, and what these releases stored opens. `promises.py`
+describes the folders."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import re
+import runpy
+import shutil
+import warnings
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+import offbeat as ob
+from offbeat import cli
+from offbeat.core.old_names import present_flags
+from offbeat.experiment import Comparison, rerun
+from offbeat.names import read
+from tests import ROOT
+from tests.project.promises import RELEASES, Stored, public_names, stored_by
+from tests.support.cases import matrix_except
+from tests.support.runs import Processes
+
+STORED = [stored for release in RELEASES for stored in stored_by(release)]
+PROGRAMS = [program for release in RELEASES for program in sorted(release.glob("programs/*.py"))]
+LAUNCHED = [stored for stored in STORED if stored.command[0] == "launch"]
+OF_SCRIPTS = [stored for stored in LAUNCHED if "--task" not in stored.command]
+OF_TASKS = [stored for stored in LAUNCHED if "--task" in stored.command]
+OF_INSTANCES = {"ob.Replica.param_groups"}
+"""Members that a class has no longer, because its instances have them. A program of the release uses each."""
+
+
+def quick(runs: list[Stored], *names: str) -> list[Any]:
+    """Parameters for ``runs``. Of the first release, `make test` resumes only those with these ``names`` in processes:
+    `tests/runtime/host/test_snapshot_format_1.py` resumes the others in its own."""
+    return matrix_except(runs, *(run for run in runs if run.release.name != "d8dfdd4" or run.name in names))
+
+
+def copy_of(stored: Stored, folder: Path) -> Path:
+    """Copy a stored run and its script into ``folder``. Returns the run's folder."""
+    shutil.copy(stored.release / "train.py", folder)
+    return Path(shutil.copytree(stored.folder, folder / "run"))
+
+
+def resume(processes: Processes, stored: Stored, words: tuple[str, ...]) -> Path:
+    """Resume a copy of a stored run whose model is deleted. Returns its folder."""
+    run = copy_of(stored, processes.folder)
+    (run / "model.pt").unlink()
+    process = processes.offbeat(*stored.words("--resume", *words))
+    assert processes.wait(process) == 0, processes.output(process)
+    return run
+
+
+def load(path: Path) -> dict[str, Tensor]:
+    model: dict[str, Tensor] = torch.load(path, weights_only=True)
+    return model
+
+
+def joined(model: dict[str, Tensor]) -> Tensor:
+    return torch.cat([t.reshape(-1).double() for t in model.values()])
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_no_name_argument_or_flag_is_gone(release: Path) -> None:
+    promised = set((release / "names.txt").read_text("utf-8").splitlines())
+    assert {"ob.Replica(0: model)", "ob.methods.DiLoCo(period=)", "offbeat launch --workers"} <= promised
+    objects = [name for name in promised if re.fullmatch(r"ob\.tasks\.\w+", name)]
+    with warnings.catch_warnings(record=True):
+        warnings.simplefilter("ignore", DeprecationWarning)
+        present = public_names([*(release / "imports.txt").read_text("utf-8").split(), *objects]) | OF_INSTANCES
+        flags = {name.split()[-1] for name in present if " --" in name}
+        gone = [name for name in promised - present if " ".join(present_flags(name.split(), flags)) not in present]
+    assert sorted(gone) == []
+
+
+def public_imports() -> set[str]:
+    """The names in the table of docs/compatibility.md, each with its module."""
+    rows = re.findall(r"(?m)^\| `(offbeat[\w.]+)` \| ([^|]*) \|$", (ROOT / "docs/compatibility.md").read_text("utf-8"))
+    return {f"{module}.{name}" for module, names in rows for name in re.findall(r"`(\w+)`", names)}
+
+
+def test_all_that_the_manual_and_the_examples_import_is_public() -> None:
+    files = [*ROOT.glob("docs/**/*.md"), ROOT / "README.md", *ROOT.glob("examples/**/*.py")]
+    text = "\n".join(path.read_text("utf-8") for path in files)
+    statements = re.findall(r"from (offbeat\.[\w.]+) import (\w+(?:, \w+)*)", text)
+    imported = {f"{module}.{name}" for module, names in statements for name in names.split(", ")}
+    imported |= {name for release in RELEASES for name in (release / "imports.txt").read_text("utf-8").split()}
+    listed = {f"{module.__name__}.{name}" for module in (ob.methods, ob.tasks) for name in module.__all__}
+    assert "offbeat.integrations.huggingface.distribute" in imported
+    assert sorted(imported - listed - public_imports()) == []
+
+
+def test_all_that_the_manual_calls_public_exists() -> None:
+    """By the source, because some modules import large or optional packages."""
+    for module, _, name in (name.rpartition(".") for name in public_imports()):
+        source = Path(importlib.util.find_spec(module).origin).read_text("utf-8")
+        assert re.search(rf"(?m)^((class|def) {name}\b|{name}\b.* = |from .* import .*\b{name}\b)", source), name
+
+
+CORRECTED = {"decoupled-diloco 6.903": "decoupled-diloco 6.941"}
+"""Lines that a correction has changed; docs/compatibility.md names each. Here steps of an overlap were dropped."""
+
+
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parts[-3]}-{path.stem}")
+def test_a_program_prints_what_it_printed(program: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", DeprecationWarning)
+        runpy.run_path(str(program), run_name="__main__")
+    assert {warning.filename for warning in caught} == ({str(program)} if "d8dfdd4" in program.parts else set())
+    printed = program.with_suffix(".txt").read_text("utf-8").splitlines()
+    assert capsys.readouterr().out.splitlines() == [CORRECTED.get(line, line) for line in printed]
+
+
+def test_the_earlier_default_of_decoupled_diloco_gives_the_earlier_result(capsys: pytest.CaptureFixture[str]) -> None:
+    (program,) = (path for path in PROGRAMS if path.parts[-3::2] == ("754b600", "settings.py"))
+    exec(program.read_text("utf-8").replace("DecoupledDiLoCo(", "DecoupledDiLoCo(alpha=0.0, "), {})
+    assert capsys.readouterr().out == program.with_suffix(".txt").read_text("utf-8")
+
+
+@pytest.mark.parametrize("stored", quick(OF_SCRIPTS), ids=str)
+def test_the_last_snapshot_gives_the_stored_model(stored: Stored, processes: Processes) -> None:
+    run = resume(processes, stored, stored.first)
+    assert len(ob.Trace.read(run / "trace.jsonl")) == len(ob.Trace.read(stored.folder / "trace.jsonl"))
+    now, then = load(run / "model.pt"), load(stored.folder / "model.pt")
+    assert list(now) == list(then)
+    trained = [name for name in then if not re.search("running_|num_batches", name)]  # snapshots hold no statistics
+    torch.testing.assert_close({n: now[n] for n in trained}, {n: then[n] for n in trained}, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("stored", quick(OF_SCRIPTS, "nag-asgd"), ids=str)
+def test_the_run_of_a_script_goes_on_as_it_did_in_its_release(stored: Stored, processes: Processes) -> None:
+    run = resume(processes, stored, stored.then)
+    assert len(ob.Trace.read(run / "trace.jsonl")) == stored.gradients
+    now, then, before = load(run / "model.pt"), load(stored.resumed), load(stored.folder / "model.pt")
+    assert [(n, t.dtype, t.shape) for n, t in now.items()] == [(n, t.dtype, t.shape) for n, t in then.items()]
+    assert stored.tolerance is not None
+    assert (joined(now) - joined(then)).norm() < stored.tolerance * (joined(then) - joined(before)).norm()
+
+
+@pytest.mark.matrix(shown="base/test_formats.py::test_resume_refuses_a_snapshot_of_another_version")
+def test_a_run_that_cannot_be_resumed_keeps_its_results_and_gets_no_advice_to_resume(processes: Processes) -> None:
+    stored = OF_SCRIPTS[0]
+    run = copy_of(stored, processes.folder)
+    for path in run.glob("snapshots/*.snapshot"):
+        path.write_bytes(b"offbeat snapshot 9" + path.read_bytes()[18:])
+    process = processes.offbeat(*stored.words("--resume", *stored.then))
+    assert processes.wait(process) == 3
+    assert "install a newer offbeat" in processes.output(process)
+    assert "--resume" not in processes.output(process)
+    assert (run / "summary.json").read_bytes() == (stored.folder / "summary.json").read_bytes()
+
+
+@pytest.mark.parametrize("stored", quick(OF_TASKS), ids=str)
+def test_the_run_of_a_task_is_resumed_and_replayed(stored: Stored, processes: Processes) -> None:
+    """The replay is of a trace that the release has begun and today's code has continued. Peers resume from a model
+    that the trace does not have, so their runs have none."""
+    run = resume(processes, stored, stored.then)
+    trace = ob.Trace.read(run / "trace.jsonl")
+    assert len(trace) == stored.gradients
+    if isinstance(read(trace.header["method"]), ob.ServerMethod):
+        torch.testing.assert_close(rerun(trace).x, joined(load(run / "model.pt")), rtol=1e-9, atol=0)
+
+
+@pytest.mark.parametrize("stored", OF_TASKS, ids=str)
+def test_the_stored_run_of_a_task_is_replayed(stored: Stored) -> None:
+    replayed = rerun(ob.Trace.read(stored.folder / "trace.jsonl")).x
+    torch.testing.assert_close(replayed, joined(load(stored.folder / "model.pt")), rtol=1e-9, atol=0)
+
+
+@pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "simulate"], ids=str)
+def test_a_simulated_run_is_repeated(stored: Stored) -> None:
+    figures = json.loads((stored.folder / "summary.json").read_text("utf-8"))["figures"]
+    summary = rerun(ob.Trace.read(stored.folder / "trace.jsonl")).summary()
+    assert {name: summary[name] for name in figures} == pytest.approx(figures, rel=1e-9)
+    assert cli.main(["replay", str(stored.folder)]) == 0
+
+
+@pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "compare"], ids=str)
+def test_the_runs_of_a_comparison_are_repeated(stored: Stored) -> None:
+    cells = Comparison.read(stored.folder).cells
+    assert cells
+    for cell in cells:
+        assert rerun(cell.trace).figures["loss"] == pytest.approx(cell.figures["loss"], rel=1e-9)
+
+
+@pytest.mark.parametrize(
+    "stored", [s for s in STORED if s.name in ("diloco", "local-sgd", "simulated", "compared")], ids=str
+)
+def test_a_stored_folder_gets_its_page(stored: Stored, tmp_path: Path) -> None:
+    run = copy_of(stored, tmp_path)
+    assert cli.main(["report", str(run)]) == 0
+    assert "<img" in (run / "index.html").read_text("utf-8")
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_no_stored_file_names_a_folder_of_the_machine_that_made_it(release: Path) -> None:
+    files = [path for path in release.rglob("*") if path.is_file() and path.suffix != ".pyc"]
+    assert [path for path in files if re.search(rb"/(tmp|home|root|work|Users|usr|opt)/", path.read_bytes())] == []

@@ -1,0 +1,471 @@
+"""Models on a device other than the CPU, with every method and every way of joining a run.
+
+A run on the device must have the same bits as the same run on the CPU, or as a replay of its trace if threads decide
+the order of its steps.
+
+The tests need no GPU: `fake_device` is a device written in Python. ``OFFBEAT_DEVICE=cuda python -m pytest
+tests/replica/test_devices.py`` runs them on a GPU, which rounds in other ways, so that the results must only be close.
+
+`Supervised` is not tested here, because it supports only the random generators of the CPU and of CUDA.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import fields, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import offbeat as ob
+from offbeat.core.method import Local
+from offbeat.core.tree import leaves, rebuild
+from offbeat.names import read
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.form import Form
+from offbeat.runtime.protocol.reduce import GroupBroken, Reducer
+from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.runtime.worker.driver import Driver
+from offbeat.runtime.worker.entry import enter
+from offbeat.runtime.worker.ranks import RankGroup
+from tests.support import fake_device
+from tests.support.cases import matrix_except, matrix_except_every, matrix_pairs
+from tests.support.peer_runs import PEERS, PROBLEM, Run, cut_connection
+from tests.support.runs import ServerThread, make_logger, wait_until
+
+DEVICE_NAME = os.environ.get("OFFBEAT_DEVICE", "")
+CPU, DEVICE = torch.device("cpu"), torch.device(DEVICE_NAME, 0) if DEVICE_NAME else fake_device.install()
+fake = pytest.mark.skipif(bool(DEVICE_NAME), reason="tests the device that is written in Python")
+METHODS = [cls for cls in ob.methods.all_methods() if not issubclass(cls, Local)]
+SERVER = [cls for cls in METHODS if issubclass(cls, ob.ServerMethod)]
+KINDS = matrix_except(PEERS, ob.methods.DPSGD, ob.methods.GoSGD, ob.methods.ADPSGD, ob.methods.SlowMo)
+
+
+def each(classes: list[Any]) -> Any:
+    return pytest.mark.parametrize("cls", classes, ids=lambda cls: cls.__name__)
+
+
+def short(cls: type[Any]) -> Any:
+    """The method with blocks so short that a short run has several, and whose lengths do not depend on time."""
+    shortened = {"period": 2, "fragments": 2, "start": 4, "overtime": 0}
+    return cls(**{f.name: shortened[f.name] for f in fields(cls) if f.init and f.name in shortened})
+
+
+def same(a: Tensor, b: Tensor) -> bool:
+    """Whether two vectors have the same bits, or on a real GPU are equal to rounding."""
+    return torch.allclose(a.cpu(), b.cpu(), rtol=1e-4, atol=1e-6) if DEVICE_NAME else torch.equal(a, b)
+
+
+def take_steps(driver: Driver, count: int, device: torch.device = DEVICE) -> None:
+    """Take ``count`` gradients, and check that all tensors of the driver are on ``device``."""
+    for _ in range(count):
+        assert {t.device for t in leaves((driver.x, driver.node.state))} == {device}
+        g, loss = PROBLEM.grad(driver.x.cpu(), driver.terms.worker, driver.node.step)
+        driver.step(g.to(device), float(loss))
+    assert driver.master().device == device
+
+
+# ---------------------------------------------------------------- the device itself
+
+
+@fake
+def test_the_device_is_not_the_host() -> None:
+    """Operations that fail on a GPU fail on the fake device. All others have the same bits as on the CPU."""
+    a, b = torch.arange(6.0), torch.arange(6.0, device=DEVICE)
+    group = torch.distributed.ProcessGroupGloo(torch.distributed.HashStore(), 0, 1, timedelta(seconds=5))
+    for wrong in (
+        lambda: a + b,
+        lambda: b.add_(a),
+        lambda: torch.cat([a, b]),
+        lambda: torch.dot(b, a),
+        lambda: group.allreduce([b]),
+    ):
+        with pytest.raises(RuntimeError, match=r"same device|unsupported device type"):
+            wrong()
+    with pytest.raises(TypeError, match="numpy"):
+        b.numpy()
+    assert b.data_ptr() > 1 << 48, "the host could read this address"
+    b.view(2, 3)[1, :2].zero_()
+    assert b.tolist() == [0, 1, 2, 0, 0, 5]
+    weight = torch.nn.Parameter(torch.ones(6, device=DEVICE))
+    (weight * b).square().sum().backward()
+    assert weight.grad is not None
+    assert weight.grad.device == DEVICE
+    assert torch.equal(weight.grad.cpu(), 2 * b.cpu() ** 2)
+
+
+def test_packed_messages_do_not_depend_on_the_device() -> None:
+    message = torch.arange(5.0), (torch.tensor(3.0, dtype=torch.float64), torch.arange(3.0).half(), torch.tensor(7))
+    form, moved = Form.of(message), rebuild(message, [t.to(DEVICE) for t in leaves(message)])
+    assert Form.of(moved).parts == form.parts
+    assert torch.equal(form.pack(moved), form.pack(message))
+    assert torch.equal(form.pack(moved, torch.zeros(form.bytes, dtype=torch.uint8)), form.pack(message))
+    for device in (CPU, DEVICE):
+        unpacked = leaves(form.unpack(form.pack(moved), device))
+        assert {t.device for t in unpacked} == {device}
+        assert all(torch.equal(a.cpu(), b) for a, b in zip(unpacked, leaves(message), strict=True))
+
+
+# ---------------------------------------------------------------- without a run
+
+
+@each(matrix_except_every(4, METHODS))
+def test_a_worker_without_a_run_equals_one_on_the_cpu(cls: type[ob.Method]) -> None:
+    def trained(device: torch.device) -> Tensor:
+        driver = enter(Rendezvous(), PROBLEM.x0().to(device), short(cls), {}, read, make_logger())
+        take_steps(driver, 12, device)
+        return driver.master().cpu()
+
+    assert same(trained(DEVICE), trained(CPU))
+
+
+# ---------------------------------------------------------------- with a server
+
+
+@pytest.mark.parametrize(("cls", "setup"), matrix_pairs(SERVER, [(1, "shared"), (2, "tcp")], 6))
+def test_a_worker_of_one_or_two_servers_equals_one_on_the_cpu(
+    cls: type[ob.ServerMethod], setup: tuple[int, str], serve: Callable[..., ServerThread]
+) -> None:
+    """Its connection breaks, and it joins again."""
+    servers, transport = setup if cls().plain else (1, setup[1])
+
+    def trained(device: torch.device) -> Tensor:
+        terms = RunConfig(short(cls), None, 1, transport=transport, beat=0.05)
+        parts = [serve(replace(terms, shard=(k, servers)), folder=f"{device}{k}") for k in range(servers)]
+        place = replace(parts[0].rendezvous(0), servers=tuple(part.address for part in parts))
+        hello = {"problem": repr(PROBLEM), "layout": []}
+        driver: Any = enter(place, PROBLEM.x0().to(device), terms.method, hello, read, make_logger())
+        take_steps(driver, 9, device)
+        with driver.exchange.network.locked():
+            driver.exchange.shards[0].host.link.abort()
+        take_steps(driver, 9, device)
+        assert driver.joins == 2
+        driver.leave(True)
+        for part in parts:
+            wait_until(part.server.over, f"the end of the run: {part.log_lines}")
+        return torch.cat([part.x() for part in parts])
+
+    assert same(trained(DEVICE), trained(CPU))
+
+
+@each(matrix_except_every(4, SERVER))
+def test_a_server_on_the_device_equals_one_on_the_cpu(
+    cls: type[ob.ServerMethod], serve: Callable[..., ServerThread]
+) -> None:
+    """Its worker is on the CPU. The server also resumes from a snapshot."""
+
+    def trained(device: torch.device, worker_device: torch.device) -> Tensor:
+        terms = RunConfig(short(cls), None, 1, transport="tcp", beat=0.05, device=str(device))
+        hello = {"problem": repr(PROBLEM), "layout": []}
+        run = serve(terms, folder=f"{device}")
+        driver: Any = enter(run.rendezvous(0), PROBLEM.x0().to(worker_device), terms.method, hello, read, make_logger())
+        take_steps(driver, 9, worker_device)
+        assert {t.device for t in leaves(run.machine.server.state)} == {device}
+        assert run.server.save()
+        port = run.server.port
+        run.stop()
+        run = serve(terms, folder=f"{device}", resume=True, port=port)
+        take_steps(driver, 9, worker_device)
+        driver.leave(True)
+        wait_until(run.server.over, f"the end of the run: {run.log_lines}")
+        return run.x()
+
+    assert same(trained(DEVICE, CPU), trained(CPU, CPU))
+
+
+# ---------------------------------------------------------------- peers
+
+
+class DeviceRun(Run):
+    """Peers whose models are on the device."""
+
+    def enter(self, worker: int) -> Driver:
+        hello = {"problem": repr(PROBLEM), "layout": []}
+        place, x0 = replace(self.rendezvous, worker=worker), PROBLEM.x0().to(DEVICE)
+        return enter(place, x0, self.method, hello, read, make_logger(self.log_lines))
+
+
+@pytest.fixture
+def start_on_device(tmp_path: Path) -> Any:
+    runs = list[DeviceRun]()
+    with ExitStack() as stack:
+
+        def make(*args: Any, **settings: Any) -> DeviceRun:
+            run = DeviceRun(tmp_path / str(len(runs)), *args, **settings)
+            runs.append(run)
+            stack.callback(run.threads[0].join, 10)
+            stack.callback(run.host.stop)
+            return run
+
+        yield make
+
+
+def train_to_the_end(driver: Driver) -> None:
+    take_steps(driver, 24)
+    driver.leave(True)
+
+
+@each(KINDS)
+def test_peers_on_the_device_equal_a_replay_on_the_cpu(
+    cls: type[ob.Method], start_on_device: Callable[..., DeviceRun]
+) -> None:
+    run = start_on_device(short(cls), 2, None, transport="shared")
+    run.start_worker(0, train_to_the_end)
+    run.start_worker(1, train_to_the_end)
+    x, trace = run.wait()
+    assert same(x, ob.rerun(trace).x)
+
+
+@each(KINDS)
+def test_peers_on_the_device_may_join_leave_and_reconnect(
+    cls: type[ob.Method], start_on_device: Callable[..., DeviceRun]
+) -> None:
+    """One peer leaves early, one joins late, and one loses its connection to the coordinator and joins again. In each
+    case a peer sends its state to another one."""
+    run = start_on_device(short(cls), 3, None, transport="tcp")
+
+    def stay(driver: Driver) -> None:
+        machine = run.host.machine
+        while not (run.errors or (machine.steps.get(3) and machine.joins.get(1) == 2)):
+            take_steps(driver, 1)
+        train_to_the_end(driver)
+
+    def lose_connection(driver: Any) -> None:
+        take_steps(driver, 8)
+        cut_connection(driver)
+        stay(driver)
+
+    def leave_early(driver: Driver) -> None:
+        take_steps(driver, 8)
+        while not driver.free:
+            take_steps(driver, 1)
+        driver.leave(False)
+
+    for worker, act in enumerate((stay, lose_connection, leave_early)):
+        run.start_worker(worker, act)
+    run.wait_for_log("worker 2 has left")
+    run.start_worker(3, train_to_the_end)
+    x, trace = run.wait()
+    incidents = [(i.worker, i.what) for i in trace.incidents]
+    assert {(2, "left"), (3, "joined")} <= set(incidents), run.log_lines
+    assert incidents.count((1, "joined")) == 2, run.log_lines
+    assert PROBLEM.evaluate(x)["loss"] < PROBLEM.evaluate(PROBLEM.x0())["loss"]
+
+
+def run_both(run: Run, act: Callable[[int], None]) -> None:
+    """Run ``act`` for both workers, each in a thread, and wait for the end of the run."""
+    for worker in range(2):
+        run.start_thread(act, worker)
+    run.wait()
+
+
+def test_a_peer_fetches_an_average_that_it_could_not_take(
+    start_on_device: Callable[..., DeviceRun], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group_mean, fetch, fetched = Reducer._group_mean, Reducer._fetch, list[Any]()
+
+    def fail_once(reducer: Reducer, *args: Any) -> Any:
+        mean = yield from group_mean(reducer, *args)
+        if reducer.worker == 1 and not fetched:
+            fetched.append(None)
+            # until the other peer has the average and goes on
+            while run.host.machine.membership.participants[0].turn <= reducer.turn:
+                yield
+            raise GroupBroken
+        return mean
+
+    def record_fetched(reducer: Reducer, *args: Any) -> Any:
+        fetched.append((yield from fetch(reducer, *args)))
+        return fetched[-1]
+
+    monkeypatch.setattr(Reducer, "_group_mean", fail_once)
+    monkeypatch.setattr(Reducer, "_fetch", record_fetched)
+    run = start_on_device(ob.methods.SlowMo(period=2), 2, None, transport="shared")
+    run.start_worker(0, train_to_the_end)
+    run.start_worker(1, train_to_the_end)
+    x, trace = run.wait()
+    assert {t.device for t in leaves(fetched[1].message)} == {DEVICE}
+    assert same(x, ob.rerun(trace).x)
+
+
+def test_ranks_of_one_worker_join_the_parts_of_a_message_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A number of a message is not split: all ranks have that of the first one."""
+    monkeypatch.setattr(torch.distributed, "broadcast", lambda t, **options: None)
+    monkeypatch.setattr(torch.distributed, "all_gather", lambda parts, part, **options: [p.copy_(part) for p in parts])
+    ranks = RankGroup()
+    ranks.size = 2
+    vector, number = ranks.join((torch.arange(2.0, device=DEVICE), torch.tensor(3.0, device=DEVICE)), 4)
+    assert vector.device == number.device == DEVICE
+    assert (vector.tolist(), number.tolist()) == ([0, 1, 0, 1], 3)
+
+
+# ---------------------------------------------------------------- a script
+
+
+def net(device: torch.device) -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.BatchNorm1d(6), nn.Linear(6, 3)).double().to(device)
+
+
+def data(device: torch.device, step: int, worker: int = 0) -> tuple[Tensor, Tensor]:
+    generator = torch.Generator().manual_seed(100 * worker + step)
+    x, y = torch.randn(8, 4, generator=generator, dtype=torch.float64), torch.randint(3, (8,), generator=generator)
+    return x.to(device), y.to(device)
+
+
+def vector(model: nn.Module) -> Tensor:
+    return torch.cat([p.detach().reshape(-1) for p in model.parameters()]).cpu()
+
+
+@pytest.mark.parametrize("method", [ob.methods.DanaZero(0.05), ob.methods.DiLoCo(period=2), ob.methods.SGP()])
+def test_a_script_on_the_device_equals_one_on_the_cpu(method: ob.Method) -> None:
+    """It trains without a run, clips gradients, and uses a scaler that skips a step."""
+
+    def trained(device: torch.device) -> Tensor:
+        model = net(device)
+        scaler = torch.amp.GradScaler(device.type, init_scale=8.0)
+        with ob.Replica(model, method, rendezvous=Rendezvous()) as replica:
+            for step in range(8):
+                x, y = data(device, step)
+                loss = nn.functional.cross_entropy(model(x), y) * (float("inf") if step == 3 else 1.0)
+                scaler.scale(loss).backward()
+                scaler.unscale_(replica)
+                nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                scaler.step(replica)
+                scaler.update()
+        assert scaler.get_scale() == 4.0
+        assert {p.device for p in model.parameters()} == {device}
+        return vector(model)
+
+    on_device, on_cpu = trained(DEVICE), trained(CPU)
+    assert torch.isfinite(on_cpu).all()
+    assert same(on_device, on_cpu)
+
+
+OPTIMIZERS = {
+    "SGD": lambda p: torch.optim.SGD(p, lr=0.05, momentum=0.9),
+    "AdamW": lambda p: torch.optim.AdamW(p, lr=0.01),
+}
+
+
+@pytest.mark.parametrize(("optimizer", "buffering"), matrix_pairs(OPTIMIZERS, ["maintain", "reset", "average"]))
+def test_scripts_with_their_own_optimizers_equal_those_on_the_cpu(
+    optimizer: str, buffering: str, start_on_device: Callable[..., DeviceRun]
+) -> None:
+    ends: dict[torch.device, list[Tensor]] = {}
+    for device in (DEVICE, CPU):
+        run = start_on_device(ob.methods.SlowMo(period=3, buffering=buffering), 2, None, transport="shared")
+        models = [net(device), net(device)]
+
+        def act(worker: int, device: torch.device = device, run: Run = run, models: Any = models) -> None:
+            model = models[worker]
+            own_optimizer = OPTIMIZERS[optimizer](model.parameters())
+            replica = ob.Replica(
+                model, run.method, optimizer=own_optimizer, rendezvous=replace(run.rendezvous, worker=worker)
+            )
+            for step in range(9):
+                x, y = data(device, step, worker)
+                nn.functional.cross_entropy(model(x), y).backward()
+                replica.step()
+            replica.leave()
+
+        run_both(run, act)
+        ends[device] = [vector(model) for model in models]
+    for on_device, on_cpu in zip(ends[DEVICE], ends[CPU], strict=True):
+        assert same(on_device, on_cpu)
+
+
+@fake
+def test_local_steps_of_a_scripts_optimizer_read_nothing_from_the_device(
+    start_on_device: Callable[..., DeviceRun],
+) -> None:
+    """Otherwise each step would wait for the GPU."""
+    run = start_on_device(ob.methods.LocalSGD(period=100), 1, None)
+    model = net(DEVICE)
+    optimizer = OPTIMIZERS["SGD"](model.parameters())
+    replica = ob.Replica(model, run.method, optimizer=optimizer, rendezvous=replace(run.rendezvous, worker=0))
+    batches = [data(DEVICE, step) for step in range(8)]
+    transfers = []
+    for x, y in batches:
+        nn.functional.cross_entropy(model(x), y).backward()
+        replica.step()
+        transfers.append(fake_device.copies.copy())
+    assert transfers[1] == transfers[-1]  # the first step checks whether the optimizer is new
+    replica.leave()
+    run.wait()
+
+
+def test_a_pass_over_the_data_ends_with_the_model_that_would_be_shipped(
+    start_on_device: Callable[..., DeviceRun], serve: Callable[..., ServerThread]
+) -> None:
+    """It does not seed the device's random generators either: that would give all workers the same dropout."""
+    ends = []
+    for device in (DEVICE, CPU):
+        run = serve(RunConfig(ob.methods.DanaZero(0.05), None, 1, beat=0.05), folder=str(device))
+        model = net(device)
+        examples = TensorDataset(*(torch.cat(part) for part in zip(*(data(CPU, k) for k in range(4)), strict=True)))
+        loader = DataLoader(examples, batch_size=8, shuffle=True)
+        with ob.Replica(model, run.server.config.method, rendezvous=run.rendezvous(0)) as replica:
+            seeds = list(fake_device.seeds)
+            for x, y in replica.shard(loader):
+                nn.functional.cross_entropy(model(x.to(device)), y.to(device)).backward()
+                replica.step()
+            assert torch.equal(vector(model), run.x())
+            assert fake_device.seeds == seeds
+        ends.append(vector(model))
+    assert same(*ends)
+
+
+# ---------------------------------------------------------------- simulated
+
+
+class OnDevice:
+    """A problem whose vectors are on the device."""
+
+    def x0(self) -> Tensor:
+        return PROBLEM.x0().to(DEVICE)
+
+    def grad(self, x: Tensor, worker: int, step: int) -> tuple[Tensor, Tensor]:
+        assert x.device == DEVICE
+        g, loss = PROBLEM.grad(x.cpu(), worker, step)
+        return g.to(DEVICE), loss
+
+    def evaluate(self, x: Tensor) -> dict[str, float]:
+        return PROBLEM.evaluate(x.cpu())
+
+
+@each(matrix_except_every(4, METHODS))
+def test_a_simulation_on_the_device_equals_one_on_the_cpu(cls: type[ob.Method]) -> None:
+    events = (ob.Join(3, 3.5), ob.Leave(1, 6.0), ob.Crash(0, 7.0))
+    cluster = ob.Cluster(3, ob.Gamma(cv=0.3), events)
+    on_device, on_cpu = (
+        ob.simulate(short(cls), problem, cluster, gradients=24, seed=1) for problem in (OnDevice(), PROBLEM)
+    )
+    assert on_device.x.device == DEVICE
+    assert same(on_device.x.cpu(), on_cpu.x)
+
+
+@pytest.mark.skipif(bool(DEVICE_NAME), reason="only the fake device can be without float64")
+@pytest.mark.parametrize(
+    "method",
+    [ob.DanaZero(), ob.DiLoCo(period=2), ob.SGP(), ob.EASGD(), ob.DecoupledDiLoCo(period=2, fragments=2)],
+    ids=lambda m: m.name,
+)
+def test_a_replica_needs_no_float64_on_its_device(method: ob.Method, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Apple's MPS has none."""
+    dtypes, on_device = set(), fake_device._on_device
+    monkeypatch.setattr(fake_device, "_on_device", lambda t: dtypes.add(t.dtype) or on_device(t))
+    model = torch.nn.Linear(4, 2).to(DEVICE)
+    with ob.Replica(model, method) as replica:
+        for _ in range(5):
+            model(torch.ones(3, 4).to(DEVICE)).sum().backward()
+            replica.step()
+    assert torch.float32 in dtypes
+    assert torch.float64 not in dtypes

@@ -1,0 +1,629 @@
+"""How a worker leaves: when its work counts as done, what SIGTERM does, and that unreferenced replicas are freed."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import offbeat as ob
+from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
+from offbeat.replica.model_sync import ModelSync
+from offbeat.runtime.protocol.config import RunConfig
+from tests.support.runs import TEST_TIMEOUT, Processes, ServerThread, is_alive, wait_until
+
+Serve = Callable[..., ServerThread]
+BOOM = RuntimeError("boom")
+
+
+@pytest.fixture(autouse=True)
+def _clean_state() -> Iterator[None]:
+    """Removes handlers and replicas of earlier tests, and checks that this one leaves no handlers behind."""
+    gc.collect()
+    wait_until(lambda: not _process.orphans, "the end of unreferenced replicas")
+    for guard in list(_process.guards):  # of failed tests, whose frames still refer to them
+        guard.forget()
+    if signal.getsignal(signal.SIGTERM) is _on_sigterm:  # a thread other than the main one cannot restore it
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    handler, real = signal.getsignal(signal.SIGTERM), sys.exit
+    yield
+    vars(sys).pop("last_value", None)
+    gc.collect()
+    assert signal.getsignal(signal.SIGTERM) is handler
+    assert sys.exit is real
+
+
+# whether the work of a script is done
+
+
+@pytest.mark.parametrize(
+    ("ending", "why"),
+    [
+        (ScriptEnd(steps=9, unfinished=False), ""),
+        (ScriptEnd(steps=0, unfinished=False), ""),  # restarted after the end of its last pass
+        (ScriptEnd(steps=9, unfinished=None), ""),  # a loop without a loader
+        (ScriptEnd(steps=9, unfinished=False, status=0), ""),
+        (ScriptEnd(steps=9, unfinished=False, sigterm=True), ""),
+        (ScriptEnd(steps=9, unfinished=None, sigterm=True), "SIGTERM"),
+        (ScriptEnd(steps=9, unfinished=True), "interrupted"),
+        (ScriptEnd(steps=0, unfinished=None), "no step"),
+        (ScriptEnd(steps=9, unfinished=False, status=1), "status 1"),
+        (ScriptEnd(steps=9, unfinished=None, status="no data"), "'no data'"),
+        (ScriptEnd(steps=9, unfinished=True, status=2), "status 2"),
+        (ScriptEnd(steps=9, unfinished=False, error=BOOM), "RuntimeError"),
+        (ScriptEnd(steps=9, unfinished=None, error=KeyboardInterrupt()), "KeyboardInterrupt"),
+    ],
+)
+def test_whether_the_work_of_a_script_is_done(ending: ScriptEnd, why: str) -> None:
+    assert bool(ending.undone) == bool(why)
+    assert why in ending.undone
+
+
+SLOW = """
+import os, sys, threading, time
+from functools import partial
+from types import SimpleNamespace
+from offbeat._base.log import WORKER
+from offbeat.replica.exit import ExitGuard
+from offbeat.runtime.io.network import ProcessNetwork
+
+class Driver:
+    left, lock, terms = False, threading.RLock(), SimpleNamespace(worker=0)
+    def leave(self, done):
+        self.left = True
+        time.sleep(0.3)
+        print("left", flush=True)
+    def __del__(self):
+        time.sleep(0.3)  # as freeing much memory takes a while
+        print("freed", flush=True)
+
+class Owner:
+    pass
+
+def dropped():
+    owner, guard = Owner(), ExitGuard(WORKER)
+    guard.unfinished = False  # its passes have ended
+    guard.joined(Driver(), owner)
+
+def thread():
+    network = ProcessNetwork("token", 30.0)
+    called = threading.Event()
+    network.call_later(0.0, partial(lambda driver: called.set(), Driver()))
+    network.background()
+    called.wait()
+    network.close()
+
+def failed():
+    network = ProcessNetwork("token", 30.0)
+    network.call_later(0.0, partial(time.sleep, 10_000))
+    network.background()
+
+for what in (dropped, thread, failed):
+    if os.fork() == 0:
+        what()
+        sys.exit()
+    print(what.__name__, os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
+"""
+
+
+def test_the_end_of_python_waits_for_threads_that_free_their_objects() -> None:
+    """A replica that is freed at the very end leaves its run in a thread, and other threads may still free tensors.
+
+    The threads of a worker whose training has failed, so that it has not left, would never end and are not waited for.
+    """
+    environment = {**os.environ, "OFFBEAT_GRACE": "10000"}
+    done = subprocess.run(
+        [sys.executable, "-c", SLOW], env=environment, capture_output=True, text=True, timeout=TEST_TIMEOUT
+    )
+    assert done.stdout.split() == ["left", "freed", "dropped", "0", "freed", "thread", "0", "failed", "0"], done
+
+
+# in this process
+
+
+def worker(run: ServerThread) -> tuple[nn.Module, ob.Replica]:
+    model = nn.Linear(2, 1).double()
+    return model, ob.Replica(model, rendezvous=run.rendezvous(0))
+
+
+def start_server(serve: Serve) -> ServerThread:
+    return serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, beat=0.05))
+
+
+def step(model: nn.Module, replica: ob.Replica) -> None:
+    model(torch.ones(3, 2, dtype=torch.float64)).sum().backward()
+    replica.step()
+
+
+def done_after_leaving(run: ServerThread) -> int:
+    """Wait until worker 0 has left in good order. Returns the number of workers whose work is done."""
+    wait_until(lambda: "worker 0 has left" in run.log_lines or "worker 0 is lost" in run.log_lines, "its end")
+    assert "worker 0 has left" in run.log_lines
+    return len(run.server.machine.finished)
+
+
+def typo_before(model: nn.Module, replica: ob.Replica) -> None:
+    sys.last_value = NameError("modle")
+    step(model, replica)
+
+
+def typo_after(model: nn.Module, replica: ob.Replica) -> None:
+    step(model, replica)
+    sys.last_value = NameError("modle")
+
+
+def exits(*status: Any) -> Callable[[nn.Module, ob.Replica], None]:
+    def script(model: nn.Module, replica: ob.Replica) -> None:
+        step(model, replica)
+        with pytest.raises(SystemExit):
+            sys.exit(*status)
+        assert failed() == bool(status and status[0])
+
+    return script
+
+
+def quits(model: nn.Module, replica: ob.Replica) -> None:
+    step(model, replica)
+    before = sys.stdin
+    with open(os.devnull) as sys.stdin, pytest.raises(SystemExit):  # `exit` closes it
+        exit(3)
+    sys.stdin = before
+
+
+def caught(model: nn.Module, replica: ob.Replica) -> None:
+    exits(2)(model, replica)  # an argument parser may exit like this, and the script go on
+    step(model, replica)
+
+
+def passes(broken: bool) -> Callable[[nn.Module, ob.Replica], None]:
+    def script(model: nn.Module, replica: ob.Replica) -> None:
+        for _ in replica.shard(DataLoader(TensorDataset(torch.ones(6, 1)), 2)):
+            step(model, replica)
+            if broken:
+                break
+
+    return script
+
+
+@pytest.mark.parametrize(
+    ("script", "done"),
+    [
+        (step, True),
+        (typo_before, True),
+        (typo_after, False),
+        (exits(), True),
+        (exits(0), True),
+        (exits(1), False),
+        (exits("no data"), False),
+        (quits, False),
+        (caught, True),
+        (passes(False), True),
+        (passes(True), False),
+        (lambda model, replica: None, False),
+    ],
+)
+def test_whether_a_worker_is_done_at_the_end_of_its_script(
+    serve: Serve, script: Callable[[nn.Module, ob.Replica], None], done: bool
+) -> None:
+    run = start_server(serve)
+    model, replica = worker(run)
+    script(model, replica)
+    replica._guard._exit()  # as Python calls it
+    assert done_after_leaving(run) == done
+
+
+@pytest.mark.parametrize(
+    ("error", "done"),
+    [(None, True), (SystemExit(0), True), (SystemExit(), True), (SystemExit(1), False), (BOOM, False)],
+)
+def test_whether_a_worker_is_done_at_the_end_of_a_with_statement(
+    serve: Serve, error: BaseException | None, done: bool
+) -> None:
+    run = start_server(serve)
+    model, replica = worker(run)
+    with contextlib.suppress(BaseException), replica:
+        step(model, replica)
+        if error is not None:
+            raise error
+    assert done_after_leaving(run) == done
+
+
+def test_a_worker_that_joins_after_the_last_epoch_is_done(serve: Serve) -> None:
+    """It takes no step. The run ends with it, and does not wait for it to come again."""
+    run = serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, linger=10_000.0))
+    for number, expected in enumerate((6, 0)):
+        model, steps = nn.Linear(2, 1).double(), 0
+        with ob.Replica(model, rendezvous=run.rendezvous(number)) as replica:
+            for _ in replica.epochs(2):
+                for _ in replica.shard(DataLoader(TensorDataset(torch.ones(6, 1)), 2)):
+                    step(model, replica)
+                    steps += 1
+        assert steps == expected
+    assert run.machine.finished == {0, 1}
+    run.join()
+
+
+def test_a_worker_leaves_if_its_replica_cannot_be_made(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its heartbeats would otherwise keep it in the run."""
+
+    def fail(*args: Any) -> NoReturn:
+        raise MemoryError
+
+    run = start_server(serve)
+    monkeypatch.setattr(ModelSync, "load", fail)
+    with pytest.raises(MemoryError):
+        worker(run)
+    assert done_after_leaving(run) == 0
+
+
+def test_a_stopped_server_waits_for_workers_whose_signal_comes_later(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A scheduler signals one machine after another. A worker with short steps takes many of them meanwhile."""
+    monkeypatch.setattr("offbeat.runtime.host.host.SIGNAL_SKEW", 10_000.0)
+    run = start_server(serve)
+    model, replica = worker(run)
+    run.server.stop(grace=10_000.0)
+    for _ in range(5):
+        step(model, replica)
+        assert not run.server.must_end
+    replica.leave(done=False)
+    run.join()
+    assert done_after_leaving(run) == 0
+
+
+def test_a_stopped_server_does_not_wait_for_workers_that_go_on(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("offbeat.runtime.host.host.SIGNAL_SKEW", 0.0)
+    run = start_server(serve)
+    model, replica = worker(run)
+    run.server.stop(grace=10_000.0)
+    step(model, replica)  # a signalled worker takes this step too
+    assert not run.server.must_end
+    step(model, replica)
+    run.join()
+    replica.leave(done=False)
+
+
+def test_an_unreferenced_replica_leaves_its_run(serve: Serve) -> None:
+    """If it was made in a function, for example, it does not stay in its run until the process ends."""
+
+    def script() -> None:
+        model, replica = worker(run)
+        step(model, replica)
+
+    run = start_server(serve)
+    handler = signal.getsignal(signal.SIGTERM)
+    script()
+    assert done_after_leaving(run) == 1
+    signal.signal(signal.SIGTERM, handler)  # the replica left in a thread, which cannot restore it
+
+
+@pytest.mark.parametrize("optimizer", [False, True])
+def test_a_model_is_freed_after_its_replica_has_left(optimizer: bool) -> None:
+    """Neither the function that runs at exit nor the method with the user's optimizer keeps it alive."""
+    model = nn.Linear(2, 1)
+    sgd = torch.optim.SGD(model.parameters(), 0.1) if optimizer else None
+    replica = ob.Replica(model, ob.methods.LocalSGD() if optimizer else ob.methods.DanaZero(), optimizer=sgd)
+    for _ in replica.shard(DataLoader(TensorDataset(torch.ones(6, 1)), 2)):
+        model(torch.ones(3, 2)).sum().backward()
+        replica.step()
+    replica.leave()
+    references = weakref.ref(model), weakref.ref(replica), weakref.ref(replica.worker)
+    del model, replica, sgd
+    gc.collect()
+    assert [reference() for reference in references] == [None] * 3
+
+
+def test_a_worker_that_has_left_takes_no_step(serve: Serve) -> None:
+    run = start_server(serve)
+    model, replica = worker(run)
+    minibatches = iter(replica.shard(DataLoader(TensorDataset(torch.ones(6, 1)), 2)))
+    next(minibatches)
+    replica.leave(done=False)
+    replica.leave()  # has no further effect
+    assert done_after_leaving(run) == 0
+    with pytest.raises(RuntimeError, match="has left its run"):
+        step(model, replica)
+    with pytest.raises(RuntimeError, match="has left its run"):
+        list(minibatches)
+
+
+@pytest.mark.parametrize("number", [0, None], ids=["numbered", "assigned"])
+@pytest.mark.parametrize("leaves", [True, False], ids=["leaves", "unreferenced"])
+def test_a_process_trains_one_model_in_a_run(serve: Serve, number: int | None, leaves: bool) -> None:
+    """The passes of the run would be over for a second one. A worker that was not done can continue."""
+    run, handler = serve(RunConfig(ob.methods.ASGD(), workers=2)), signal.getsignal(signal.SIGTERM)
+
+    def train(done: bool) -> None:
+        model = nn.Linear(2, 1).double()
+        replica = ob.Replica(model, rendezvous=run.rendezvous(number))
+        if done:
+            step(model, replica)
+        if leaves:
+            replica.leave(done)
+
+    train(done=False)
+    train(done=True)
+    with pytest.raises(
+        RuntimeError, match=r"a run trains one model once: .* start one launch for each, or run .* alone"
+    ):
+        train(done=True)
+    signal.signal(signal.SIGTERM, handler)  # a replica that left in a thread could not restore it
+
+
+def test_a_script_that_runs_alone_can_train_several_models() -> None:
+    for _ in range(2):
+        model = nn.Linear(2, 1).double()
+        with ob.Replica(model, ob.methods.ASGD()) as replica:
+            step(model, replica)
+
+
+@pytest.mark.parametrize("method", [ob.methods.ASGD(), ob.methods.LocalSGD(period=1)], ids=["server", "peers"])
+def test_a_worker_that_has_lost_its_run_exits_quietly(serve: Serve, method: ob.Method) -> None:
+    """Its script has received `LinkLost`, so the function that runs at exit reports nothing."""
+    run = serve(RunConfig(method))
+    model = nn.Linear(2, 1).double()
+    replica = ob.Replica(model, rendezvous=run.rendezvous(0, patience=0.1))
+    step(model, replica)
+    run.stop()
+
+    def train() -> NoReturn:
+        while True:  # a peer may go on to the end of its block
+            step(model, replica)
+
+    with pytest.raises(ConnectionError, match=r"cannot connect to .*; gave up after 0.1 s"):
+        train()
+    replica._guard._exit()
+    assert replica.worker.left
+
+
+def test_a_child_ends_if_it_gets_sigterm_at_once_after_its_fork() -> None:
+    with ob.Replica(nn.Linear(1, 1), ob.methods.ASGD()):
+        for _ in range(5):
+            child = multiprocessing.get_context("fork").Process(target=signal.pause)
+            child.start()
+            child.terminate()
+            child.join(30)
+            status = child.exitcode
+            child.kill()
+            assert status == -signal.SIGTERM
+        assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+
+def test_a_forked_child_cannot_use_the_replica() -> None:
+    """It has neither the handler for SIGTERM nor a usable replica. The replica goes on in the parent."""
+    model = nn.Linear(2, 1)
+    with ob.Replica(model, ob.methods.ASGD()) as replica:
+        receiver, sender = multiprocessing.Pipe(duplex=False)
+
+        def child() -> None:
+            try:
+                replica.step()
+            except RuntimeError as error:
+                sender.send((str(error), signal.getsignal(signal.SIGTERM) == signal.SIG_DFL))
+
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        process.join(TEST_TIMEOUT)
+        assert receiver.poll(TEST_TIMEOUT)
+        why, default = receiver.recv()
+        assert "forked after its replica was made" in why
+        assert default
+        assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+        model(torch.ones(1, 2)).sum().backward()
+        replica.step()
+    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+# processes of their own
+
+SCRIPT = """
+import sys, time
+import torch
+import offbeat as ob
+
+model = torch.nn.Linear(2, 1).double()
+replica = ob.Replica(model, ob.methods.ASGD(lr=0.01))
+for _ in range(3):
+    model(torch.ones(3, 2, dtype=torch.float64)).sum().backward()
+    replica.step()
+"""
+EVALUATES = 'print("evaluates", flush=True)\nwhile True: time.sleep(0.01)\n'
+
+
+def start(
+    processes: Processes, text: str, run: ServerThread | None = None, before: str = "", **environment: str
+) -> Any:
+    (processes.folder / "script.py").write_text(before + SCRIPT + text)
+    address = {} if run is None else {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": run.rendezvous().token}
+    process = processes.start("script.py", **address, **environment)
+    wait_until(lambda: "evaluates" in processes.output(process) or process.poll() is not None, "an evaluation")
+    return process
+
+
+def test_an_invalid_grace_period_is_refused_when_the_replica_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After SIGTERM it would end the thread that makes the worker leave."""
+    monkeypatch.setenv("OFFBEAT_GRACE", "soon")
+    with pytest.raises(ValueError, match="OFFBEAT_GRACE = 'soon': must be a number of seconds above 0"):
+        ob.Replica(torch.nn.Linear(1, 1), ob.methods.ASGD())
+
+
+@pytest.mark.parametrize(
+    ("variables", "status"),
+    [
+        ({}, 0),
+        ({"KUBERNETES_SERVICE_HOST": "10.0.0.1"}, 143),
+        ({"KUBERNETES_SERVICE_HOST": "10.0.0.1", "SLURM_JOB_ID": "7"}, 0),
+        ({"KUBERNETES_SERVICE_HOST": "10.0.0.1", "OFFBEAT_STOP_STATUS": "0"}, 0),
+        ({"OFFBEAT_STOP_STATUS": "75"}, 75),
+    ],
+)
+def test_the_status_of_a_stopped_worker_makes_its_engine_replace_it(
+    variables: dict[str, str], status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    model = nn.Linear(1, 1)
+    replica = ob.Replica(model, ob.methods.ASGD())
+    monkeypatch.setattr(replica._guard, "terminating", lambda: True)
+    for _ in ("the step that leaves", "a later one"):
+        model(torch.ones(1)).backward()
+        with pytest.raises(SystemExit) as end:
+            replica.step()
+        assert end.value.code == status
+
+
+def test_an_invalid_stop_status_is_refused_when_the_replica_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OFFBEAT_STOP_STATUS", "256")
+    with pytest.raises(ValueError, match="OFFBEAT_STOP_STATUS = '256': must be a whole number from 0 to 255"):
+        ob.Replica(torch.nn.Linear(1, 1), ob.methods.ASGD())
+
+
+def test_a_worker_that_takes_no_steps_leaves_after_sigterm(processes: Processes, serve: Serve) -> None:
+    """Without a next step the worker still leaves in good order, and then the signal ends the process."""
+    run = start_server(serve)
+    process = start(processes, EVALUATES, run, OFFBEAT_GRACE="1")
+    os.kill(processes.running("script")[0], signal.SIGTERM)
+    assert processes.wait(process) == -signal.SIGTERM
+    assert done_after_leaving(run) == 0
+    assert "it has taken no step within 0.5 s" in processes.output(process)
+
+
+SLOW_START = """
+import time, torch
+
+def slow(*args):
+    print("evaluates", flush=True)
+    time.sleep(10_000)
+
+torch.optim.Optimizer.__init__ = slow
+"""
+
+
+def test_a_worker_leaves_after_sigterm_while_its_replica_is_made(processes: Processes, serve: Serve) -> None:
+    """The worker has joined by then, and a busy machine can take seconds for the rest."""
+    run = start_server(serve)
+    start(processes, "", run, before=SLOW_START, OFFBEAT_GRACE="4")
+    os.kill(processes.running("script")[0], signal.SIGTERM)
+    assert done_after_leaving(run) == 0
+
+
+def test_a_replica_does_not_import_the_compiler() -> None:
+    """``torch._dynamo`` takes as long to import as torch, and other workers would wait for this one meanwhile."""
+    script = SCRIPT + 'print("torch._dynamo" in sys.modules)'
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=TEST_TIMEOUT)
+    assert done.stdout.split() == ["False"], done
+
+
+def test_a_second_sigterm_ends_the_process_at_once(processes: Processes, serve: Serve) -> None:
+    """It does not wait for the end of the grace period."""
+    run = start_server(serve)
+    process = start(processes, EVALUATES, run, OFFBEAT_GRACE="10000")
+    while process.poll() is None:  # signals within the first second count as one
+        for pid in processes.running("script"):
+            os.kill(pid, signal.SIGTERM)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(0.1)
+    assert processes.wait(process) == -signal.SIGTERM
+    wait_until(lambda: "worker 0 is lost" in run.log_lines, "its end")
+
+
+def test_sigterm_after_leaving_ends_the_process_at_once(processes: Processes) -> None:
+    process = start(processes, "replica.leave()\n" + EVALUATES, OFFBEAT_GRACE="10000")
+    os.kill(processes.running("script")[0], signal.SIGTERM)
+    assert processes.wait(process) == -signal.SIGTERM
+
+
+CHILDREN = """
+import multiprocessing
+children = [multiprocessing.get_context("fork").Process(target=time.sleep, args=(10_000,), daemon=True) for _ in range(2)]
+for child in children:
+    child.start()
+print(*(child.pid for child in children), flush=True)
+"""
+
+
+def test_forked_children_do_not_delay_the_exit(processes: Processes) -> None:
+    """Python ends daemonic processes by SIGTERM and waits for them, so they must not handle it as a worker does."""
+    process = start(processes, CHILDREN)
+    assert processes.wait(process) == 0, processes.output(process)
+    children = [int(word) for word in processes.output(process).split()]
+    assert len(children) == 2
+    assert not any(is_alive(child) for child in children)
+
+
+FORKS = """
+import torch.multiprocessing as mp
+
+def train(number, status):
+    torch.set_num_threads(1)
+    model = torch.nn.Linear(2, 1).double()
+    replica = ob.Replica(model, ob.methods.ASGD(lr=0.01))
+    model(torch.ones(3, 2, dtype=torch.float64)).sum().backward()
+    replica.step()
+    sys.exit(status)
+
+replica.leave(done=False)
+children = [mp.get_context("fork").Process(target=train, args=(i, i)) for i in range(2)]
+for child in children:
+    child.start()
+for child in children:
+    child.join()
+print([child.exitcode for child in children])
+"""
+
+
+def test_forked_workers_leave_when_their_process_ends(processes: Processes, serve: Serve) -> None:
+    """Python runs no atexit functions in them. One of the two fails, and its work is not done."""
+    run = start_server(serve)
+    process = start(processes, FORKS, run)
+    assert processes.wait(process) == 0, processes.output(process)
+    assert "[0, 1]" in processes.output(process)
+    wait_until(lambda: sum("has left" in line for line in run.log_lines) == 3, f"the end of all: {run.log_lines}")
+    assert len(run.server.machine.finished) == 1
+
+
+LOADS = """
+import itertools
+from torch.utils.data import DataLoader, TensorDataset
+
+if __name__ == "__main__":
+    loader = DataLoader(TensorDataset(torch.ones(10_000, 3, 2, dtype=torch.float64)), 1, num_workers=2)
+    for n, (x,) in enumerate(batch for _ in itertools.count() for batch in replica.shard(loader)):
+        model(x).sum().backward()
+        replica.step()
+        if n == 10:
+            print("evaluates", flush=True)
+"""
+
+
+def test_a_worker_leaves_if_all_processes_of_its_job_receive_sigterm(processes: Processes, serve: Serve) -> None:
+    """The loader's processes receive it too, but end only after the worker has left. Otherwise its loop would fail."""
+    run = start_server(serve)
+    process = start(processes, LOADS, run)
+    (script,) = processes.running("script")
+    os.killpg(script, signal.SIGTERM)
+    assert processes.wait(process) == 0, processes.output(process)
+    assert "leaves because of SIGTERM" in processes.output(process)
+    assert "Traceback" not in processes.output(process)
+    assert done_after_leaving(run) == 0
+
+
+def test_a_failing_script_does_not_wait_for_its_loader(processes: Processes, serve: Serve) -> None:
+    """Python ends the loader's processes by SIGTERM, which they ignore only until the worker has left."""
+    run = start_server(serve)
+    process = start(processes, LOADS + "            raise RuntimeError('boom')\n", run, OFFBEAT_GRACE="10000")
+    assert processes.wait(process) == 1
+    assert done_after_leaving(run) == 0

@@ -1,0 +1,200 @@
+"""A restarted worker continues everything: its stream, its script's epoch, its learning rate and its loader."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+import offbeat as ob
+from offbeat.runtime.protocol.leases import MAX_NOTE, Lease, LeaseRequest, Leases, Opening
+from tests.support.loaders import (
+    DATASET_SIZE,
+    Serve,
+    flatten,
+    loader,
+    make_replicas,
+    number_dataset,
+    run_config,
+    standalone_replica,
+    train_on,
+)
+
+ALL = list(range(DATASET_SIZE))
+
+
+class Numbers(IterableDataset):  # type: ignore[type-arg]
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        return (torch.tensor([float(k)]) for k in ALL)
+
+
+def restarted(run: Any, replica: ob.Replica, model: nn.Module | None = None, **options: Any) -> ob.Replica:
+    replica.leave(done=False)
+    return ob.Replica(model or nn.Linear(1, 1), rendezvous=run.rendezvous(replica.id), **options)
+
+
+def test_a_stream_goes_on_where_the_worker_was(serve: Serve) -> None:
+    """The other worker is an epoch ahead meanwhile."""
+    run, stream = serve(run_config()), DataLoader(Numbers(), 2)
+    a, b = make_replicas(run)
+
+    def train(replica: ob.Replica) -> Iterator[list[int]]:
+        for _ in replica.epochs(3):
+            yield from train_on(replica, replica.shard(stream))
+
+    seen = flatten(train(a)) + flatten(islice(train(b), 6 + 2))
+    b = restarted(run, b)
+    loop = train(b)
+    seen += next(loop)
+    assert b.passes.position == 12 + 6
+    seen += flatten(loop)
+    assert sorted(seen) == sorted(3 * ALL)
+    a.leave()
+    b.leave()
+
+
+def test_the_loop_over_a_stream_that_is_over_runs_once(serve: Serve) -> None:
+    run, stream = serve(run_config(workers=1)), DataLoader(Numbers(), 2)
+    (replica,) = make_replicas(run, 1)
+    flatten(train_on(replica, replica.shard(stream)))
+    flatten(islice(train_on(replica, replica.shard(stream)), 5))
+    replica = restarted(run, replica)
+    assert [flatten(train_on(replica, replica.shard(stream))) for _ in range(2)] == [ALL[-2:], ALL[10:]]
+    replica.leave()
+
+
+def test_a_snapshot_has_lanes_and_notes() -> None:
+    leases, resumed, stream = Leases(), Leases(), Opening(0, 1, None, "stream a", first=7, lanes=2)
+    leases.join(1)
+    leases.handle(1, LeaseRequest(open=stream, note=("best", "a")))
+    assert "not kept" in leases.handle(1, LeaseRequest(note=("best", MAX_NOTE * "b"))).warning
+    leases.use(1, [Lease(0, 1, 1), Lease(0, 1, 3)])
+    resumed.load(leases.state())
+    resumed.join(2)
+    grant = resumed.handle(2, LeaseRequest(open=stream._replace(first=0, lanes=3)))
+    assert (grant.first, grant.streamed) == (7, ((1, 2, 4), (2, 3, 0)))
+    assert resumed.handle(2, LeaseRequest(note=("best", None))).note == "a"
+
+
+def test_a_resumed_run_takes_the_order_of_its_first_worker() -> None:
+    """A release may have listed another one."""
+    leases, resumed = Leases(), Leases()
+    leases.open(0, Opening(0, 0, 5, "loader a"))
+    resumed.load(leases.state())
+    resumed.join(0)
+    resumed.join(1)
+    assert "another order" in resumed.handle(0, LeaseRequest(open=Opening(0, 0, 5, "loader b"))).warning
+    assert resumed.handle(1, LeaseRequest(open=Opening(0, 0, 5, "loader c"))).refused
+
+
+@pytest.mark.parametrize(("passes", "start"), [(1, 3), (1, 0), (2, 3), (2, 2)])
+def test_a_script_goes_on_from_its_own_epoch(passes: int, start: int, serve: Serve) -> None:
+    """It ends in the fourth of five epochs, and begins again at ``start``."""
+    run = serve(run_config(workers=1))
+    (replica,) = make_replicas(run, 1)
+
+    def train(replica: ob.Replica, start: int) -> Iterator[list[int]]:
+        for epoch in range(start, 5):  # noqa: B007
+            for _ in range(passes):
+                yield from train_on(replica, replica.shard(loader()))
+
+    seen = flatten(islice(train(replica, 0), 3 * passes * 12 + 4))
+    replica = restarted(run, replica)
+    seen += flatten(train(replica, start))
+    replica.leave()
+    assert sorted(seen) == sorted(5 * passes * ALL)
+
+
+@pytest.mark.parametrize("start", [0, 3])
+def test_a_run_fails_if_its_scripts_end_before_the_pass_that_it_had_come_to(start: int, serve: Serve) -> None:
+    """No variable tells the epoch. A script that begins at 0 again comes to that pass."""
+    run = serve(run_config(workers=1))
+    (replica,) = make_replicas(run, 1)
+
+    def train(replica: ob.Replica, start: int) -> Iterator[list[int]]:
+        for _ in range(start, 5):
+            yield from train_on(replica, replica.shard(loader()))
+
+    flatten(islice(train(replica, 0), 3 * 12 + 4))
+    replica = restarted(run, replica)
+    flatten(train(replica, start))
+    replica.leave()
+    run.thread.join(60)
+    assert run.succeeded is (start == 0)
+    assert any("ended in pass 1, and it had come to pass 3" in line for line in run.log_lines) is (start == 3)
+
+
+@pytest.mark.parametrize("unit", ["step", "two minibatches", "pass", "no pass"])
+def test_the_first_step_has_the_rate_of_the_run(unit: str, serve: Serve) -> None:
+    run = serve(run_config(workers=1))
+
+    def rates(replica: ob.Replica) -> Iterator[float]:
+        scheduler = replica.schedule(torch.optim.lr_scheduler.ExponentialLR(replica, 0.9))
+        for _ in [0] if unit == "no pass" else replica.epochs(4):
+            batches = [torch.ones(1, 1)] * 48 if unit == "no pass" else (x for (x,) in replica.shard(loader()))
+            for k, x in enumerate(batches):
+                replica.model(x).sum().backward()
+                if unit != "two minibatches" or k % 2:
+                    rate = replica.param_groups[0]["lr"]
+                    replica.step()
+                    if unit != "pass":
+                        scheduler.step()
+                    yield rate
+            if unit == "pass":
+                scheduler.step()
+
+    expected = list(islice(rates(standalone_replica()), 18))
+    (replica,) = make_replicas(run, 1)
+    before = list(islice(rates(replica), 15))
+    replica = restarted(run, replica)
+    assert before + list(islice(rates(replica), 3)) == pytest.approx(expected)
+    assert expected[15] < expected[0]
+    replica.leave()
+
+
+@pytest.mark.usefixtures("each_size")
+def test_an_empty_adam_causes_no_spike(serve: Serve) -> None:
+    """Without a warm-up its first step moves each weight by 0.02, which makes a loss of about 0.02."""
+    run = serve(run_config(ob.methods.LocalSGD(period=5), workers=1))
+    x = torch.randn(200, 64, generator=torch.Generator().manual_seed(0))
+
+    def train(steps: int) -> list[float]:
+        torch.manual_seed(0)
+        model, losses = nn.Linear(64, 1), []
+        optimizer = torch.optim.AdamW(model.parameters(), 0.02, weight_decay=0)
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(0))
+        for _ in range(steps):
+            loss = (model(x)[:, 0] - x.sum(1) / 8).square().mean()
+            loss.backward()
+            replica.step()
+            losses.append(loss.item())
+            assert optimizer.param_groups[0]["lr"] == 0.02
+        replica.leave(done=False)
+        return losses
+
+    assert train(200)[-1] < 1e-5
+    assert max(train(150)) < 1e-3
+
+
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+@pytest.mark.parametrize("saved_by", ["shard", "the loader"])
+def test_a_stateful_loader_goes_on_from_its_state(saved_by: str) -> None:
+    """With ``shard`` the state is from a shuffled second pass."""
+    stateful = pytest.importorskip("torchdata.stateful_dataloader")
+    first, second = (stateful.StatefulDataLoader(number_dataset(), 2, shuffle=saved_by == "shard") for _ in "ab")
+    replica = standalone_replica()
+    flatten(train_on(replica, replica.shard(first)) if saved_by == "shard" else [])
+    loop = train_on(replica, replica.shard(first) if saved_by == "shard" else first)
+    seen = flatten(islice(loop, 7))
+    second.load_state_dict(copy.deepcopy(first.state_dict()))
+    replica.leave()
+    replica = standalone_replica()
+    assert sorted(seen + flatten(train_on(replica, replica.shard(second)))) == ALL
+    assert sorted(flatten(train_on(replica, replica.shard(second)))) == ALL
+    replica.leave()

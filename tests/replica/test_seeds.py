@@ -1,0 +1,112 @@
+"""Each worker has random numbers of its own, and a server reports workers that compute the same gradients."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Hashable, Iterator
+
+import numpy
+import pytest
+import torch
+from torch import nn
+
+import offbeat as ob
+from offbeat.replica.seeds import seed_streams
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.duplicates import IN_A_ROW, DuplicateDetector
+from offbeat.runtime.rendezvous import Rendezvous
+from tests.support.bowl import Bowl
+from tests.support.runs import ServerThread, connect_worker
+
+Serve = Callable[..., ServerThread]
+
+
+@pytest.fixture(autouse=True)
+def _restore_random_states() -> Iterator[None]:
+    states = torch.get_rng_state(), random.getstate(), numpy.random.get_state()
+    yield
+    torch.set_rng_state(states[0])
+    random.setstate(states[1])
+    numpy.random.set_state(states[2])
+
+
+def draw(seed: int, *numbers: int) -> tuple[float, ...]:
+    """One value of each generator in a script that sets ``seed``, after `seed_streams` with ``numbers``."""
+    torch.manual_seed(seed)
+    random.seed(seed)
+    numpy.random.seed(seed)
+    seed_streams(*numbers)
+    return float(torch.rand(())), random.random(), float(numpy.random.rand())
+
+
+def test_random_numbers_follow_from_the_script_and_the_worker() -> None:
+    """The seed of the script and each number, such as that of the worker, change the values of all generators."""
+    cases = [(1, 0, 0, 0, 0), (1, 0, 1, 0, 0), (1, 0, 0, 9, 0), (1, 0, 0, 0, 1), (1, 5, 0, 0, 0), (2, 0, 0, 0, 0)]
+    drawn = [draw(*case) for case in cases]
+    assert drawn == [draw(*case) for case in cases]
+    for values in zip(*drawn, strict=True):
+        assert len(set(values)) == len(cases)
+
+
+def duplicates(steps: list[tuple[int, int, Hashable]]) -> list[tuple[int, int]]:
+    detector = DuplicateDetector()
+    return [pair for worker, step, mark in steps if (pair := detector.compare(worker, step, mark))]
+
+
+STEPS = 3 * IN_A_ROW
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ([(w, k, k) for k in range(STEPS) for w in (0, 1)], [(0, 1)]),
+        ([(w, k, k) for w in (1, 0) for k in range(STEPS)], [(0, 1)]),  # one worker after the other
+        ([(w, k, k) for k in range(STEPS) for w in (0, 1, 2)], [(0, 1), (0, 2)]),
+        ([(w, k, (k, w)) for k in range(STEPS) for w in (0, 1)], []),
+        ([(w, k, 0.0) for k in range(STEPS) for w in (0, 1)], []),  # a constant loss
+        ([(w, k, k if k % IN_A_ROW else (k, w)) for k in range(STEPS) for w in (0, 1)], []),  # not in a row
+        ([(w, k + w, k) for k in range(STEPS) for w in (0, 1)], []),  # not at the same steps
+        ([(0, k, k // 2) for k in range(STEPS)], []),  # a single worker
+    ],
+)
+def test_workers_with_equal_steps_are_detected(
+    steps: list[tuple[int, int, Hashable]], expected: list[tuple[int, int]]
+) -> None:
+    assert duplicates(steps) == expected
+
+
+@pytest.mark.parametrize("has_loss", [True, False])
+@pytest.mark.parametrize("duplicate", [True, False])
+def test_a_server_reports_duplicate_work(serve: Serve, has_loss: bool, duplicate: bool) -> None:
+    """It compares the losses of the workers, or their messages if they have no losses."""
+    run = serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, beat=0.05))
+    workers = [connect_worker(run.rendezvous(i), Bowl()) for i in range(2)]
+    for k in range(2 * IN_A_ROW):
+        for i, worker in enumerate(workers):
+            g, _ = Bowl().grad(Bowl().x0(), i * (not duplicate), k)
+            worker.step(g, float(g.sum()) if has_loss else math.nan)
+    for worker in workers:
+        worker.leave(done=True)
+    run.join()
+    assert sum("workers 0 and 1 compute the very same" in line for line in run.log_lines) == duplicate
+
+
+def test_a_replica_gives_its_script_random_numbers_of_its_own(serve: Serve) -> None:
+    """In a run, two scripts with the same seed draw different numbers. Without a run, a script draws its usual ones."""
+
+    def script(rendezvous: Rendezvous | None) -> tuple[float, ob.Replica]:
+        torch.manual_seed(1337)
+        model = nn.Linear(2, 1).double()
+        replica = ob.Replica(model, ob.methods.ASGD(lr=0.1), rendezvous=rendezvous)
+        return float(torch.rand(())), replica
+
+    run = serve(RunConfig(workers=2, beat=0.05))
+    drawn, replicas = zip(*(script(run.rendezvous(i)) for i in range(2)), strict=True)
+    alone, replica = script(None)
+    for each in (*replicas, replica):
+        each.leave()
+    torch.manual_seed(1337)
+    nn.Linear(2, 1).double()
+    assert alone == float(torch.rand(()))
+    assert len({alone, *drawn}) == 3

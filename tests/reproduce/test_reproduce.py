@@ -1,0 +1,214 @@
+"""Studies: no run is repeated, even after an interruption, and small versions show what the papers claim."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.cli import main
+from offbeat.experiment import Grid, Key
+from offbeat.report import canvas, png
+from offbeat.reproduce import STUDIES, Finding, Outcome, Published, Results, Scale, Study, reproduce
+from offbeat.reproduce.study import TITLES, by_workers, over_seeds
+from offbeat.tasks import Digits, MnistMLP
+from offbeat.tasks.recipe import OnDevice
+
+SMALL = Digits(hidden=4)
+
+
+class Tiny(Study):
+    name = "tiny"
+    paper, claim = "Nobody, 'Nothing'", "more is less"
+    setting: ClassVar[dict[Scale, str]] = {"laptop": "digits", "paper": "digits"}
+
+    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
+        return [Grid(("asgd", "asgd(lr=1e40)"), SMALL, (n,), tuple(seeds), 24, evaluations=1) for n in (1, 2)]
+
+    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+        return over_seeds(results, "accuracy", {("asgd", 2): Published(0.5, "table 1")})
+
+    def draw(self, results: dict[Key, Outcome]) -> Any:
+        figure = canvas(4, 3)
+        by_workers(figure.subplots(), self.rows(results), 0.0)
+        return figure
+
+
+def test_an_interrupted_study_repeats_no_finished_run(tmp_path: Path) -> None:
+    def interrupt(key: Key, outcome: Outcome) -> None:
+        if key == Key("asgd", 2, 0):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        reproduce(Tiny().grids("laptop", (0, 1)), Results(tmp_path), 1, interrupt)
+    before = {path: path.stat().st_mtime_ns for path in tmp_path.iterdir()}
+    assert len(before) == 5  # the four with one worker, and the one after which it was interrupted
+    results = reproduce(Tiny().grids("laptop", (0, 1)), Results(tmp_path), 1)
+    assert len(results) == len(list(tmp_path.iterdir())) == 8
+    assert before.items() <= {path: path.stat().st_mtime_ns for path in tmp_path.iterdir()}.items()
+    run = Tiny().grids("laptop", (0,))[1].simulation(Key("asgd", 2, 0)).run()
+    assert results[Key("asgd", 2, 0)].figures["accuracy"] == run.figures["accuracy"]
+
+
+def test_a_result_is_not_reused_for_another_setting(tmp_path: Path) -> None:
+    results, (grid, _) = Results(tmp_path), Tiny().grids("laptop", (0,))
+    reproduce(Tiny().grids("laptop", (0,)), results, 1)
+    key = grid.keys[0]
+    assert results.find(grid, key) is not None
+    for change in (
+        {"gradients": 25},
+        {"task": Digits(hidden=5)},
+        {"lr": 0.01},
+        {"speed": ob.Fixed(1.0)},
+        {"warmup": 0.1},
+        {"evaluations": 2},
+    ):
+        assert results.find(replace(grid, **change), key) is None, change
+
+
+def test_the_command_shows_our_results_beside_the_published_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(STUDIES, "tiny", Tiny())
+    assert main(["reproduce"]) == 0
+    assert "dana" in capsys.readouterr().out
+    assert main(["reproduce", "tiny", "--seeds", "2", "--jobs", "1", "--out", str(tmp_path)]) == 0
+    output = capsys.readouterr().out
+    for text in ("more is less", "table 1", "50.0 %", "2 of 2 failed"):
+        assert text in output
+    assert (tmp_path / "tiny-laptop.png").read_bytes().startswith(b"\x89PNG")
+    rows = json.loads((tmp_path / "tiny-laptop.json").read_text())["rows"]
+    assert [row["workers"] for row in rows] == [1, 1, 2, 2]
+    assert main(["reproduce", "dane"]) == 2
+    assert "did you mean dana" in capsys.readouterr().err
+
+
+def test_a_study_without_its_data_does_not_stop_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path))
+    monkeypatch.setattr("offbeat.cli.reproduce.STUDIES", {"gem": STUDIES["gem"], "tiny": Tiny()})
+    assert main(["reproduce", "all", "--jobs", "1", "--out", str(tmp_path)]) == 3
+    errors = capsys.readouterr().err
+    assert "gem: MNIST" in errors
+    assert errors.endswith("for the reasons above: gem\n")
+    assert (tmp_path / "tiny-laptop.json").exists()
+
+
+@pytest.mark.parametrize("study", STUDIES.values(), ids=lambda study: study.name)
+@pytest.mark.parametrize("scale", ["laptop", "paper"])
+def test_a_study_has_each_run_once(study: Study, scale: Scale) -> None:
+    keys = [key for grid in study.grids(scale, (0, 1, 2)) for key in grid.keys]
+    assert len(set(keys)) == len(keys)
+
+
+def invented_outcome(key: Key, failed: bool) -> Outcome:
+    """An invented outcome of a run."""
+    if failed:
+        return Outcome({}, "Diverged", {"seconds": [1.0], "loss": [math.inf], "gap": [0.5]}, [])
+    value = 1 / (2 + len(key.label) % 7 + key.seed)
+    figures = ("accuracy", "loss", "train_loss", "mean_gap", "seconds", "gradients_per_second")
+    curve = [value + 1 / (1 + i) for i in range(100)]
+    evaluations = [{"seconds": float(i), "loss": 1 / (1 + i), "accuracy": 1 - value / (1 + i)} for i in range(5)]
+    curves = {"seconds": [float(i) for i in range(100)], "loss": curve, "gap": curve}
+    return Outcome(dict.fromkeys(figures, value), "", curves, evaluations)
+
+
+@pytest.mark.parametrize("failed", [(), (1,), (0, 1)], ids=["none failed", "one seed failed", "all failed"])
+@pytest.mark.parametrize("study", STUDIES.values(), ids=lambda study: study.name)
+def test_a_study_has_a_table_and_a_picture_even_if_runs_failed(study: Study, failed: tuple[int, ...]) -> None:
+    keys = [key for grid in study.grids("laptop", (0, 1)) for key in grid.keys]
+    if study.name in ("contention", "goodput") and failed:
+        pytest.skip("time alone cannot diverge")
+    results = {key: invented_outcome(key, key.seed in failed) for key in keys}
+    rows = study.rows(results)
+    assert rows
+    assert all(len(row.texts()) == len(TITLES) for row in rows)
+    assert png(lambda: study.draw(results)).startswith(b"\x89PNG")
+
+
+def test_seconds_to_a_figure_are_interpolated_between_evaluations() -> None:
+    def outcome(figure: str, *values: float) -> Outcome:
+        return Outcome({}, "", {}, [{"seconds": 10.0 * (i + 1), figure: value} for i, value in enumerate(values)])
+
+    assert outcome("accuracy", 0.5, 0.9, 0.8).seconds_to("accuracy", 0.7) == pytest.approx(15.0)
+    assert outcome("loss", 2.0, 1.0, 0.5).seconds_to("loss", 0.75) == pytest.approx(25.0)
+    assert outcome("loss", 0.5).seconds_to("loss", 0.75) == 10.0
+    assert outcome("accuracy", 0.5, 0.6).seconds_to("accuracy", 0.7) == math.inf
+    assert outcome("accuracy").seconds_to("accuracy", 0.7) == math.inf
+
+
+def test_the_rates_under_contention_equal_the_calculated_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    study = STUDIES["contention"]
+    grids = [grid for grid in study.grids("laptop", (0,)) if grid.workers[0] in (1, 64)]
+    monkeypatch.setattr(type(study), "grids", lambda *_: grids)
+    rows = study.rows(reproduce(study.grids("laptop", (0,)), Results(tmp_path), 1))
+    assert len(rows) == 12
+    for row in rows:
+        assert row.published is not None
+        assert row.mean == pytest.approx(row.published.value, rel=1e-3), row
+
+
+def test_synchronous_methods_wait_for_a_slow_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from offbeat.reproduce import straggler
+
+    monkeypatch.setattr(straggler, "METHODS", ("all-reduce", "asgd"))
+    study = STUDIES["straggler"]
+    grids = [replace(grid, gradients=64, evaluations=4) for grid in study.grids("laptop", (0,))]
+    monkeypatch.setattr(type(study), "grids", lambda *_: grids)
+    results = reproduce(study.grids("laptop", (0,)), Results(tmp_path), 1)
+    slowdowns = {row.label: row.values for row in study.rows(results)}
+    assert (
+        slowdowns["all-reduce: a gradient, times longer"][0] > 2 > 1.5 > slowdowns["asgd: a gradient, times longer"][0]
+    )
+    assert slowdowns["asgd: to 95 %, times longer"] == []  # the run is too short
+
+
+def test_the_evidence_page_matches_the_stored_findings() -> None:
+    from docs import evidence
+
+    stored = {path: path.read_text("utf-8") for path in evidence.RESULTS.glob("*.md")}
+    assert stored == evidence.pages(), "run python -m docs.evidence"
+    verdicts = evidence.PAGE.read_text("utf-8")
+    for path in stored:
+        assert f"](evidence/{path.name})" in verdicts
+        assert f"](images/evidence-{path.stem}.png)" in verdicts
+
+
+def test_dana_learns_but_momentum_at_the_server_fails() -> None:
+    """The order that the paper claims, with 16 workers and a sixteenth of the study's gradients."""
+    if not MnistMLP.data().present:
+        pytest.skip("MNIST's files were not found: set OFFBEAT_DATA")
+    from offbeat.reproduce.dana import METHODS, at_rate
+
+    torch.set_num_threads(1)
+    accuracy = {
+        name: ob.simulate(at_rate(METHODS[name], 0.1, 1000, 16), MnistMLP(), ob.Cluster(16), gradients=1000).figures[
+            "accuracy"
+        ]
+        for name in ("NAG-ASGD", "DANA-Zero")
+    }
+    assert accuracy["NAG-ASGD"] < 0.5
+    assert accuracy["DANA-Zero"] > 0.85
+
+
+def test_a_study_runs_on_the_device_that_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert next(OnDevice(SMALL, "meta").build().model().parameters()).is_meta
+    monkeypatch.setitem(STUDIES, "tiny", Tiny())
+    command, rows = ["reproduce", "tiny", "--seeds", "2", "--jobs", "1", "--out", str(tmp_path), "--device"], []
+    for device in ("cpu", "cpu:0"):
+        assert main([*command, device]) == 0
+        rows.append(json.loads((tmp_path / "tiny-laptop.json").read_text())["rows"])
+    assert rows[0] == rows[1]
+    assert len(list((tmp_path / "results").iterdir())) == 2 * 8
+    assert main([*command, "cuda:99"]) == 2
+    assert "choose one that this machine has" in capsys.readouterr().err

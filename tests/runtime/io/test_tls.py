@@ -1,0 +1,141 @@
+"""Encrypted connections transfer frames unchanged, and the token excludes a man in the middle."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import Any
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.runtime.io import tls
+from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.io.tls import TlsSocket
+from offbeat.runtime.protocol.events import Closed, Event, Opened, PartReceived, Received
+from offbeat.runtime.protocol.frames import Model
+from offbeat.runtime.protocol.handshake import NONCE, Handshake
+from offbeat.runtime.worker.driver import train
+from tests.support.peer_runs import PROBLEM, Run, start_run
+from tests.support.runs import wait_until
+
+__all__ = ["start_run"]
+TOKEN = "only these two know it"
+
+
+class Owner:
+    """Records the events of its connections."""
+
+    deadline = float("inf")
+
+    def __init__(self) -> None:
+        self.events: list[Event] = []
+
+    def handle(self, event: Event) -> None:
+        if not isinstance(event, PartReceived):
+            self.events.append(event)
+
+    def admit(self, *args: Any) -> None:
+        pass
+
+
+@contextmanager
+def connected(scheme: str, encrypted: bool, token: str = TOKEN) -> Iterator[tuple[Owner, ProcessNetwork, Owner]]:
+    """Connect a worker to a host, which is ``encrypted`` or not: the host's owner, the worker's network and owner."""
+    host, worker = (
+        ProcessNetwork(TOKEN, 20.0, local=False, encrypted=encrypted),
+        ProcessNetwork(token, 20.0, local=False),
+    )
+    host_owner, worker_owner = Owner(), Owner()
+    listener = host.listen("127.0.0.1", 0, host_owner)
+    host.urgent = True
+    host.background()
+    host.wait(lambda: True)  # from now on, arriving data wakes it
+    worker.dial(f"{scheme}127.0.0.1:{listener.port}", "the host", worker_owner)
+    worker.wait(lambda: bool(worker_owner.events), worker.now() + 60.0)
+    yield host_owner, worker, worker_owner
+    for network, owner in ((host, host_owner), (worker, worker_owner)):
+        for event in owner.events:
+            if isinstance(event, Opened):
+                event.link.abort()
+        with network.lock:
+            listener.close()
+        network.close()
+
+
+@pytest.mark.parametrize("length", [8, 5_000_000])
+def test_encrypted_frames_arrive_unchanged(length: int) -> None:
+    data = torch.arange(length, dtype=torch.int64).to(torch.uint8)
+    with connected("tls://", True) as (host_owner, worker, worker_owner):
+        opened = worker_owner.events[0]
+        assert isinstance(opened, Opened)
+        worker.background()
+        with worker.locked():
+            opened.link.send(Model(7), data)
+        wait_until(lambda: len(host_owner.events) > 1, "the frame")
+        received = host_owner.events[1]
+        assert isinstance(received, Received)
+        assert received.frame == Model(7)
+        assert torch.equal(received.payload, data)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "encrypted", "token", "reason"),
+    [
+        ("", True, TOKEN, "write tls:// before its address"),
+        ("tls://", False, TOKEN, "without tls://"),
+        ("tls://", True, "another token, as long", "token"),
+    ],
+    ids=["not encrypted", "encrypted", "another token"],
+)
+def test_a_refused_connection_has_the_reason(scheme: str, encrypted: bool, token: str, reason: str) -> None:
+    with connected(scheme, encrypted, token) as (host_owner, _, worker_owner):
+        closed = worker_owner.events[0]
+        assert isinstance(closed, Closed)
+        assert reason in closed.reason
+        assert not any(isinstance(event, Opened) for event in host_owner.events)
+
+
+def test_a_man_in_the_middle_cannot_forward_the_proofs() -> None:
+    """It shares a different key with each end, so the two channel bindings differ."""
+    worker = Handshake(TOKEN, b"a" * NONCE, True, "the host", b"key with the worker")
+    host = Handshake(TOKEN, b"b" * NONCE, False, "the worker", b"key with the host")
+    proof = worker.receive(host.receive(worker.first))
+    with pytest.raises(PermissionError):
+        host.receive(proof)
+
+
+def test_peers_of_an_encrypted_run_use_encrypted_connections(start_run: Callable[..., Run]) -> None:
+    run = start_run(ob.methods.DPSGD(), 2, 12, tls=True)
+    for worker in range(2):
+        run.start_worker(worker, lambda driver: train(driver, PROBLEM))
+    _, trace = run.wait()
+    assert len(trace) == 12
+    addresses = [session.member.address for session in run.host.machine.sessions.values()]
+    assert all(address.startswith("tls://") for address in addresses)
+
+
+def test_sending_to_a_closed_connection_is_an_error() -> None:
+    """As with a plain socket. If it returned 0 bytes, the caller would try again forever."""
+    sockets = [TlsSocket(sock, dials) for sock, dials in zip(socket.socketpair(), (True, False), strict=True)]
+    for tls_socket in sockets:
+        tls_socket.setblocking(False)
+    keys: list[bytes] = []
+    while len(keys) < 2:
+        for tls_socket in sockets[len(keys) :]:
+            with suppress(BlockingIOError):
+                keys.append(tls_socket.agree())
+    sockets[1].close()
+    with closing(sockets[0]), suppress(ConnectionError):
+        for _ in range(1000):
+            assert sockets[0].send(b"anything")
+        pytest.fail("all data was sent")
+
+
+def test_a_system_without_any_of_the_suites_is_refused_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls, "CIPHERS", "UNKNOWN:@SECLEVEL=0")
+    tls.tls_context.cache_clear()
+    with pytest.raises(ValueError, match=r"one of the suites UNKNOWN, and .* allows none: encrypt the network"):
+        ProcessNetwork("t" * 16, 1.0, encrypted=True)

@@ -1,0 +1,314 @@
+"""Frozen parameters and buffers: all workers get those of the first one, and the saved model contains them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import offbeat as ob
+from offbeat.names import read
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.digests import BLOCK, PART, as_bytes, digest, digest_and_sum, parts
+from offbeat.runtime.protocol.model import StateAccount, StateEntry
+from offbeat.runtime.worker.frozen import SharedState
+from offbeat.runtime.worker.joining import HostLink, agree_on_terms
+from offbeat.runtime.worker.ranks import RankGroup
+from tests.support.host_machine import HostHarness
+from tests.support.hostile import FakeNetwork
+from tests.support.runs import ServerThread, wait_until
+
+Serve = Callable[..., ServerThread]
+SERVER, PEERS = ob.methods.ASGD(lr=0.01), ob.methods.LocalSGD(period=2)
+
+
+class Net(nn.Module):
+    """Has frozen parameters, a module with two names, and many buffers: some are empty or not in the state_dict."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__()
+        g = torch.Generator().manual_seed(seed)
+        draw = lambda *shape: torch.randn(*shape, generator=g, dtype=torch.float64)  # noqa: E731
+        self.features = nn.Linear(3, 4, dtype=torch.float64)
+        for p in self.features.parameters():
+            p.data.copy_(draw(*p.shape))
+            p.requires_grad_(False)
+        self.norm = nn.BatchNorm1d(4, dtype=torch.float64)
+        self.head = nn.Linear(4, 4, dtype=torch.float64)
+        self.tied = self.head
+        self.register_buffer("mask", draw(7) > 0)
+        self.register_buffer("order", torch.randperm(9, generator=g))
+        self.register_buffer("phase", draw(4, 4).t(), persistent=False)
+        self.register_buffer("short", draw(3).bfloat16())
+        self.register_buffer("nothing", torch.empty(0))
+        self.register_buffer("none", None)
+        self.register_buffer("steps", torch.zeros((), dtype=torch.int64))
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.steps += 1
+        return self.head(self.norm(self.features(x)) @ self.phase)
+
+
+def untrained_state(model: nn.Module) -> dict[str, Tensor]:
+    """Copies of the frozen parameters and buffers, by name."""
+    frozen = {name: p.detach().clone() for name, p in model.named_parameters() if not p.requires_grad}
+    return frozen | {name: buffer.clone() for name, buffer in model.named_buffers()}
+
+
+def equal(a: dict[str, Tensor], b: dict[str, Tensor]) -> bool:
+    return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
+
+
+# digests
+
+
+@pytest.mark.parametrize(
+    "dtype", [torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.bool, torch.complex64]
+)
+@pytest.mark.parametrize("length", [0, 1, 7, 3 * BLOCK + 5])
+def test_a_digest_covers_all_bytes_and_their_order(dtype: torch.dtype, length: int) -> None:
+    t = (torch.arange(length) % 251 > 100).to(dtype) if dtype == torch.bool else torch.arange(length).to(dtype)
+    assert digest(t) == digest(t.clone()) == digest(torch.stack([t, t])[1])
+    assert digest(t) != digest(torch.cat([t, t[:1] if length else torch.zeros(1, dtype=dtype)]))
+    for k in {0, length // 2, length - 1} if length else ():
+        other = t.clone()
+        other[k] = 1 - other[k] if dtype != torch.bool else ~other[k]
+        assert digest(t) != digest(other) or torch.equal(t, other)
+    if length > 1 and dtype != torch.bool:
+        assert digest(t) != digest(t.flip(0))  # a sum alone would be the same
+
+
+def test_a_digest_does_not_depend_on_the_memory_format() -> None:
+    t = torch.randn(5, 7)
+    assert digest(t.t()) == digest(t.t().contiguous()) != digest(t)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_a_digest_tells_a_tensor_from_its_negative(dtype: torch.dtype) -> None:
+    """Flipped signs cancel out in a weighted sum of words, which is why that is no digest."""
+    t = torch.arange(1.0, 9.0, dtype=dtype)
+    other = t.clone()
+    other[[1, 3]] *= -1
+    assert digest_and_sum(t)[1] == digest_and_sum(other)[1]
+    assert digest(t) != digest(other)
+
+
+@pytest.mark.parametrize(
+    "view",
+    [
+        lambda t: t,
+        lambda t: t.permute(2, 0, 1),
+        lambda t: t.transpose(1, 2),
+        lambda t: t.flatten()[1:],
+        lambda t: t.flatten()[::2],
+        lambda t: t[:1, :1, :1].expand(3, 400, 500),
+        lambda t: t[0, :1, 0],
+    ],
+)
+def test_the_parts_of_a_tensor_are_its_bytes_and_hold_no_copy_of_it(view: Callable[[Tensor], Tensor]) -> None:
+    t = view(torch.randn(2, 701, 499))
+    found = list(parts(t))
+    assert [offset for offset, _ in found] == list(range(0, t.nbytes, PART))
+    assert torch.equal(torch.cat([part for _, part in found]), as_bytes(t))
+    for _, part in found:
+        memory = part.untyped_storage()
+        assert memory.data_ptr() == t.untyped_storage().data_ptr() or memory.nbytes() <= PART
+
+
+# the state at a host, and workers that join
+
+
+class HostState:
+    """A host's copy of the frozen parameters and buffers, and the workers that join."""
+
+    def __init__(self) -> None:
+        self.network = FakeNetwork(HostHarness(SERVER))
+
+    def join(self, model: nn.Module, buffers: bool = True) -> SharedState:
+        shared, host = SharedState(model, buffers), HostLink(self.network, "10.0.0.1:1", "the server")
+        if agree_on_terms(host, f.Hello(str(len(self.network.host.sent)), 2, 0), read, shared).first:
+            host.send(f.Model(), torch.zeros(8, dtype=torch.uint8))
+        host.max_payload = 8
+        host.receive(f.Reply, "its first reply", 8)
+        shared.joined(RankGroup())
+        return shared
+
+
+def test_all_workers_get_the_state_of_the_first_one() -> None:
+    host, first, second = HostState(), Net(1), Net(2)
+    before = untrained_state(first)
+    assert not equal(before, untrained_state(second))
+    assert host.join(first).received == []
+    received = host.join(second).received
+    assert equal(untrained_state(first), before)
+    assert equal(untrained_state(second), before)
+    assert len(received) == 6  # the buffers of batch norm, the counter and the empty buffer are equal and not sent
+    assert host.join(second).received == []
+
+
+def test_a_model_whose_state_has_other_shapes_or_names_is_refused() -> None:
+    host, other = HostState(), Net(2)
+    host.join(Net(1))
+    other.register_buffer("mask", torch.zeros(8) > 0)
+    with pytest.raises(
+        ValueError, match=r"buffer mask \[8\] of bool in the worker's model and buffer mask \[7\] of bool in"
+    ):
+        host.join(other)
+    with pytest.raises(ValueError, match=r"is none in the worker's model and buffer mask"):
+        host.join(nn.Linear(3, 1))
+
+
+def test_a_worker_can_keep_its_own_buffers() -> None:
+    """It still gets the frozen parameters of the first worker."""
+    host, first, second = HostState(), Net(1), Net(2)
+    host.join(first)
+    mask = second.mask.clone()
+    host.join(second, buffers=False)
+    assert torch.equal(second.features.weight, first.features.weight)
+    assert torch.equal(second.mask, mask)
+
+
+def test_a_worker_that_joins_again_keeps_its_state() -> None:
+    """It has trained since it joined first."""
+    host, model = HostState(), Net(1)
+    shared = host.join(model)
+    model.steps += 5
+    assert all(d is None for d in shared.account().digests)
+    assert int(model.steps) == 5
+
+
+@pytest.mark.parametrize(("number", "changed"), [(99, True), (6, True), (0, False)])
+def test_state_that_was_not_requested_is_refused(number: int, changed: bool) -> None:
+    """There is no number 99, number 6 is a frozen parameter, and the host already has number 0."""
+    harness, shared = HostHarness(SERVER), SharedState(Net(1))
+    entries = [shared.bytes_of(k) for k in range(len(shared.entries))]
+    harness.join("it", torch.zeros(20), entries, state=shared.account())
+    assert not shared.entries[6].buffer
+    assert shared.entries[0].buffer
+    harness.send("it", f.StateTensor(0, changed=True), entries[0])
+    harness.send("it", f.StateTensor(number, changed), entries[min(number, 6)])
+    assert f"sends StateTensor {number}, which was not requested" in harness.refusal("it").reason
+    assert list(harness.machine.model_state.changed) == [0]
+
+
+def test_a_first_worker_whose_state_does_not_match_its_digest_is_refused() -> None:
+    """The next worker then counts as the first."""
+    harness, shared = HostHarness(SERVER), SharedState(Net(1))
+    harness.connect("it")
+    harness.send("it", f.Hello("it", 20, 0, state=shared.account()))
+    harness.send("it", f.StateTensor(0), shared.bytes_of(0) + 1)
+    assert "which does not match its digest" in harness.refusal("it").reason
+    assert harness.join("another", torch.zeros(20), [], state=StateAccount()).first
+
+
+@pytest.mark.parametrize(
+    "account",
+    [
+        StateAccount([StateEntry("a", (1,), "torch.float32", True)], [], []),
+        StateAccount([StateEntry("a", (1,), "torch.int8", True)], [], [1], sums=[1, 2]),
+        StateAccount([StateEntry("a", (1,), "torch.int8", True)], [], [None], earlier=[1, 2]),
+        StateAccount([StateEntry("a", (-1,), "torch.int8", True)], [], [1]),
+        StateAccount([StateEntry("a", (1,), "torch.float31", True)], [], [1]),
+    ],
+)
+def test_an_invalid_account_of_the_state_is_ignored(account: StateAccount) -> None:
+    assert not account.valid
+    harness = HostHarness(SERVER)
+    assert harness.join("it", torch.zeros(20), state=account).requested == []
+    assert harness.machine.model_state.entries == ()
+
+
+# runs in this process
+
+
+def run_config(method: ob.Method) -> RunConfig:
+    return RunConfig(method, workers=2, timeout=20.0, beat=0.05)
+
+
+def train(model: Net, replica: ob.Replica, steps: int = 4) -> None:
+    for k in range(steps):
+        model(
+            torch.randn(8, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(k))
+        ).square().sum().backward()
+        replica.step()
+
+
+@pytest.mark.parametrize("method", [SERVER, PEERS], ids=["server", "peers"])
+def test_the_saved_model_loads_strictly(serve: Serve, method: ob.Method) -> None:
+    """It has the frozen parameters of all workers, and the buffers of the last one that left."""
+    run, models = serve(run_config(method)), [Net(1), Net(2)]
+    starts = [untrained_state(model) for model in models]
+    joined = threading.Barrier(2)
+
+    def work(i: int) -> dict[str, Tensor]:
+        replica = ob.Replica(models[i], method, rendezvous=run.rendezvous(i))
+        joined.wait(60)
+        initial = untrained_state(models[i])
+        joined.wait(60)
+        train(models[i], replica)
+        replica.leave()
+        return initial
+
+    with ThreadPoolExecutor(2) as pool:
+        initial = list(pool.map(work, range(2)))
+    run.join()
+    assert equal(*initial)
+    assert any(equal(initial[0], start) for start in starts)
+    saved = Net(3)
+    saved.load_state_dict(torch.load(run.folder / "model.pt", weights_only=True))
+    for name in ("features.weight", "features.bias", "mask", "order", "short"):
+        assert torch.equal(untrained_state(saved)[name], initial[0][name])
+    assert "phase" not in torch.load(run.folder / "model.pt", weights_only=True)
+    assert any(
+        equal({**untrained_state(saved), "phase": initial[0]["phase"]}, untrained_state(model)) for model in models
+    )
+    assert int(saved.steps) == 4
+
+
+def test_a_resumed_run_keeps_the_state(serve: Serve) -> None:
+    """A worker that joins after the restart gets the state of the first worker."""
+    run, first = serve(run_config(SERVER)), Net(1)
+    before = untrained_state(first)
+    replica = ob.Replica(first, SERVER, rendezvous=run.rendezvous(0))
+    train(first, replica)
+    replica.leave(done=False)
+    wait_until(lambda: "worker 0 has left" in run.log_lines, "the end of worker 0")
+    run.stop()
+    resumed, second = serve(run_config(SERVER), resume=True), Net(2)
+    replica = ob.Replica(second, SERVER, rendezvous=resumed.rendezvous(1))
+    assert equal(untrained_state(second), before)
+    replica.leave(done=False)
+    resumed.stop()
+    model = torch.load(run.folder / "model.pt", weights_only=True)
+    assert int(model["steps"]) == 4  # from the worker that has trained
+    assert torch.equal(model["order"], before["order"])
+
+
+@pytest.mark.filterwarnings("ignore:.*weight_norm.*:FutureWarning")
+def test_models_with_the_old_weight_norm_can_train(serve: Serve) -> None:
+    """At each call they compute the weight again, from a parameter and buffers."""
+
+    def net() -> nn.Module:
+        torch.manual_seed(2)
+        first = nn.utils.weight_norm(nn.Linear(3, 4, dtype=torch.float64))
+        return nn.Sequential(first, nn.utils.spectral_norm(nn.Linear(4, 1, dtype=torch.float64)))
+
+    model, plain = net(), net()
+    sgd = torch.optim.SGD(plain.parameters(), 0.01)
+    run = serve(run_config(SERVER))
+    replica = ob.Replica(model, rendezvous=run.rendezvous(0))
+    for k in range(4):
+        x = torch.randn(8, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(k))
+        model(x).square().sum().backward()
+        plain(x).square().sum().backward()
+        replica.step()
+        sgd.step()
+        sgd.zero_grad()
+    replica.leave()
+    for ours, theirs in zip(model.state_dict().values(), plain.state_dict().values(), strict=True):
+        torch.testing.assert_close(ours, theirs, rtol=1e-9, atol=1e-12)

@@ -1,0 +1,137 @@
+"""A hostile host or a bad network: a worker joins again, or its script gets an error that it can handle."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import offbeat as ob
+from offbeat.names import read
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.leases import Grant, LeaseRequest
+from offbeat.runtime.protocol.wire import AT_ONCE
+from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.runtime.worker.driver import Driver
+from offbeat.runtime.worker.entry import enter
+from offbeat.runtime.worker.frozen import SharedState
+from offbeat.runtime.worker.joining import MAX_QUEUED, HostLink
+from tests.support.cases import matrix_pairs
+from tests.support.host_machine import HostHarness
+from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes
+from tests.support.runs import make_logger
+
+FRAMES, PARTS = 10_000, 10
+METHODS = {
+    "server": ob.methods.DanaZero(lr=0.01),
+    "steps": ob.methods.AsyncLocalSGD(period=2),
+    "rounds": ob.methods.DPSGD(),
+    "averages": ob.methods.LocalSGD(period=2),
+    "pairs": ob.methods.ADPSGD(),
+}
+PLACE = Rendezvous(("10.0.0.1:1",), "a token", 0, patience=2.0)
+
+
+class Net(nn.Module):
+    """A model with a buffer, which the host and its workers send each other as well."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.w = nn.Parameter(torch.ones(5, dtype=torch.float64))
+        self.register_buffer("b", torch.rand(3))
+
+
+def run_worker(network: Any, method: ob.Method) -> Driver:
+    """Join, take some steps and leave."""
+    shared = SharedState(Net())
+    driver = enter(
+        PLACE, torch.ones(5, dtype=torch.float64), method, {}, read, make_logger(), shared=shared, network=network
+    )
+    shared.has_joined = True
+    for _ in range(4):
+        lease = driver.draw()
+        if lease is not None:
+            driver.use(lease)
+        driver.step(torch.full((5,), 0.1, dtype=torch.float64), 1.0)
+    driver.request_leases(LeaseRequest(epoch=True))
+    driver.master()
+    driver.leave(True)
+    return driver
+
+
+def started_host(method: ob.Method) -> HostHarness:
+    """A host whose first worker has left, so that it sends the model and its buffers to the next one."""
+    host, first = HostHarness(method, beat=1.0, timeout=20.0), SharedState(Net())
+    entries = [first.bytes_of(k) for k in range(len(first.entries))]
+    address = "" if isinstance(method, ob.ServerMethod) else "10.0.0.2:1"
+    host.join("first", torch.ones(5, dtype=torch.float64), entries, state=first.account(), address=address)
+    host.disconnect("first")
+    return host
+
+
+class Corruptor:
+    """Damages some of the frames that the host sends."""
+
+    def __init__(self, seed: str) -> None:
+        self.rng, self.count = Random(seed), 0
+        self.rate = self.rng.choice([0.05, 0.2, 0.6])
+
+    def __call__(self, frame: f.Frame, payload: Tensor) -> bytes:
+        if self.rng.random() > self.rate:
+            return frame_bytes(frame, payload)
+        self.count += 1
+        return corrupted_bytes(self.rng, frame, payload)
+
+
+@pytest.mark.parametrize(("kind", "part"), matrix_pairs(METHODS, range(PARTS)))
+def test_damaged_frames_cause_only_expected_errors(
+    kind: str, part: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A worker creates no file and needs little memory, whatever it receives.
+
+    `make test` damages 1,000 frames, `make test-all` 10,000.
+    """
+    monkeypatch.chdir(tmp_path)
+    damaged, outcomes = 0, Counter[str]()
+    while damaged < FRAMES / len(METHODS) / PARTS:
+        corruptor = Corruptor(f"{kind} {part} {outcomes.total()}")
+        network = FakeNetwork(started_host(METHODS[kind]), corruptor)
+        try:
+            run_worker(network, METHODS[kind])
+            outcomes["well"] += 1
+        except (ob.LinkLost, ValueError) as error:
+            outcomes[type(error).__name__] += 1
+        damaged += corruptor.count
+        for link in network.links:
+            assert len(link.decoder.buffer) <= 2 * AT_ONCE
+            assert len(link.decoder.data) <= 1 << 12
+    assert outcomes["well"] > outcomes.total() / 10, "too few workers have joined again and ended well"
+    assert outcomes["LinkLost"]
+    assert not os.listdir(tmp_path)
+
+
+def test_a_worker_disconnects_from_a_host_that_sends_too_many_frames() -> None:
+    """Otherwise frames that the worker does not read would fill its memory."""
+    network: Any = FakeNetwork(
+        HostHarness(METHODS["server"]), lambda frame, payload: frame_bytes(f.LeaseAnswer(Grant())) * 1000
+    )
+    host = HostLink(network, "10.0.0.1:1", "the server")
+    host.send(f.Hello("it", 5, 1))
+    network.wait(lambda: host.lost is not None)
+    assert host.lost is not None
+    assert host.lost.reason == "the server at 10.0.0.1:1 sends more frames than are due"
+    assert len(host.frames) <= MAX_QUEUED + 1
+
+
+def test_a_peer_joins_again_if_it_is_no_member_of_its_own_round() -> None:
+    def change(frame: f.Frame, payload: Tensor) -> bytes:
+        return frame_bytes(f.Proceed(9, [5]) if isinstance(frame, f.Proceed) else frame, payload)
+
+    with pytest.raises(ob.LinkLost, match="list of members does not include this worker; 8 incarnations in a row"):
+        run_worker(FakeNetwork(started_host(METHODS["rounds"]), change), METHODS["rounds"])

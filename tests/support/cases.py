@@ -1,0 +1,52 @@
+"""Parameters of tests, of which `make test` runs some and `make test-all` the others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+COLLECTED: pytest.StashKey[list[pytest.Item]] = pytest.StashKey()
+"""All collected cases, including those that `-m` deselects later."""
+
+
+def matrix_except(cases: Iterable[Any], *kept: Any) -> list[Any]:
+    """Parameters for all cases. All have the marker `matrix`, which `make test` skips, except those in ``kept``."""
+    cases = list(cases)
+    assert all(case in cases for case in kept), f"{kept} of {cases}"
+    return [
+        case if case in kept else pytest.param(*(case if type(case) is tuple else (case,)), marks=pytest.mark.matrix)
+        for case in cases
+    ]
+
+
+def matrix_except_every(n: int, cases: Iterable[Any]) -> list[Any]:
+    """Parameters for all cases. All have the marker `matrix`, except the first and every ``n``-th after it."""
+    return [case if i % n == 0 else pytest.param(case, marks=pytest.mark.matrix) for i, case in enumerate(cases)]
+
+
+def case_id(value: Any) -> str:
+    """The part of a test's ID that stands for this value."""
+    if isinstance(value, tuple):
+        return "-".join(map(case_id, value))
+    return str(getattr(value, "name", None) or getattr(value, "__name__", value))
+
+
+def matrix_pairs(cases: Iterable[Any], others: Iterable[Any], every: int | None = None) -> list[Any]:
+    """Parameters for all pairs of a case and one of ``others``. One of ``every`` pairs lacks the marker `matrix`.
+
+    Which one that is differs from case to case. By default, each case has one pair without the marker.
+    """
+    cases, others = list(cases), list(others)
+    every = every or len(others)
+    return [
+        pytest.param(
+            case,
+            other,
+            marks=[] if (j - i) % every == 0 else [pytest.mark.matrix],
+            id=f"{case_id(case)}-{case_id(other)}",
+        )
+        for i, case in enumerate(cases)
+        for j, other in enumerate(others)
+    ]

@@ -1,0 +1,79 @@
+"""Deliberate faults of the protocol. The schedules must find each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from offbeat.core.loops import take_back
+from offbeat.core.membership import RoundMembership
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.peer import PeerMachine
+from offbeat.runtime.protocol.server import ServerMachine
+
+
+def acknowledgement_dropped(on_numbered_frame: Any) -> Any:
+    """A message that is sent again is not acknowledged again."""
+
+    def faulty(machine: Any, link: Any, sender: Any, remote: Any, frame: Any, payload: Any) -> None:
+        if frame.number > remote.last_received:
+            on_numbered_frame(machine, link, sender, remote, frame, payload)
+
+    return faulty
+
+
+def change_too_early(change: Any) -> Any:
+    """A change of membership takes effect one round too early."""
+    return lambda membership, start, joined, left: change(membership, start - 1, joined, left)
+
+
+def returned_twice(original: Any) -> Any:
+    """A message that was not delivered returns to its sender's state twice."""
+
+    def faulty(machine: Any, pending: Any, declined: Any = None) -> None:
+        original(machine, pending, declined)
+        if isinstance(pending.frame, f.PeerMessage):
+            take_back(machine.node, pending.message)
+
+    return faulty
+
+
+def reply_to_old_incarnation(send_reply: Any) -> Any:
+    """The server sends all replies over the connection of a worker's first incarnation."""
+
+    def faulty(machine: Any, session: Any, reply: Any) -> None:
+        first = machine.__dict__.setdefault("first_links", {}).setdefault(session.worker, session.link)
+        current, session.link = session.link, first
+        send_reply(machine, session, reply)
+        session.link = current
+
+    return faulty
+
+
+class Planted(NamedTuple):
+    """The method that a fault replaces, and the seed of a schedule that has found the fault."""
+
+    cls: type
+    method: str
+    seed: int
+
+
+PLANTED: dict[Callable[[Any], Any], Planted] = {
+    acknowledgement_dropped: Planted(PeerMachine, "_on_numbered_frame", 343),
+    change_too_early: Planted(RoundMembership, "_change", 35),
+    returned_twice: Planted(PeerMachine, "_take_back", 13),
+    reply_to_old_incarnation: Planted(ServerMachine, "_send_reply", 18),
+}
+
+
+@contextmanager
+def planted(fault: Callable[[Any], Any]) -> Iterator[None]:
+    """While this is active, the protocol has this fault."""
+    cls, name, _ = PLANTED[fault]
+    original = getattr(cls, name)
+    setattr(cls, name, fault(original))
+    try:
+        yield
+    finally:
+        setattr(cls, name, original)

@@ -1,0 +1,194 @@
+"""What each kind of method holds and sends, in units of the model's size M: the formulas of docs/guide/resources.md.
+
+Workers and host are threads. The model is small, and so are its blocks: `BLOCKS` of them make one M.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import pytest
+import torch
+from torch import nn
+
+import offbeat as ob
+from offbeat.names import read
+from offbeat.runtime.host.host import machine_kind
+from offbeat.runtime.io.connection import Connection
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.needs import Needs
+from tests.support import fake_device
+from tests.support.cases import matrix_except
+from tests.support.census import Census, all_connections, count_new_threads, use_small_blocks
+from tests.support.peer_runs import Run, start_run
+
+__all__ = ["start_run"]  # a fixture
+
+WIDTH, LAYERS, BLOCKS = 64, 12, 96
+D = LAYERS * WIDTH**2
+M = 4 * D
+STEPS = 4
+SLACK = 0.25
+"""What a process may hold beyond its formula, in M: the blocks that it is working on."""
+CPU, DEVICE = torch.device("cpu"), fake_device.install()
+methods = ob.methods
+
+
+class Case(NamedTuple):
+    """The formulas for a method, in M."""
+
+    method: ob.Method
+    worker: float  # held beyond the plain loop
+    host: tuple[float, float, float]  # its state, that for each worker, and its messages
+    sent: float  # in an exchange, by each of two workers
+    exchanges: int = STEPS  # of each worker
+
+
+COORDINATOR = 1, 0, 1
+CASES = {
+    case.method.name: case
+    for case in [
+        Case(methods.AllReduce(), 1, COORDINATOR, 1),
+        Case(methods.LocalSGD(period=2), 1, COORDINATOR, 1, STEPS // 2),
+        Case(methods.DiLoCo(period=2), 3, COORDINATOR, 1, STEPS // 2),
+        Case(methods.SlowMo(period=2), 3, COORDINATOR, 1, STEPS // 2),
+        Case(methods.StreamingDiLoCo(period=4, fragments=4, overlap=0), 1 + 2 / 4, (3, 0, 1), 1 / 4),
+        Case(methods.DecoupledDiLoCo(period=4, fragments=4, overlap=1, overtime=0), 1 + 2 / 4, (5, 0, 1), 1 / 4),
+        Case(methods.SGP(), 3, COORDINATOR, 1),
+        Case(methods.DPSGD(), 3, COORDINATOR, 1),
+        Case(methods.ADPSGD(), 4, COORDINATOR, 2),  # its offer, and the answer of the other
+        Case(methods.DanaZero(), 0, (2, 1, 2), 1),
+        Case(methods.GapAware(), 0, (3, 1, 2), 1),
+        Case(methods.GEM(), 0, (1, 2, 2), 1),
+    ]
+}
+
+
+def cases(*names: str) -> list[Any]:
+    return [pytest.param(CASES[name], id=name) for name in names]
+
+
+@pytest.fixture(autouse=True)
+def _small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_small_blocks(monkeypatch, D // BLOCKS)
+    count_new_threads(monkeypatch)
+
+
+def train(census: Census, device: torch.device, has_optimizer: bool, join: Callable[..., Any] | None = None) -> Any:
+    """A script's loop, in a run if ``join`` makes its replica. Returns that replica."""
+    with census.counting():
+        model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False, device=device) for _ in range(LAYERS)))
+        for p in model.parameters():
+            nn.init.constant_(p, 1 / WIDTH)
+        optimizer = torch.optim.AdamW(model.parameters(), foreach=False) if has_optimizer else None
+        replica = join and join(model, optimizer)
+        for _ in range(STEPS):
+            (1e-3 * model(torch.rand(1, WIDTH).to(device)).sum()).backward()
+            if stepper := replica or optimizer:
+                stepper.step()
+            model.zero_grad()
+        return replica
+
+
+class Counts(NamedTuple):
+    plain: Census
+    workers: list[Census]
+    host: Census
+    run: Run
+
+
+def count(start: Callable[..., Run], method: ob.Method, workers: int = 2, device: torch.device = CPU) -> Counts:
+    """Train alone, and in a run."""
+    has_optimizer = not isinstance(method, methods.DanaZero | methods.GapAware | methods.GEM)
+    plain, host, parties = Census(), Census(), [Census() for _ in range(workers)]
+    train(plain, device, has_optimizer)
+    with host.counting():
+        run = start(method, workers, None, timeout=120.0, every=1e6)
+    together = threading.Barrier(workers)
+
+    def work(worker: int) -> None:
+        def join(model: nn.Module, optimizer: torch.optim.Optimizer | None) -> ob.Replica:
+            place = replace(run.rendezvous, worker=worker, timeout=120.0)
+            replica = ob.Replica(model, method, optimizer=optimizer, rendezvous=place)
+            together.wait(120)
+            return replica
+
+        replica = train(parties[worker], device, has_optimizer, join)
+        together.wait(120)
+        with parties[worker].counting():
+            replica.leave()
+
+    for worker in range(workers):
+        run.start_thread(work, worker)
+    run.wait()
+    return Counts(plain, parties, host, run)
+
+
+@pytest.mark.parametrize("case", cases(*CASES))
+def test_a_method_holds_and_sends_what_its_formulas_say(
+    case: Case, start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    links = all_connections(monkeypatch)
+    plain, workers, host, run = count(start_run, case.method)
+    has_server = isinstance(case.method, ob.ServerMethod)
+    models = 1 if has_server else 3  # they are equal, so only the first worker sends its own; and peers their last
+    exchanged = 2 * case.exchanges * case.sent * (2 if has_server else 1)  # with the replies
+    if has_server and case.method.hands_in:  # all fragments but the one that has just been sent
+        exchanged += 2 * case.sent * (case.method.fragments - 1)
+    begun = 2 * case.sent * isinstance(case.method, methods.ADPSGD)  # a visit begins before its gradient
+    carried = sum(link.sent_bytes for link in links)
+    assert exchanged <= round(carried / M - models, 2) <= exchanged + begun
+    assert run.trace.wire_bytes == carried
+
+    state, per_worker, messages = case.host
+    assert state <= host.peak["cpu"] / M <= state + 2 * per_worker + messages + SLACK
+    for worker in workers:
+        held = (worker.peak["cpu"] - plain.peak["cpu"]) / M
+        assert 0 <= held <= case.worker + SLACK
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_host_announces_its_formula(name: str) -> None:
+    method, size = CASES[name].method, 10**9
+    machine = machine_kind(method)(RunConfig(method), read, 0.0)
+    machine.admission.parameters = size
+    needs = Needs.of(method, size, torch.float32, machine.staging_bytes)
+    assert (needs.shared, needs.per_worker, needs.staging) == tuple(4 * size * part for part in CASES[name].host)
+
+
+def test_a_host_takes_one_last_model_at_a_time_although_the_frames_after_them_are_late(
+    start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = Connection.send
+
+    def late(link: Connection, frame: f.Frame, payload=None) -> None:
+        if isinstance(frame, f.Leaving):
+            link.reactor.call_later(0.5, lambda: send(link, frame))
+        else:
+            send(link, frame, payload)
+
+    monkeypatch.setattr(Connection, "send", late)
+    host = count(start_run, CASES["local-sgd"].method, workers=3).host
+    assert host.peak["cpu"] / M <= sum(CASES["local-sgd"].host) + SLACK
+
+
+@pytest.mark.parametrize("case", cases("local-sgd", "dana-zero"))
+def test_a_host_grows_only_by_its_state_for_each_worker(case: Case, start_run: Callable[..., Run]) -> None:
+    state, per_worker, messages = case.host
+    host = count(start_run, case.method, workers=4).host
+    assert host.peak["cpu"] / M <= state + 4 * per_worker + messages + SLACK
+
+
+@pytest.mark.parametrize("name", matrix_except(list(CASES)[:9], "all-reduce", "diloco", "decoupled-diloco"))
+def test_a_device_holds_a_few_blocks_more_than_in_the_plain_loop(name: str, start_run: Callable[..., Run]) -> None:
+    plain, workers, host, _ = count(start_run, CASES[name].method, device=DEVICE)
+    assert plain.peak[DEVICE.type] >= 4 * M  # parameters, gradients and the two moments
+    assert not host.peak[DEVICE.type]
+    for worker in workers:
+        assert 0 <= worker.peak[DEVICE.type] - plain.peak[DEVICE.type] <= 4 * M / BLOCKS
+        assert (DEVICE.type, torch.float32) in worker.kinds
+        assert (DEVICE.type, torch.float64) not in worker.kinds

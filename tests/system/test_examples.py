@@ -1,0 +1,121 @@
+"""The examples run, and the script for many workers differs from the plain one in a few lines only."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import runpy
+import signal
+import subprocess
+import sys
+import weakref
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+import offbeat as ob
+from tests import ROOT
+from tests.support.runs import ForkServer
+
+EXAMPLES = ROOT / "examples"
+
+
+@pytest.fixture
+def run() -> Iterator[object]:
+    """Runs a command to its end and returns its output. What still runs after the test is killed."""
+    started: list[subprocess.Popen[str]] = []
+
+    def run(*command: str, timeout: float = 600) -> str:
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONWARNINGS": "default"}
+        process = subprocess.Popen(
+            command,
+            cwd=ROOT,
+            env=environment,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+        started.append(process)
+        output, _ = process.communicate(timeout=timeout)
+        assert process.returncode == 0, output
+        return output
+
+    yield run
+    for process in started:
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+
+def test_a_plain_script_becomes_a_worker_by_at_most_four_changed_lines() -> None:
+    plain, ours = ((EXAMPLES / name).read_text().splitlines() for name in ("mnist_plain.py", "mnist.py"))
+    changes = [line for line in difflib.ndiff(plain, ours) if line[0] in "+-"]
+    docstring = [line for line in changes if '"""' in line]
+    assert not docstring, "the docstrings differ too"
+    assert 0 < sum(line.startswith("+") for line in changes) <= 4
+    assert sum(line.startswith("-") for line in changes) <= 4
+
+
+@pytest.mark.usefixtures("small_mnist")
+def test_the_plain_script_and_two_workers_learn_mnist(run, fork_server: ForkServer, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
+    options = ("--examples", "3200", "--epochs", "2")
+    plain = run(fork_server.python, "examples/mnist_plain.py", *options)
+    launch = (fork_server.python, "-m", "offbeat", "launch", "--workers", "2", "--out", str(tmp_path))
+    run(*launch, "examples/mnist.py", *options)
+    ours = (tmp_path / "logs" / "worker-0.log").read_text()
+    for text in (plain, ours):
+        last = [line for line in text.splitlines() if line.startswith("epoch 1: accuracy")]
+        assert len(last) == 1, text
+        assert float(last[0].split()[-1].rstrip("%")) > 80
+    trace = ob.Trace.read(tmp_path / "trace.jsonl")
+    assert len(trace) == 2 * 50
+    assert {event.worker for event in trace} == {0, 1}
+    model = torch.load(tmp_path / "model.pt", weights_only=True)
+    assert model["conv1.weight"].shape == (16, 1, 5, 5)
+
+
+@pytest.mark.usefixtures("small_mnist")
+def test_the_example_runs_without_a_launcher(run, fork_server: ForkServer) -> None:  # type: ignore[no-untyped-def]
+    text = run(fork_server.python, "examples/mnist.py", "--examples", "1280", "--epochs", "1")
+    assert "epoch 0: accuracy" in text
+
+
+def test_the_demo_compares_dana_zero_with_lockstep(
+    fork_server: ForkServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "executable", fork_server.python)  # the demo starts ten processes with it
+    monkeypatch.setattr(
+        sys, "argv", ["examples/demo.py", "--task", "digits", "--gradients", "40", "--out", str(tmp_path)]
+    )
+    runpy.run_path(str(EXAMPLES / "demo.py"), run_name="__main__")
+    text = capsys.readouterr().out
+    assert "dana-zero" in text
+    assert "DistributedDataParallel" in text
+    comparison = ob.Comparison.read(tmp_path)
+    assert [len(cell.trace) for cell in comparison.cells] == [40, 40]
+    assert (tmp_path / "index.html").stat().st_size > 10_000
+
+
+def test_a_rank_of_the_demo_frees_its_model_before_its_process_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In the other order, one of eight runs on a busy machine ended in a deadlock inside torch."""
+    rank, destroy = runpy.run_path(str(EXAMPLES / "demo.py"))["rank"], torch.distributed.destroy_process_group
+    models, alive = [], []
+
+    def wrap(module: torch.nn.Module) -> torch.nn.Module:
+        models.append(weakref.ref(model := DistributedDataParallel(module)))
+        return model
+
+    def count_and_destroy() -> None:
+        alive.extend(model() is not None for model in models)
+        destroy()
+
+    rank.__globals__.update(WORKERS=1, DistributedDataParallel=wrap)
+    monkeypatch.setattr(torch.distributed, "destroy_process_group", count_and_destroy)
+    rank(ob.tasks.Digits(), 0, 2, 0.0, 1.0, tmp_path)
+    assert alive == [False]

@@ -1,0 +1,102 @@
+"""Ports of plain training scripts: they differ by a few lines, and learn the same on several workers."""
+
+from __future__ import annotations
+
+import difflib
+import importlib.util
+import os
+import re
+import signal
+from typing import NamedTuple
+
+import pytest
+import torch
+
+import offbeat as ob
+from tests import ROOT
+from tests.support.cases import matrix_except
+from tests.support.runs import Processes, wait_until
+
+PORTS = ROOT / "examples" / "ports"
+LIMIT = 300.0
+
+
+class Port(NamedTuple):
+    """A port, its number of steps, and the range of a final figure of the plain script over five seeds."""
+
+    name: str
+    steps: int
+    figure: str
+    lowest: float
+    highest: float
+
+
+TEXT = Port("text", 600, "val loss", 0.945, 1.008)
+GAN = Port("gan", 12 * 112, "distance", 1.789, 2.348)
+PPO = Port("ppo", 60 * 16, "length", 152.8, 500.0)
+IMAGES = Port("images", 12 * 44, "best", 94.458, 96.977)
+TEXT_HF = Port("huggingface", 24 * 40, "validation loss", 1.2192, 1.2237)
+DIGITS = Port("lit", 10 * 44, "accuracy", 98.71, 99.74)
+NEEDS = {"ppo": "gymnasium", "huggingface": "transformers", "lit": "lightning"}
+LOCAL = "LocalSGD(Local(SGD(0.1, momentum=0.9, nesterov=True, weight_decay=1e-4)), period=4)"
+DANA = "dana-zero(lr=0.05, weight_decay=1e-4)"
+RUNS = [
+    (TEXT, "async-local-sgd(period=5)"),
+    (TEXT, "local-sgd(period=5)"),
+    (GAN, "async-local-sgd(period=1)"),
+    (GAN, "local-sgd(period=2)"),
+    (PPO, "async-local-sgd(period=16)"),
+    (PPO, "local-sgd(period=16)"),
+    (IMAGES, DANA),
+    (IMAGES, LOCAL),
+    (TEXT_HF, "async-adam"),
+    (TEXT_HF, "diloco(period=10)"),
+    (DIGITS, "dana-zero(weight_decay=1e-4)"),
+    (DIGITS, "local-sgd(period=4)"),
+]
+
+
+UPPER_LIMITS = {"gan": 36.66 / 5}
+"""Limits for figures that leave the range of the plain script by chance. For the GAN it is a fifth of the distance of
+untrained networks. Its result is between 2.0 and 3.3, depending on the order of steps and the time of the restart."""
+
+
+@pytest.mark.parametrize("port", [TEXT, GAN, PPO, IMAGES, TEXT_HF, DIGITS], ids=lambda port: port.name)
+def test_a_port_adds_at_most_five_lines_to_its_plain_script(port: Port) -> None:
+    plain, ours = ((PORTS / f"{port.name}{end}.py").read_text().splitlines() for end in ("_plain", ""))
+    changes = [line for line in difflib.ndiff(plain, ours) if line[0] in "+-" and line[2:].strip()]
+    assert 0 < sum(line.startswith("+") for line in changes) <= 5
+    assert not [line for line in changes if '"""' in line], "the docstrings differ"
+
+
+@pytest.mark.parametrize(
+    ("port", "method"),
+    matrix_except(RUNS, (TEXT, "local-sgd(period=5)")),
+    ids=lambda value: value.name if isinstance(value, Port) else value.partition("(")[0],
+)
+def test_three_workers_learn_the_same_although_one_is_killed(processes: Processes, port: Port, method: str) -> None:
+    """They use as many minibatches as the plain script, and the killed one returns. The figures of the other two leave
+    the range of the plain script by at most its width, or stay below `UPPER_LIMITS`."""
+    if (needed := NEEDS.get(port.name)) and importlib.util.find_spec(needed) is None:
+        pytest.skip(f"{needed} is not installed")
+    out = processes.folder / "run"
+    launch = ("launch", "--workers", "3", "--out", str(out), "--method", method, str(PORTS / f"{port.name}.py"))
+    process = processes.offbeat(*launch, "--seed", "1", OMP_NUM_THREADS="1")
+    trace = out / "trace.jsonl"
+    wait_until(lambda: trace.exists() and trace.read_text().count('"worker": 1') > 5, "some steps of worker 1", LIMIT)
+    (victim,) = processes.running(port.name, "1")
+    os.kill(victim, signal.SIGKILL)
+    assert processes.wait(process, LIMIT) == 0, processes.output(process)
+    found = ob.Trace.read(trace)
+    assert port.steps <= len(found) <= 1.1 * port.steps  # some were lost with the killed worker and computed again
+    assert [(i.worker, i.what) for i in found.incidents if i.what == "crashed"] == [(1, "crashed")]
+    figures = [
+        float(text)
+        for i in (0, 2)
+        for text in re.findall(rf"^{port.figure} ([\d.]+)", (out / "logs" / f"worker-{i}.log").read_text(), re.M)
+    ]
+    assert len(figures) == 2
+    spread = port.highest - port.lowest
+    highest = UPPER_LIMITS.get(port.name, port.highest + spread)
+    assert all(port.lowest - spread <= figure <= highest for figure in figures), figures
+    assert torch.load(out / "model.pt", weights_only=True)
