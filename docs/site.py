@@ -192,18 +192,19 @@ def navigation(nav: list[Any], pages: set[str]) -> list[Any]:
         "recipes": "Recipes",
         "api": "API",
         "guide": "Learn",
-        "evidence": "Tables",
+        "evidence": "Studies",
+        "performance": "Benchmarks",
         "examples": "Examples",
         "decisions": "Decisions",
         "": "Learn",
     }
     sections = {title: content for entry in nav for title, content in entry.items() if isinstance(content, list)}
-    sections["Examples"], sections["Tables"], sections["Decisions"] = [], [], []
+    sections |= {title: [] for title in ("Examples", "Studies", "Benchmarks", "Decisions")}
     for page in sorted(pages - named, key=lambda page: (not page.endswith("README.md"), page.lower())):
         folder = "examples" if page.startswith(("examples/", "Dockerfile")) else page.rpartition("/")[0]
         sections[folders[folder]].append(page)
     sections["Recipes"].append({"Examples": sections["Examples"]})
-    sections["Results"].append({"Tables": sections["Tables"]})
+    sections["Results"] += [{title: sections[title]} for title in ("Studies", "Benchmarks")]
     sections["Project"].append({"Decisions": sections["Decisions"]})
     return nav
 

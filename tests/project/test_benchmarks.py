@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-import offbeat as ob
-from benchmarks import exchanges, gpu, slow_links, stacks, steps, systems
-from benchmarks.__main__ import benchmarks, main
-from benchmarks.measure import Row, over
-from benchmarks.page import BLOCK, block, refresh
-from benchmarks.picture import draw
-from benchmarks.record import Record
-from benchmarks.systems import BusyWaiting, Driver, Failed, Running, System, in_turn
-from offbeat.report import png
-from tests import ROOT
-from tests.support.runs import ForkServer
+ROOT = Path(__file__).parent.parent
+sys.path.insert(0, str(ROOT))
+
+import offbeat as ob  # noqa: E402
+from benchmarks import exchanges, gpu, page, slow_links, stacks, steps, systems  # noqa: E402
+from benchmarks.__main__ import benchmarks, main  # noqa: E402
+from benchmarks.measure import Row, over  # noqa: E402
+from benchmarks.picture import draw  # noqa: E402
+from benchmarks.record import Record  # noqa: E402
+from benchmarks.systems import BusyWaiting, Driver, Failed, Running, System, in_turn  # noqa: E402
+from offbeat.report import png  # noqa: E402
 
 ROWS = (
     Row("ours", "steps/s", (900.0, 1000.0, 1100.0), "a server", "0.1"),
@@ -57,28 +57,25 @@ def test_a_picture_can_be_drawn_of_any_rows() -> None:
         assert 4_000 < len(image) < 120_000
 
 
-def test_a_refreshed_page_has_the_new_tables_and_keeps_the_rest() -> None:
-    page = "# Title\n\nwords\n\n<!-- speed -->\nold\n<!-- / -->\n\nmore words\n\n<!-- other -->\nkept\n<!-- / -->\n"
-    text = refresh(page, {"speed": block(RECORD)})
-    assert "old" not in text
+def test_each_result_with_a_figure_gets_a_page_with_its_method_and_picture(tmp_path: Path) -> None:
+    for record in (replace(RECORD, name="size"), replace(RECORD, name="gpu", rows=ROWS[2:3])):
+        record.write(tmp_path)
+        (tmp_path / f"{record.name}.png").write_bytes(png(partial(draw, record)))
+    page.main(tmp_path / "speed.md", tmp_path)
+    assert [path.name for path in (tmp_path / "speed").iterdir()] == ["size.md"]
+    assert [path.name for path in (tmp_path / "images").iterdir()] == ["bench-size.png"]
+    text = (tmp_path / "speed" / "size.md").read_text("utf-8")
+    assert "```text\npython -m benchmarks.size" in text
+    assert "](../images/bench-size.png)" in text
     assert "| a server | ours | steps/s | 900 | 1,000 | 1,100 |" in text
-    assert "a / b" in text or "a | b, cores: 2" in text
-    assert "| broken | steps/s | - | - | - |" in text
-    assert "ModuleNotFoundError" in text
-    assert text.startswith("# Title\n\nwords\n\n<!-- speed -->\n")
-    assert text.endswith("more words\n\n<!-- other -->\nkept\n<!-- / -->\n")
-    assert refresh(text, {"speed": block(RECORD)}) == text
-    assert "images/bench-speed.png" in text
-    assert "images" not in refresh(page, {"speed": block(replace(RECORD, rows=ROWS[2:3]))})  # nothing to draw
-    with pytest.raises(ValueError, match="no place for speed"):
-        refresh("nothing", {"speed": block(RECORD)})
+    assert "| broken |" not in text
+    assert "Not measured: broken." in text
+    assert "a | b, cores: 2" in text
 
 
-def test_the_performance_page_has_a_place_for_every_benchmark() -> None:
+def test_the_performance_page_names_every_benchmark() -> None:
     text = (ROOT / "docs" / "performance.md").read_text("utf-8")
-    places = BLOCK.findall(text)
-    assert len(set(places)) == len(places)
-    assert set(benchmarks()) <= set(places)
+    assert [name for name in benchmarks() if f"(performance/{name}.md)" not in text and f"`{name}`" not in text] == []
 
 
 def test_the_ratio_to_a_benchmark_that_did_not_run_is_nan() -> None:
