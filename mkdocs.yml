@@ -71,6 +71,7 @@ nav:
       - guide/faults.md
       - guide/resources.md
       - watching.md
+      - guide/simulate.md
       - predict.md
       - troubleshooting.md
   - Methods: [methods/index.md]
@@ -81,7 +82,9 @@ nav:
       - recipes/schedulers.md
       - recipes/gradients.md
       - recipes/optimizers.md
+      - recipes/gan.md
       - recipes/get-batch.md
+      - recipes/rl.md
       - recipes/batch-norm.md
       - recipes/weights.md
       - recipes/seeds.md
