@@ -17,7 +17,7 @@ import tomllib
 from collections.abc import Iterator
 from enum import Enum
 from importlib import import_module
-from itertools import dropwhile, groupby
+from itertools import dropwhile, groupby, pairwise
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple, get_args
@@ -38,9 +38,9 @@ from offbeat.runtime.worker import driver, joining
 from tests import ROOT
 
 DOCS = ROOT / "docs"
-PAGES = sorted([*DOCS.rglob("*.md"), *(ROOT / name for name in ("README.md", "SECURITY.md", "CONTRIBUTING.md"))])
-UNCHECKED_PAGES = {"performance.md", "CONTRIBUTING.md"}
-"""Pages whose blocks are not checked: they are diagrams, tables and pieces of files."""
+PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md")])
+UNCHECKED_PAGES = {"CONTRIBUTING.md"}
+"""Pages whose blocks are not checked: they are pieces of files."""
 OTHER_COMMANDS = {
     *[
         "python",
@@ -203,11 +203,49 @@ def test_messages_in_troubleshooting_exist() -> None:
             assert piece.strip() in source, f"the source does not have {piece.strip()!r}: {line}"
 
 
-def test_links_between_pages_work() -> None:
+def links(page: Path) -> Iterator[tuple[Path, str]]:
+    """The file and the anchor of each link and picture of a page, without those to other sites."""
+    for token in MarkdownIt().enable("table").parse(page.read_text("utf-8")):
+        for child in token.children or ():
+            target = str(child.attrs.get("href") or child.attrs.get("src") or "")
+            if target and ":" not in target:
+                file, _, anchor = target.partition("#")
+                yield (page.parent / file if file else page).resolve(), anchor
+
+
+def anchors(page: Path) -> set[str]:
+    """The anchors that a git host gives to the headings of a page."""
+    tokens = MarkdownIt().parse(page.read_text("utf-8"))
+    headings = (text.content for mark, text in pairwise(tokens) if mark.type == "heading_open")
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_links_lead_to_files_and_headings_that_exist() -> None:
     """Links work on a git host too, so none may lead to a page that only the built site has."""
-    for path in PAGES:
-        for target in re.findall(r"\]\(([^)#:]+?)(?:#[\w-]+)?\)", path.read_text("utf-8")):
-            assert (path.parent / target).exists(), f"{path.relative_to(ROOT)} links to {target}, which does not exist"
+    dead = [
+        f"{page.relative_to(ROOT)} -> {file.name}#{anchor}"
+        for page in PAGES
+        for file, anchor in links(page)
+        if not file.exists() or (anchor and anchor not in anchors(file))
+    ]
+    assert dead == []
+
+
+def test_links_from_the_table_of_the_readme_reach_every_page() -> None:
+    readme = (ROOT / "README.md").resolve()
+    listed = re.findall(r"\]\((.+?\.md)\)", readme.read_text("utf-8").partition("\n## Manual\n")[2])
+    reached, pending = {readme}, {(ROOT / name).resolve() for name in listed}
+    while pending:
+        reached |= pending
+        pending = {file for page in pending for file, _ in links(page) if file.suffix == ".md"} - reached
+    assert names([page for page in PAGES if page.resolve() not in reached]) == []
+
+
+def test_links_and_anchors_of_a_page_are_found(tmp_path: Path) -> None:
+    page = tmp_path.resolve() / "page.md"
+    page.write_text("# What `it` is, now\n\n[a\nb](a.md#b) ![c](c.png) [d](#d) [e](https://example.org) `[f](f.md)`\n")
+    assert list(links(page)) == [(page.with_name("a.md"), "b"), (page.with_name("c.png"), ""), (page, "d")]
+    assert anchors(page) == {"what-it-is-now"}
 
 
 def test_blocks_and_commands_of_a_page_are_found(tmp_path: Path) -> None:
