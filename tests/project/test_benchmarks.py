@@ -10,17 +10,16 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
-sys.path.insert(0, str(ROOT))
-
-import offbeat as ob  # noqa: E402
-from benchmarks import exchanges, gpu, page, slow_links, stacks, steps, systems  # noqa: E402
-from benchmarks.__main__ import benchmarks, main  # noqa: E402
-from benchmarks.measure import Row, over  # noqa: E402
-from benchmarks.picture import draw  # noqa: E402
-from benchmarks.record import Record  # noqa: E402
-from benchmarks.systems import BusyWaiting, Driver, Failed, Running, System, in_turn  # noqa: E402
-from offbeat.report import png  # noqa: E402
+import offbeat as ob
+from benchmarks import exchanges, gpu, page, slow_links, stacks, steps, systems
+from benchmarks.__main__ import benchmarks, main
+from benchmarks.measure import Row, over
+from benchmarks.picture import draw
+from benchmarks.record import Record
+from benchmarks.systems import BusyWaiting, Driver, Failed, Running, System, in_turn
+from offbeat.report import png
+from tests import ROOT
+from tests.support.runs import ForkServer
 
 ROWS = (
     Row("ours", "steps/s", (900.0, 1000.0, 1100.0), "a server", "0.1"),
