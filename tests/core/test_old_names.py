@@ -14,7 +14,7 @@ import pytest
 
 import offbeat as ob
 from offbeat import cli
-from offbeat.core.old_names import CLASSES, MEMBERS, MODULES, present_flags
+from offbeat.core.old_names import CLASSES, MEMBERS, MODULES, PROPERTIES, present_flags
 from offbeat.names import read
 from offbeat.runtime.protocol.admission import Admission, Refusal
 from offbeat.runtime.protocol.config import RunConfig
@@ -47,6 +47,18 @@ def test_an_old_override_is_called_by_the_new_name(owner: str, old: str) -> None
     new_count, old_count = (len(inspect.signature(getattr(base, name)).parameters) - 1 for name in (new, old))
     getattr(object.__new__(mine), new)(*[point] * new_count)
     assert calls == [old_count]
+
+
+@pytest.mark.parametrize(("old", "new"), PROPERTIES["ServerMethod"].items())
+def test_an_old_property_can_be_read_and_overridden(old: str, new: str) -> None:
+    with pytest.warns(DeprecationWarning, match=rf"^ASGD\.{old} is deprecated: use {new}$"):
+        assert getattr(ob.methods.ASGD(), old) is True
+    negated = property(lambda self: not getattr(super(type(self), self), old))
+    for override in (False, negated):
+        with pytest.warns(DeprecationWarning, match=rf"^Mine\.{old} is deprecated: use {new}$"):
+            assert getattr(type("Mine", (ob.methods.ASGD,), {old: override})(), new) is False
+    with pytest.warns(DeprecationWarning, match=rf"use {new}$"):
+        assert getattr(type("Mine", (ob.methods.ASGD,), {new: False})(), old) is False
 
 
 def test_a_class_with_both_names_keeps_both() -> None:

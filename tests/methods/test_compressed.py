@@ -93,10 +93,10 @@ def test_four_bits_take_an_eighth_of_the_bytes_and_reach_the_same_loss(method: o
 def test_engines_know_that_messages_are_compressed(code: Levels | Largest) -> None:
     """They must neither handle them block by block nor divide them among servers, also if few bytes are saved."""
     for method in (Compressed(ASGD(0.05), code=code), Rounded(Compressed(ASGD(0.05), code=code))):
-        assert not method.plain
-        assert not method.shared
-    assert ASGD().plain
-    assert ASGD().shared
+        assert not method.elementwise
+        assert not method.divisible
+    assert ASGD().elementwise
+    assert ASGD().divisible
 
 
 @pytest.mark.parametrize("code", matrix_except([Levels(4), Levels(8), Largest(0.2)], Levels(4)), ids=repr)

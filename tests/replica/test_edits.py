@@ -440,7 +440,7 @@ def test_a_parameter_that_is_frozen_later_is_not_stepped_by_the_users_optimizer(
             before = model[0].weight.clone()
     assert torch.equal(model[0].weight, before)
     adapted = replica._binding(ob.methods.LocalSGD())
-    assert [len(t) for t in adapted.buffers(adapted.init(replica.flat.held))] == [len(replica.flat.held)]  # type: ignore[attr-defined]
+    assert [len(t) for t in adapted.slots(adapted.init(replica.flat.held))] == [len(replica.flat.held)]  # type: ignore[attr-defined]
     replica.leave()
 
 

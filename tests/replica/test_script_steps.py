@@ -271,14 +271,14 @@ def test_the_averaged_entries_do_not_depend_on_the_steps_so_far() -> None:
         scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer)  # wraps optimizer.step
         flat = Parameters(model)
         method, _ = with_user_optimizer(ob.methods.LocalSGD(), optimizer, flat, StepMonitor(flat.tensors))
-        fresh = method.buffers(method.init(flat.held))  # type: ignore[attr-defined]
+        fresh = method.slots(method.init(flat.held))  # type: ignore[attr-defined]
         assert flat.touched() == []
         assert not optimizer.state
         assert scheduler.last_epoch == 0
         model(torch.ones(2, 4), True).sum().backward()
         optimizer.step()
         used, _ = with_user_optimizer(ob.methods.LocalSGD(), optimizer, flat, StepMonitor(flat.tensors))
-        later = used.buffers(used.init(flat.held))  # type: ignore[attr-defined]
+        later = used.slots(used.init(flat.held))  # type: ignore[attr-defined]
         assert [(t.shape, t.dtype) for t in fresh] == [(t.shape, t.dtype) for t in later] != []
         assert all(len(t) == len(flat.held) for t in later)
 

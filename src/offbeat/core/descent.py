@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from .old_names import OldNames
 from .schedule import Rate, rate, require_rate
 from .values import require, require_nonnegative
 
@@ -29,11 +30,11 @@ def axpy(a: float | Tensor, x: Tensor, y: Tensor) -> Tensor:
 
 
 @dataclass(frozen=True)
-class Rule(ABC):
+class Rule(OldNames, ABC):
     """A descent rule. `init` makes its first state, and `step` applies one gradient.
 
     A state is a NamedTuple of tensors. It has the 0-dim fields ``step``, the number of steps taken, and ``rates``, the
-    sum of their learning rates. It may have other 0-dim fields, and vectors [d], which are its buffers.
+    sum of their learning rates. It may have other 0-dim fields, and vectors [d], which are its *slots*.
     """
 
     lr: Rate
@@ -47,18 +48,18 @@ class Rule(ABC):
     def step(self, state: Any, x: Tensor, g: Tensor) -> tuple[Any, Tensor]:
         """The new state and parameters [d] after the gradient ``g`` [d], which was computed at ``x`` [d]."""
 
-    def buffers(self, state: Any) -> tuple[Tensor, ...]:
-        """The vectors [d] in the state. A method that averages buffers averages these."""
+    def slots(self, state: Any) -> tuple[Tensor, ...]:
+        """The vectors [d] in the state. A method that averages slots averages these."""
         return tuple(t for t in state if t.dim() == 1)
 
-    def with_buffers(self, state: Any, buffers: tuple[Tensor, ...]) -> Any:
-        """The state with ``buffers`` in place of the vectors that `buffers` returns."""
-        rest = iter(buffers)
+    def with_slots(self, state: Any, slots: tuple[Tensor, ...]) -> Any:
+        """The state with ``slots`` in place of the vectors that `slots` returns."""
+        rest = iter(slots)
         return state._make(next(rest) if t.dim() == 1 else t for t in state)
 
     def restart(self, state: Any) -> Any:
-        """The state with all buffers set to 0. The step count, and with it the schedule, continues."""
-        return self.with_buffers(state, tuple(torch.zeros_like(b) for b in self.buffers(state)))
+        """The state with all slots set to 0. The step count, and with it the schedule, continues."""
+        return self.with_slots(state, tuple(torch.zeros_like(b) for b in self.slots(state)))
 
 
 class SGDState(NamedTuple):

@@ -98,16 +98,16 @@ class Averageable(Method):
         """The number of steps that the worker has taken, and the sum of their learning rates; 0-dim each."""
 
     @abstractmethod
-    def buffers(self, w: Any) -> tuple[Tensor, ...]:
+    def slots(self, w: Any) -> tuple[Tensor, ...]:
         """The vectors [d] that the worker's descent rule keeps, such as momentum."""
 
     @abstractmethod
-    def with_buffers(self, w: Any, buffers: tuple[Tensor, ...]) -> Any:
-        """The state with ``buffers`` in place of the vectors that `buffers` returns."""
+    def with_slots(self, w: Any, slots: tuple[Tensor, ...]) -> Any:
+        """The state with ``slots`` in place of the vectors that `slots` returns."""
 
     @abstractmethod
     def restart(self, w: Any) -> Any:
-        """The state with the rule's buffers reset. Schedules continue."""
+        """The state with the rule's slots reset. Schedules continue."""
 
     @abstractmethod
     def share(self, w: Any) -> Message:
@@ -152,11 +152,11 @@ class RuleMethod(Averageable):
     def pace(self, w: Any) -> tuple[Tensor, Tensor]:
         return w.rule.step, w.rule.rates
 
-    def buffers(self, w: Any) -> tuple[Tensor, ...]:
-        return self.rule.buffers(w.rule)
+    def slots(self, w: Any) -> tuple[Tensor, ...]:
+        return self.rule.slots(w.rule)
 
-    def with_buffers(self, w: Any, buffers: tuple[Tensor, ...]) -> Any:
-        return w._replace(rule=self.rule.with_buffers(w.rule, buffers))
+    def with_slots(self, w: Any, slots: tuple[Tensor, ...]) -> Any:
+        return w._replace(rule=self.rule.with_slots(w.rule, slots))
 
     def restart(self, w: Any) -> Any:
         return w._replace(rule=self.rule.restart(w.rule))
@@ -245,13 +245,13 @@ class ServerMethod(Method):
         return self.packed(1001) != 1001  # some codes keep even lengths
 
     @property
-    def plain(self) -> bool:
+    def elementwise(self) -> bool:
         """Whether an engine may call `serve` block by block. The vectors of all states and messages are then as long
         as the model, and the shared state does not depend on time."""
         return self.fragments == 1 and not self.compressed and not self.timed
 
     @property
-    def shared(self) -> bool:
+    def divisible(self) -> bool:
         """Whether the model may be divided among several servers, each of which decides by itself when to reply."""
         return not self.compressed
 
@@ -296,7 +296,7 @@ class ServerMethod(Method):
     def serve(self, s: Any, own: Any, msg: Message) -> tuple[Any, Any, Message]:
         """Handle a worker's message ``msg``. Return the new shared state, the worker's new ``own``, and the reply.
 
-        If the method is `plain`, this must compute each element of the vectors by itself, except with `sums`.
+        If the method is `elementwise`, this must compute each element of the vectors by itself, except with `sums`.
         """
 
     def sums(self, s: Any, own: Any, msg: Message) -> tuple[Tensor, ...]:

@@ -49,6 +49,16 @@ _BATCHED = {
 MEMBERS: dict[str, dict[str, Successor]] = {
     "Master": {"seat": Successor("add_worker"), "unseat": Successor("remove_worker")},
     "Correction": {"seat": Successor("begin_worker")},
+    "Rule": {
+        "buffers": Successor("slots"),
+        "with_buffers": Successor(
+            "with_slots", lambda with_slots, self, state, buffers: with_slots(self, state, buffers)
+        ),
+    },
+    "Averageable": {
+        "buffers": Successor("slots"),
+        "with_buffers": Successor("with_slots", lambda with_slots, self, w, buffers: with_slots(self, w, buffers)),
+    },
     "GossipMethod": {"talks": Successor("exchanges")},
     "OuterMethod": {"reseat": Successor("rebase")},
     "BMUF": {"look": Successor("look_ahead")},
@@ -69,6 +79,8 @@ MEMBERS: dict[str, dict[str, Successor]] = {
     },
 }
 """Member functions, by the class of the library that has them. Programs may call and override them."""
+PROPERTIES = {"ServerMethod": {"plain": "elementwise", "shared": "divisible"}}
+"""Properties, by the class of the library that has them. Programs may read and override them."""
 MODULES = {
     "engines": ("simulator",),
     **{f"engines.{name}": (f"simulator.{name}",) for name in ("cluster", "faults", "network", "presets", "speed")},
@@ -114,13 +126,14 @@ def warn(old: str, new: str) -> None:
 
 
 class OldNames:
-    """A base of classes whose subclasses may call or override the old names in `MEMBERS`."""
+    """A base of classes whose subclasses may call or override the old names in `MEMBERS` and `PROPERTIES`."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         for base in cls.__mro__:
             if base.__module__.startswith("offbeat."):
                 _connect(cls, MEMBERS.get(base.__name__, {}))
+                _connect_properties(cls, PROPERTIES.get(base.__name__, {}))
 
 
 def connect_batched(problem: object) -> None:
@@ -135,7 +148,7 @@ def _connect(cls: type, members: Mapping[str, Successor]) -> None:
     Neither name calls the other through ``self``: an override that calls ``super()`` would then call itself.
     """
     for old, new in members.items():
-        defined = vars(next((base for base in cls.__mro__ if {old, new.name} & vars(base).keys()), object))
+        defined = _nearest(cls, old, new.name)
         if new.name not in defined and callable(defined.get(old)):
             warn(f"{cls.__name__}.{old}", new.name)
             setattr(cls, new.name, _translated(defined[old], new.call_old))
@@ -145,6 +158,22 @@ def _connect(cls: type, members: Mapping[str, Successor]) -> None:
                 defined[new.name] if new.call_new is _directly else partial(new.call_new, None)
             )
             setattr(cls, old, member)  # `inspect` takes its signature from __wrapped__
+
+
+def _connect_properties(cls: type, properties: Mapping[str, str]) -> None:
+    """As `_connect`. A class may also override a property by a value, or by a field."""
+    for old, new in properties.items():
+        defined = _nearest(cls, old, new)
+        if new not in defined:
+            warn(f"{cls.__name__}.{old}", new)
+            setattr(cls, new, property(getattr(defined[old], "__get__", attrgetter(old))))
+        elif old not in defined:
+            setattr(cls, old, property(_warning(getattr(defined[new], "__get__", attrgetter(new)), old, new)))
+
+
+def _nearest(cls: type, *names: str) -> Mapping[str, Any]:
+    """The members of the first class in the order of resolution that defines one of ``names``."""
+    return vars(next((base for base in cls.__mro__ if vars(base).keys() & names), object))
 
 
 def _translated(definition: Any, call: Function) -> Function:

@@ -103,7 +103,7 @@ class OuterMethod(PeriodicMethod):
     period: int = 12
     """Steps of ``inner`` between two averages (tau, H), at least 1."""
     buffering: Literal["maintain", "reset", "average"] = "maintain"
-    """What an average does to the inner rule's buffers (momentum): keep them, empty them, or average them too."""
+    """What an average does to the inner rule's slots (momentum): keep them, empty them, or average them too."""
 
     def __post_init__(self) -> None:
         if isinstance(self.inner, PushGossipMethod | PairGossipMethod):
@@ -177,20 +177,20 @@ class OuterMethod(PeriodicMethod):
 
     def contribute(self, w: Nested) -> Message | None:
         share = self.inner.share(w.inner)
-        return (share, *self.inner.buffers(w.inner)) if self.buffering == "average" else (share,)
+        return (share, *self.inner.slots(w.inner)) if self.buffering == "average" else (share,)
 
     def absorb(self, w: Nested, mean: Message | None) -> Nested:
-        share, *buffers = (self.inner.share(w.inner),) if mean is None else mean
+        share, *slots = (self.inner.share(w.inner),) if mean is None else mean
         slow, x = self.outer(w.slow, w.inner, self.inner.average(share))
         inner = self.inner.shift(w.inner, x) if mean is None else self.inner.load(w.inner, x)
-        if buffers:
-            inner = self.inner.with_buffers(inner, tuple(buffers))
+        if slots:
+            inner = self.inner.with_slots(inner, tuple(slots))
         elif self.buffering == "reset":
             inner = self.inner.restart(inner)
         return Nested(inner, slow)
 
     def welcome(self, w: Nested) -> tuple[Nested, Nested]:
-        if self.buffering == "average":  # all peers have the same buffers now
+        if self.buffering == "average":  # all peers have the same slots now
             return w, w
         return w, w._replace(inner=self.inner.restart(w.inner))
 
@@ -204,11 +204,11 @@ class OuterMethod(PeriodicMethod):
     def pace(self, w: Nested) -> tuple[Tensor, Tensor]:
         return self.inner.pace(w.inner)
 
-    def buffers(self, w: Nested) -> tuple[Tensor, ...]:
-        return self.inner.buffers(w.inner)
+    def slots(self, w: Nested) -> tuple[Tensor, ...]:
+        return self.inner.slots(w.inner)
 
-    def with_buffers(self, w: Nested, buffers: tuple[Tensor, ...]) -> Nested:
-        return w._replace(inner=self.inner.with_buffers(w.inner, buffers))
+    def with_slots(self, w: Nested, slots: tuple[Tensor, ...]) -> Nested:
+        return w._replace(inner=self.inner.with_slots(w.inner, slots))
 
     def restart(self, w: Nested) -> Nested:
         return w._replace(inner=self.inner.restart(w.inner))

@@ -17,7 +17,7 @@ from typing import overload
 import torch
 from torch import Tensor
 
-from .values import plain, require, require_count
+from .values import builtin, require, require_count
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ def rate(lr: Rate, step: Tensor) -> float | Tensor:
 
 def require_rate(owner: object, field: str) -> None:
     """Raise ``ValueError`` unless the field is a schedule or a finite number above 0."""
-    lr = plain(owner, field)
+    lr = builtin(owner, field)
     ok = isinstance(lr, Schedule) or (isinstance(lr, float | int) and 0 < lr < math.inf)
     require(owner, field, ok, "must be a finite number above 0, or a schedule such as 0.1 * Warmup(500)")
 

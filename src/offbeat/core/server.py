@@ -42,7 +42,7 @@ def transaction(method: ServerMethod) -> Handler:
 
     def serve(s: Any, own: Any, msg: Message, *sums: Tensor) -> tuple[Any, Any, Message]:
         new = method.serve(s, own, msg, *sums)
-        known_finite = method.plain and far_from_overflow(msg) and finite(new[2])
+        known_finite = method.elementwise and far_from_overflow(msg) and finite(new[2])
         if not known_finite and not finite((msg, made(new, (s, own, msg)))):
             raise NotFinite.of(msg)
         return new
@@ -210,7 +210,7 @@ class ParameterServer:
         """
         least = min(stamps.values(), default=-1)
         blocked = [worker for worker in self.waiting if stamps[worker] == least]
-        if self.method.shared or not blocked:
+        if self.method.divisible or not blocked:
             return {}
         for worker in blocked:
             self.state = stop_waiting(self.method, self.state, self.own[worker])

@@ -26,13 +26,13 @@ def refuse(owner: object, field: str, value: object, cure: str) -> NoReturn:
 
 
 def require(owner: object, field: str, ok: bool, cure: str) -> None:
-    """Change the field's numbers as `plain` does, and `refuse` its value unless ``ok``, which must be False for nan."""
-    plain(owner, field)
+    """Change the field's numbers as `builtin` does, and `refuse` its value unless ``ok``, which must be False for nan."""
+    builtin(owner, field)
     if not ok:
         refuse(owner, field, getattr(owner, field), cure)
 
 
-def plain(owner: object, field: str) -> Any:
+def builtin(owner: object, field: str) -> Any:
     """The field's value, after its numbers have been replaced by Python's ``int`` and ``float``.
 
     The ``repr`` of other numbers, such as NumPy's, could not be read by `parse`.
@@ -60,7 +60,7 @@ def require_nonnegative(owner: object, field: str) -> None:
 
 def require_count(owner: object, field: str, least: int = 1) -> None:
     """Raise ``ValueError`` unless the field is an integer of at least ``least``."""
-    value = plain(owner, field)
+    value = builtin(owner, field)
     whole = isinstance(value, int) and not isinstance(value, bool) and value >= least
     require(owner, field, whole, f"must be a whole number, at least {least}")
 

@@ -59,8 +59,8 @@ class MethodWrapper(KeepsShare, StopsWaiting):
         return self.method.packed(size)
 
     @property
-    def shared(self) -> bool:
-        return super().shared and self.method.shared
+    def divisible(self) -> bool:
+        return super().divisible and self.method.divisible
 
     @property
     def late(self) -> int:  # type: ignore[override]

@@ -110,8 +110,8 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
         require(self, "grace", 0 <= self.grace < 1, "must be in [0, 1)")
 
     @property
-    def shared(self) -> bool:
-        return self.quorum == 1  # with a larger quorum see `StreamingDiLoCo.shared`
+    def divisible(self) -> bool:
+        return self.quorum == 1  # with a larger quorum see `StreamingDiLoCo.divisible`
 
     def begun(self, x: Tensor, sizes: Tensor) -> RevisableFragment:
         first = super().begun(x, sizes)

@@ -136,7 +136,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         require(self, "alpha", self.alpha is None or 0 <= self.alpha <= 1, "must be in [0, 1], or None")
 
     @property
-    def shared(self) -> bool:
+    def divisible(self) -> bool:
         return False  # else servers could wait for a newcomer at different fragments
 
     @property

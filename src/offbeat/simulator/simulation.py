@@ -113,7 +113,9 @@ class Simulation:
         self.x0 = problem.x0()
         fitted = method if size else method.for_model(len(self.x0), shapes_of(problem))
         if size and isinstance(method, ServerMethod):
-            self.x0 = self.x0.expand(1 if method.plain else 1024 * method.fragments)  # else messages have odd sizes
+            self.x0 = self.x0.expand(
+                1 if method.elementwise else 1024 * method.fragments
+            )  # else messages have odd sizes
             fitted = method.for_probe(len(self.x0))  # it has no tensors, so its fragments are equal
         scale = (size or self.x0.numel()) / self.x0.numel()
         self.method = timing_only(fitted, self.x0) if size else fitted

@@ -101,7 +101,7 @@ class RandomRun:
 @pytest.mark.parametrize("method", matrix_except(DELAYING, *DELAYING[:3]), ids=repr)
 def test_workers_never_block_with_a_method_that_allows_several_servers(method: ServerMethod) -> None:
     """With the other methods, some order of events blocks all workers."""
-    assert all(RandomRun(method, seed).never_blocks() for seed in range(4)) == method.shared
+    assert all(RandomRun(method, seed).never_blocks() for seed in range(4)) == method.divisible
 
 
 WAITING = [DELAYING[2], DELAYING[4], M.Compressed(DELAYING[2]), M.Rounded(DELAYING[4])]

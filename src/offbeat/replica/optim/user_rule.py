@@ -27,12 +27,12 @@ from .combined import CombinedOptimizer
 
 
 class UserRuleState(NamedTuple):
-    """The optimizer's part of a worker's state. Its buffers stay in the optimizer, except just after an average."""
+    """The optimizer's part of a worker's state. Its slots stay in the optimizer, except just after an average."""
 
     step: Tensor  # steps taken, 0-dim
     rates: Tensor  # sum of their learning rates, 0-dim
-    resets: Tensor  # how often the buffers were emptied, 0-dim
-    loaded: tuple[Tensor, ...]  # averaged buffers [d] that the optimizer is to continue with; (): its own
+    resets: Tensor  # how often the slots were emptied, 0-dim
+    loaded: tuple[Tensor, ...]  # averaged slots [d] that the optimizer is to continue with; (): its own
 
 
 @dataclass
@@ -125,14 +125,14 @@ class UserRule(Rule):
             self._load(state.loaded)
             cache.loaded = state.loaded
 
-    def buffers(self, state: UserRuleState) -> tuple[Tensor, ...]:
+    def slots(self, state: UserRuleState) -> tuple[Tensor, ...]:
         """A vector [d] for each of `_names`, the same at all workers; 0 for parameters without such an entry."""
         return state.loaded or tuple(
             self.flat.joined([self._entry(p, name) for p in self._parameters()]) for name in self._names()
         )
 
-    def with_buffers(self, state: UserRuleState, buffers: tuple[Tensor, ...]) -> UserRuleState:
-        return state._replace(loaded=tuple(buffers))
+    def with_slots(self, state: UserRuleState, slots: tuple[Tensor, ...]) -> UserRuleState:
+        return state._replace(loaded=tuple(slots))
 
     def restart(self, state: UserRuleState) -> UserRuleState:
         return state._replace(resets=state.resets + 1, loaded=())
@@ -150,11 +150,11 @@ class UserRule(Rule):
         value = self._value(p, name)
         return torch.zeros(()).expand(local(p).numel()) if value is None else local(value)
 
-    def _load(self, buffers: tuple[Tensor, ...]) -> None:
-        """Copy averaged buffers into the entries that the optimizer's state has."""
+    def _load(self, slots: tuple[Tensor, ...]) -> None:
+        """Copy averaged slots into the entries that the optimizer's state has."""
         parameters = self._parameters()
         sizes = [local(p).numel() for p in parameters]
-        for whole, name in zip(buffers, self._names() if buffers else (), strict=True):
+        for whole, name in zip(slots, self._names() if slots else (), strict=True):
             for p, part in zip(parameters, torch.split(whole, sizes), strict=True):
                 value = self._value(p, name)
                 if value is not None:

@@ -314,7 +314,7 @@ class ServerMachine(HostMachine):
         if push.leases is not None:
             session.grant, session.state = self._grant_leases(session, push.leases), State.WAITING
         self._send_replies(replies)
-        if server.method.plain:  # until it is computed, a reply refers to several vectors of the state
+        if server.method.elementwise:  # until it is computed, a reply refers to several vectors of the state
             self._replies += replies.values()
 
     @property

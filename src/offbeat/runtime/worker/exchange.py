@@ -134,7 +134,7 @@ class RemoteServer(Exchange):
             method = self.parse(welcome.method)
             if not isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} serves {welcome.method[:100]}, which has no server")
-            if k > 1 and not method.shared:
+            if k > 1 and not method.divisible:
                 raise ValueError(
                     f"{method!r}: its messages cannot be cut into parts, or its workers wait for each other: "
                     f"give it one server, not {k}"
