@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Any
 
 import torch
@@ -60,7 +61,12 @@ def version(t: Tensor) -> int:
 
 def unused(x: Tensor) -> Tensor:
     """A vector like ``x`` [d] that takes no memory, for a field of a state that has no value at present."""
-    return x.new_zeros(()).expand(x.shape)
+    return _zeros(x.shape, x.dtype, x.device)
+
+
+@lru_cache(maxsize=64)  # with a tiny model, making it at each visit is a noticeable part of a step
+def _zeros(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Tensor:
+    return torch.zeros((), dtype=dtype, device=device).expand(shape)
 
 
 def finite(tree: Any) -> bool:
@@ -84,7 +90,7 @@ def _square_sum(t: Tensor) -> float:
         return number * number  # number**2 would raise OverflowError
     if t.dim() > 1:
         return float(t.double().square().sum())
-    if len(t) > MAX_DOT:
+    if t.numel() > MAX_DOT:
         return sum(_square_sum(part) for part in torch.split(t, MAX_DOT))
     return float(torch.dot(t, t))
 

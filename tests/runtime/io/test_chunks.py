@@ -99,13 +99,13 @@ def test_both_ends_of_a_payload_that_waits_get_signs_of_life(why, make_endpoint)
     if why == "no room":
         staging.limit, staging.receiving["other"] = 0, 1
     else:
-        staging.hold(1e9)
+        staging.exit.close(1e9)
     a.links[0].send(f.Model(), FORM.pack(X))
     a.links[0].send(f.MayLeave())
     serve_until(a, b, condition=lambda: all(sum(isinstance(e, PartReceived) for e in x.events) > 1 for x in (a, b)))
     assert not b.frames
     staging.forget("other")
-    staging.hold(0.0)
+    staging.exit.open()
     serve_until(a, b, condition=lambda: len(b.frames) == 2)
     assert torch.equal(FORM.unpack(b.frames[0][1]), X)
 

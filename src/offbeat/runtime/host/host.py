@@ -13,7 +13,6 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -198,16 +197,18 @@ class Host(Actor):
             time.sleep(0.02)
 
     def handle(self, event: Event) -> None:
+        frame = event.frame if isinstance(event, Received) else None
         if isinstance(event, Received) and event.payload.numel():
             self._handle_payload(event)
         else:
             super().handle(event)
+        staging = self.network.staging
         if not self.machine.holds_payload:
-            self.network.staging.pause(0.0)
-        elif isinstance(event, Received) and isinstance(event.frame, Model):
-            self.network.staging.pause(self.config.timeout)
-        if isinstance(event, Received) and isinstance(event.frame, Hello):
-            self.network.staging.limit = max(MIN_STAGING, self.machine.staging_bytes)
+            staging.entrance.open()
+        elif isinstance(frame, Model):
+            staging.entrance.close(self.config.timeout)
+        if isinstance(frame, Hello):
+            staging.limit = max(MIN_STAGING, self.machine.staging_bytes)
         # the first worker's method needs the other kind of `HostMachine`; the worker will join again
         if self.machine.other_method is not None:
             self.perform(self.machine.disconnect_all())
@@ -411,12 +412,12 @@ class Host(Actor):
                 self.machine.now = self.network.now()
                 self._record_traffic()
                 content, model, entries = self.machine.snapshot(), self.machine.content(), len(archive.trace.pending)
-                staging.hold(self.machine.state_bytes / COPY_RATE)
+                staging.exit.close(self.machine.state_bytes / COPY_RATE)
             try:
-                release = partial(staging.hold, 0.0)
-                return archive.trace.flush(entries) and archive.save(content, model, self.machine.model_state, release)
+                state, release = self.machine.model_state, staging.exit.open
+                return archive.trace.flush(entries) and archive.save(content, model, state, release)
             finally:
-                staging.hold(0.0)
+                staging.exit.open()
 
     def resume(self, restarted: bool = False) -> bool:
         """Resume the run from the newest intact snapshot in the folder. Returns False if there is none.

@@ -6,13 +6,30 @@ import math
 import time
 
 
+class Gate:
+    """A place at which large payloads can be made to wait. It opens by itself, so that none waits for ever."""
+
+    _opens_at = -math.inf
+
+    def close(self, seconds: float) -> None:
+        """Let no payload pass for at most so many ``seconds`` from now on."""
+        self._opens_at = time.monotonic() + seconds
+
+    def open(self) -> None:
+        self._opens_at = -math.inf
+
+    @property
+    def is_open(self) -> bool:
+        return time.monotonic() >= self._opens_at
+
+
 class Staging:
     """Decides when a connection may receive a large payload. Those that may not stop reading, and ask again."""
 
     def __init__(self) -> None:
         self.limit = math.inf
         """Bytes that are being received and sent at once. One payload always fits."""
-        self._held_until = self._paused_until = -math.inf
+        self.entrance, self.exit = Gate(), Gate()  # before a payload is received, and before its owner gets it
         self.receiving: dict[object, int] = {}  # bytes, by connection
         self.sending: dict[object, int] = {}  # bytes that are not sent yet, by connection
         self.waiting: dict[object, None] = {}  # connections that were not admitted, the first one first
@@ -21,24 +38,16 @@ class Staging:
         """Whether ``link`` may begin to receive ``length`` bytes now. Connections are admitted in turn."""
         self.waiting[link] = None
         used = sum(self.receiving.values()) + sum(self.sending.values())
-        is_full = (used and used + length > self.limit) or time.monotonic() < self._paused_until
+        is_full = (used and used + length > self.limit) or not self.entrance.is_open
         if is_full or next(iter(self.waiting)) is not link:
             return False
         del self.waiting[link]
         self.receiving[link] = length
         return True
 
-    def pause(self, seconds: float) -> None:
-        """Admit no connection for so many ``seconds`` from now on."""
-        self._paused_until = time.monotonic() + seconds
-
-    def hold(self, seconds: float) -> None:
-        """Hand no large payload to its owner for so many ``seconds`` from now on."""
-        self._held_until = time.monotonic() + seconds
-
     def hand_over(self, link: object) -> bool:
         """Whether ``link`` may hand a complete payload to its owner now."""
-        if time.monotonic() < self._held_until:
+        if not self.exit.is_open:
             return False
         self.receiving.pop(link, None)
         return True

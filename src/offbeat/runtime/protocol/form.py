@@ -71,8 +71,9 @@ class Form:
     @cached_property
     def bytes(self) -> int:
         """Bytes of a payload. In one that is sent as a whole, each tensor begins at a multiple of 8."""
-        lengths = [part.end - part.begin for part in self.parts]
-        return sum(lengths if self.is_large else map(rounded_up, lengths))
+        if self.is_large:
+            return sum(part.end - part.begin for part in self.parts)
+        return self.parts[-1].end if self.parts else 0
 
     def pack(self, message: Message, known: Sequence[int] = (), reusable: bool = False) -> Payload:
         """The payload of ``message``, in whose memory it may be. Raises `Corrupt` for a message of another form.
@@ -89,17 +90,12 @@ class Form:
                     offered, known = dict(enumerate(known[: len(list(part.chunk_sizes()))], len(chunks))), ()
                 chunks += Vector.of(Vector.of(t if part.is_vector else t.reshape(-1)).to(part.sent_as)).blocks
             return Parcel(chunks, self.bytes, offered, reusable)
-        if not self.narrow and all(type(t) is Tensor and t.is_cpu and not t.requires_grad for t in tensors):
-            pieces = []  # this takes few operations, which count for a tiny model
-            for t in tensors:
-                pieces.append(aligned_bytes(t if t.dim() == 1 else t.reshape(-1)))
-                pieces += [_PADDING[-t.nbytes % 8]] if t.nbytes % 8 else []
-            if pieces:
-                return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
-        out = torch.zeros(self.bytes, dtype=torch.uint8)
-        for t, target in zip(tensors, self._views(out), strict=True):
-            target.copy_(t.detach() if t.requires_grad else t)
-        return out
+        pieces, end = [], 0
+        for t, part in zip(tensors, self.parts, strict=True):
+            pieces += [_PADDING[part.begin - end]] if end < part.begin else []
+            pieces.append(_bytes_of(t, part))
+            end = part.end
+        return pieces[0] if len(pieces) == 1 else torch.cat(pieces or _PADDING[:1])
 
     def unpack(self, data: Payload, device: torch.device | None = CPU, own: Tensor | None = None) -> Message:
         """The message in ``data``, in its memory if possible. Raises `Corrupt` if the chunks do not fit this form.
@@ -151,6 +147,13 @@ class Form:
                 raise Corrupt(f"a tensor {tuple(t.shape)} {t.dtype} where {tuple(shape)} {dtype} is due")
         if len(tensors) != len(self.parts):
             raise Corrupt(f"{len(tensors)} tensors where {len(self.parts)} are due")
+
+
+def _bytes_of(t: Tensor, part: Part) -> Tensor:
+    """The bytes in which ``t`` is sent. Operations without effect are left out, since each counts for a tiny model."""
+    if type(t) is not Tensor or t.requires_grad or not t.is_cpu or t.dtype is not part.sent_as:
+        t = torch.empty(part.shape, dtype=part.sent_as, device=CPU).copy_(t.detach())
+    return aligned_bytes(t if part.is_vector else t.reshape(-1))
 
 
 def _vector(part: Part, chunks: Iterator[Chunk], own: Tensor | None) -> Vector:

@@ -371,7 +371,7 @@ class ServerMachine(HostMachine):
         payload, session.point = session.reply_form.pack(reply, known), None
         if isinstance(method, GradientServer) and self._is_measured(session):
             point = method.params(method.init(reply))
-            session.point = sample(point, GAP_SAMPLE) if is_large(len(point)) else point
+            session.point = sample(point, GAP_SAMPLE) if is_large(point.numel()) else point
         if type(method).length is ServerMethod.length:
             session.length = method.period // method.fragments
         elif self.config.shard[1] == 1:  # if there are several servers, the first one's reply determines the length
