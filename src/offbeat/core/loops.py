@@ -212,13 +212,17 @@ def _pair_loop(method: PairGossipMethod, node: Node) -> Loop:
 def _step_with_visit(method: PairGossipMethod, node: Node) -> Loop:
     x = method.params(node.state)
     yield Begin(x)
+    yield from _visit(method, node)
+    g = yield Gradient(x, free=False)
+    node.state = method.local(node.state, g)  # visits may have moved the state away from x
+
+
+def _visit(method: PairGossipMethod, node: Node) -> Loop:
     peer = neighbour(method, node)
     if peer is not None:
         reply = yield Ask(peer, method.offer(node.state))
         if reply is not None:
             node.state = method.settle(node.state, reply)
-    g = yield Gradient(x, free=False)
-    node.state = method.local(node.state, g)  # visits may have moved the state away from x
 
 
 @loop.register(RoundGossipMethod)

@@ -41,6 +41,7 @@ from .events import (
     Opened,
     PartReceived,
     Received,
+    Store,
     Transmit,
 )
 from .form import Form
@@ -313,6 +314,8 @@ class PeerMachine(OutgoingMessages):
         if self._leaving is None:
             self._log_operation("went")
             yield from self._run_to_gradient(self.loop.send(None))
+            if self.forms.answer.is_large and self._gradient is None:  # the state takes the memory of the answer
+                self._effects.append(Store(self.node.state))
 
     def _begin_block(self) -> Steps:
         """Wait for a `Proceed` that is due, and send newcomers their first state."""
