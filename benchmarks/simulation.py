@@ -13,8 +13,7 @@ import torch
 
 import offbeat as ob
 from benchmarks.measure import Row, seconds
-from offbeat.simulator.side_by_side import run_all
-from offbeat.simulator.simulation import Simulation
+from offbeat.simulator.simulation import Simulation, run_all
 from offbeat.tasks import DataMissing, Recipe, Supervised
 
 REPEATS = 5

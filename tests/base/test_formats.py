@@ -27,7 +27,7 @@ from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.handshake import GREETING, NONCE
 from offbeat.runtime.protocol.leases import Opening
-from offbeat.runtime.worker.joining import HostLink
+from offbeat.runtime.worker.host_link import HostLink
 from offbeat.trace import Note, line
 from tests import ROOT
 from tests.support.runs import ServerThread, connect_worker, make_logger, wait_until

@@ -18,7 +18,7 @@ import offbeat as ob
 from offbeat.integrations.trainers import Steps
 from offbeat.replica.data.passes import Plan
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.passes import Pass
+from offbeat.runtime.protocol.leases import Pass
 from tests.support.cases import matrix_except
 from tests.support.runs import ServerThread
 

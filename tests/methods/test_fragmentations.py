@@ -14,15 +14,15 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat.cli.run import train
 from offbeat.core.fragments import Contiguous, Fragmentation, Fragments, Piece
 from offbeat.core.server import ParameterServer
 from offbeat.methods import Balanced, Compressed, DecoupledDiLoCo, EmbeddingsApart, StreamingDiLoCo, Strided
-from offbeat.model.layout import task_hello
 from offbeat.names import read
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.driver import train
+from offbeat.runtime.worker.describe import task_hello
 from offbeat.runtime.worker.entry import enter
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same

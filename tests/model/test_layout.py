@@ -11,10 +11,10 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.model.layout import layout_of, plain_name
+from offbeat.cli.run import train
+from offbeat.model.layout import Layout, ParameterEntry, layout_of, unwrapped_name
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.model import Layout, ParameterEntry, difference
-from offbeat.runtime.worker.driver import train
+from offbeat.runtime.protocol.description import difference
 from offbeat.runtime.worker.worker import Worker
 from tests.support.peer_runs import PROBLEM as QUADRATIC
 from tests.support.peer_runs import Run, start_run  # noqa: F401
@@ -77,7 +77,7 @@ def test_wrappers_do_not_change_parameter_names(wrapped: Callable[[nn.Module], n
 def test_names_of_user_modules_are_kept_if_only_a_part_is_wrapped() -> None:
     model = Keeper(net())
     model.module[0] = compiled(model.module[0])  # type: ignore[index, operator]
-    assert [plain_name(model, name) for name, _ in model.named_parameters()] == [
+    assert [unwrapped_name(model, name) for name, _ in model.named_parameters()] == [
         "module.0.weight",
         "module.0.bias",
         "module.1.weight",

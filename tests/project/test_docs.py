@@ -34,7 +34,7 @@ from offbeat.runtime import io, protocol, rendezvous, shutdown
 from offbeat.runtime.protocol.frames import KINDS
 from offbeat.runtime.protocol.peer import PeerState
 from offbeat.runtime.protocol.sessions import DUE, State
-from offbeat.runtime.worker import driver, joining
+from offbeat.runtime.worker import driver, host_link, joining
 from tests import ROOT
 
 DOCS = ROOT / "docs"
@@ -308,7 +308,13 @@ def test_the_protocol_page_has_every_state() -> None:
 
 
 def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
-    modules = {"driver": driver, "joining": joining, "rendezvous": rendezvous, "shutdown": shutdown}
+    modules = {
+        "driver": driver,
+        "joining": joining,
+        "host_link": host_link,
+        "rendezvous": rendezvous,
+        "shutdown": shutdown,
+    }
     for package in (protocol, io):
         for module in pkgutil.iter_modules(package.__path__):
             modules[module.name] = import_module(f"{package.__name__}.{module.name}")

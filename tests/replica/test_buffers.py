@@ -13,8 +13,8 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.description import StateAccount, StateEntry
 from offbeat.runtime.protocol.digests import as_bytes
-from offbeat.runtime.protocol.model import StateAccount, StateEntry
 from offbeat.runtime.protocol.model_state import average
 from tests.support.host_machine import HostHarness
 from tests.support.peer_runs import Run, start_run

@@ -144,7 +144,7 @@ def test_a_worker_of_one_or_two_servers_equals_one_on_the_cpu(
         driver: Any = enter(place, PROBLEM.x0().to(device), terms.method, hello, read, make_logger())
         take_steps(driver, 9, device)
         with driver.exchange.network.locked():
-            driver.exchange.shards[0].host.link.abort()
+            driver.exchange.servers[0].host.link.abort()
         take_steps(driver, 9, device)
         assert driver.joins == 2
         driver.leave(True)

@@ -348,7 +348,7 @@ def test_a_restarted_worker_continues_where_the_run_is(serve: Serve) -> None:
     begun = batches(first, stop=4)
     assert len(begun) == 4
     first.worker.exchange._disconnect()  # as SIGKILL does
-    joining._replicas.clear()
+    joining._workers.clear()
     second = ob.Replica(net(), rendezvous=run.rendezvous(0))
     rest = batches(second)
     assert len(rest) == 1

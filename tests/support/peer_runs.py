@@ -13,13 +13,14 @@ import pytest
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.cli.run import train
 from offbeat.core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from offbeat.core.method import Local
 from offbeat.names import read
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.driver import Driver, train
+from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter
 from tests.support.runs import make_logger, wait_until
 

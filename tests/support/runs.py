@@ -26,14 +26,14 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.cli.run import train
 from offbeat.experiment import rerun
-from offbeat.model.layout import task_hello
 from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.driver import train
+from offbeat.runtime.worker.describe import task_hello
 from offbeat.runtime.worker.exchange import RemoteServer
 from offbeat.runtime.worker.worker import Worker
 from tests.support.gate import Gate

@@ -704,7 +704,7 @@ def test_bits_and_perplexity_follow_from_the_loss(small_data):
     assert len(p.train[0]) == 60 * 43 * 9 // 10 // 8
     figures = task.evaluate(task.x0())
     assert figures["bits"] == pytest.approx(figures["loss"] / math.log(2))
-    net = p._shared.module.eval()
+    net = p._built.module.eval()
     scores = net(p.test[0]).log_softmax(2)
     expected = -scores.gather(2, p.test[1].long()[..., None]).mean()
     assert figures["loss"] == pytest.approx(expected.item())

@@ -35,7 +35,6 @@ from offbeat.tasks import (
     mnist,
     supervised,
 )
-from offbeat.tasks.gradients import minibatches
 from offbeat.tasks.gradients.draws import SAMPLE
 
 N, BATCH = 70, 8
@@ -302,7 +301,7 @@ def test_running_statistics_are_recomputed_for_each_evaluation():
     norm.momentum = None
     net.eval()
     norm.train()
-    for index in p._shared.minibatches.order(SAMPLE, p.seed).split(10)[: N // 10]:
+    for index in p._built.minibatches.order(SAMPLE, p.seed).split(10)[: N // 10]:
         net(p.train[0][index].double())
     net.eval()
     assert norm.num_batches_tracked == N // 10
@@ -328,7 +327,7 @@ def test_frozen_statistics_do_not_change():
     p = problem(Frozen)
     p.grad(p.x0(), 0, 0)
     p.evaluate(p.x0())
-    assert p._shared.module.norm.running_mean.eq(0.5).all()
+    assert p._built.module.norm.running_mean.eq(0.5).all()
 
 
 @pytest.mark.filterwarnings("ignore:.*changes its buffers calls, inner")
@@ -489,7 +488,7 @@ def test_a_dataset_gives_the_same_gradients_as_its_tensors(monkeypatch):
     held.grad(x, 1, 13)
     assert pairs.reads == reads, "the items are read again"
     assert equal(problem(train=TensorDataset(*examples())).grad(x, 0, 0), expected.grad(x, 0, 0))
-    monkeypatch.setattr(minibatches, "HELD", 100)  # now the data set counts as too large to hold in memory
+    monkeypatch.setattr("offbeat.tasks.supervised.HELD", 100)  # now the data set counts as too large to hold in memory
     lazy = problem(train=PairDataset(), test=PairDataset())
     assert equal(lazy.grad(x, 1, 12), expected.grad(x, 1, 12))
     assert lazy.evaluate(x) == problem(test=examples()).evaluate(x)

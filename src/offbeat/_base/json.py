@@ -1,11 +1,10 @@
-"""Standard JSON, which has no nan and no infinities: they are written as null, and read as nan. And its files."""
+"""Standard JSON, which has no nan and no infinities: they are written as null, and read as nan."""
 
 from __future__ import annotations
 
 import json
 import math
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
 
@@ -31,13 +30,6 @@ def number(read: float | None) -> float:
 def numbers(read: Mapping[str, float | None]) -> dict[str, float]:
     """`number` of each value of a mapping."""
     return {name: number(value) for name, value in read.items()}
-
-
-def replace_text(path: Path, text: str) -> None:
-    """Write a text file atomically: a reader, or an interruption, leaves the old content or the new one."""
-    part = path.with_name(f".{path.name}.part")
-    part.write_text(text, encoding="utf-8")
-    part.replace(path)
 
 
 def _finite(value: Any) -> Any:

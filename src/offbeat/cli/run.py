@@ -19,7 +19,7 @@ from tyro.conf import arg
 
 from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
-from ..core.problem import widened
+from ..core.problem import Problem, widened
 from ..errors import Failure
 from ..names import launched_method, method_of, read
 from ..simulator.faults import Fault
@@ -33,6 +33,7 @@ from .unblocked import drain, unblocked_output
 
 if TYPE_CHECKING:
     from ..runtime.host.host import Host
+    from ..runtime.worker.driver import Driver
 
 
 @dataclass(frozen=True)
@@ -217,10 +218,9 @@ class Work(Command):
         if self.problem is None:
             raise UsageError("nothing to do: give a script, or a task such as --problem 'Digits()'")
         from ..errors import LinkLost
-        from ..model.layout import task_hello
         from ..replica.exit import ExitGuard
         from ..runtime.rendezvous import Rendezvous
-        from ..runtime.worker.driver import train
+        from ..runtime.worker.describe import task_hello
         from ..runtime.worker.entry import enter
 
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
@@ -239,6 +239,36 @@ class Work(Command):
             finally:
                 guard.forget()
         return guard.stop_status if guard.terminating() else 0
+
+
+def train(
+    worker: Driver,
+    problem: Problem,
+    speed: Speed | None = None,
+    faults: Sequence[Fault] = (),
+    stopped: Callable[[], bool] = lambda: False,
+) -> None:
+    """Take gradients of ``problem`` until there are no more minibatches, or ``stopped()`` is true. Then leave.
+
+    With ``speed`` a gradient takes at least as long as on that simulated machine, and ``faults`` slow it further: the
+    rest of the time is slept.
+    """
+    number, began = worker.terms.worker, time.monotonic()
+    times = speed.stream(worker.terms.seed, number) if speed else None
+    while not (stopped() and worker.free) and (lease := worker.draw()) is not None:
+        worker.use(lease)
+        start = time.monotonic()
+        g, loss = problem.grad(worker.x, number, worker.node.step)
+        duration = max(time.monotonic() - start, next(times) if times else 0.0)
+        for fault in faults:
+            duration *= fault.slowdown(number, start - began)
+        time.sleep(max(0.0, duration - (time.monotonic() - start)))
+        with worker.lock:
+            if worker.left:  # another thread has called `leave`
+                return
+            worker.node.count_of(problem, worker.node.step)
+            worker.step(g, float(loss))
+    worker.leave(done=not stopped())
 
 
 def _reporter(

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import torch
 
 from .._base import formats
-from .._base.json import dumps, numbers, replace_text
+from .._base.files import replace_text
+from .._base.json import dumps, numbers
 from ..trace import Trace
 from .summaries import show
 

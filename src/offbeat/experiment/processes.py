@@ -21,7 +21,7 @@ from .._base.cpus import cpus
 from ..errors import Failure
 from ..simulator.gradients import Count, check_batched
 from ..simulator.run import Run
-from ..simulator.side_by_side import run_all
+from ..simulator.simulation import run_all
 from .comparison import Cell, Comparison, Key
 from .grid import Grid
 from .threads import torch_threads

@@ -52,7 +52,7 @@ class Steps:
     """This worker's steps of one epoch, each as a list of minibatches."""
 
     def __init__(self, replica: Replica, loader: Any, epoch: int, accumulate: int, plan: Plan) -> None:
-        self.epoch, self._shard = epoch, Shard[list[Any]](replica, loader, epoch, accumulate, plan=plan)
+        self.epoch, self._shard = epoch, Shard[list[Any]](replica.passes, replica, loader, epoch, accumulate, plan=plan)
         self._steps = cast(Generator[list[Any]], iter(self._shard))
         self.exhausted = False
         """Whether it is known that no step is left for this worker."""

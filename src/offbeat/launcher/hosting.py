@@ -19,7 +19,7 @@ from ..errors import LinkLost
 from ..runtime.io.network import any_host
 from ..runtime.jobs import Job
 from ..runtime.rendezvous import Rendezvous
-from ..runtime.worker.joining import connected
+from ..runtime.worker.host_link import connected
 from ..watch.status import RunStatus
 from .folder import FolderInUse, claim, holds_run
 

@@ -13,7 +13,7 @@ from ..kernels import heap
 from ..kernels.blocks import paced
 from ..kernels.home import Home
 from ..kernels.vector import Vector, is_large
-from .flat import local
+from .layout import local
 from .parameters import Parameters
 
 COLUMNS = 509
@@ -23,9 +23,9 @@ COLUMNS = 509
 def parameters_of(module: nn.Module) -> Parameters:
     """The trainable parameters of ``module``, in the form that suits them."""
     tensors = [p for p in module.parameters() if p.requires_grad and not nn.parameter.is_lazy(p)]
-    is_plain = {(p.dtype, p.is_cpu) for p in tensors} in ({(torch.float32, True)}, {(torch.float64, True)})
+    is_uniform = {(p.dtype, p.is_cpu) for p in tensors} in ({(torch.float32, True)}, {(torch.float64, True)})
     is_small = not is_large(sum(local(p).numel() for p in tensors))
-    return Parameters(module) if is_plain and is_small else BlockParameters(module)
+    return Parameters(module) if is_uniform and is_small else BlockParameters(module)
 
 
 class BlockParameters(Parameters):
@@ -148,5 +148,8 @@ def _fingerprint(t: Tensor) -> Tensor:
     row = COLUMNS * 8 // flat.element_size()
     whole = len(flat) // row * row
     rows = flat[:whole] if flat.storage_offset() * flat.element_size() % 8 == 0 else flat[:whole].clone()
+    sums = rows.view(torch.int64).view(-1, COLUMNS).sum(0) if whole else None
+    if sums is not None and whole == len(flat):
+        return sums
     rest = torch.cat([flat[whole:], flat.new_zeros(whole + row - len(flat))]).view(torch.int64)
-    return rest + rows.view(torch.int64).view(-1, COLUMNS).sum(0) if whole else rest
+    return rest if sums is None else rest + sums

@@ -7,6 +7,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from ..core.old_names import OldFlat
+from .layout import trainable
 
 
 class Flat(OldFlat):
@@ -32,14 +33,12 @@ class Flat(OldFlat):
     """The parameters, ``Tensor[d]``."""
 
     def __init__(self, module: nn.Module) -> None:
-        named = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
-        _check_alike(module, named)
-        check(module, named)
-        first = named[0][1]
-        sizes = [p.numel() for _, p in named]
-        self.data = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
-        self.parameters = [p for _, p in named]
+        _check_alike(module)
+        self.parameters = list(trainable(module).values())
         """The parameters in ``data``, in their order."""
+        first = self.parameters[0]
+        sizes = [p.numel() for p in self.parameters]
+        self.data = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
         for p, part in zip(self.parameters, torch.split(self.data, sizes), strict=True):
             data = part.view(p.shape)
             data.copy_(p.detach())
@@ -58,40 +57,11 @@ class Flat(OldFlat):
         return torch.cat(parts)
 
 
-def local(t: Tensor) -> Tensor:
-    """The part of ``t`` that this process has."""
-    return t.to_local() if hasattr(t, "to_local") else t  # a DTensor, whose module is not imported here
-
-
-def check(module: nn.Module, named: list[tuple[str, nn.Parameter]]) -> None:
-    """Raise ``ValueError`` for trainable parameters that cannot be one vector."""
-    kind = type(module).__name__
-    if not named:
-        raise ValueError(f"{kind} has no trainable parameters: give a module with requires_grad=True somewhere")
-    if lazy := [name for name, p in named if is_lazy(p)]:
-        raise ValueError(
-            f"{kind} has parameters without a shape ({', '.join(lazy)}): run the module on one batch first, "
-            "or name the sizes instead of using Lazy layers"
-        )
-    if complex_ := [name for name, p in named if p.is_complex()]:
-        raise ValueError(
-            f"{kind} has complex parameters ({', '.join(complex_)}): messages and rules are of real numbers. Keep a "
-            "real parameter, torch.view_as_real of it, and take torch.view_as_complex in forward"
-        )
-    seen: dict[int, str] = {}
-    for name, p in named:
-        if local(p).numel() and (other := seen.setdefault(local(p).data_ptr(), name)) != name:
-            raise ValueError(
-                f"{kind}.{name} and {kind}.{other} are two parameters in the same memory: "
-                "tie them by assigning one Parameter to both"
-            )
-
-
-def _check_alike(module: nn.Module, named: list[tuple[str, nn.Parameter]]) -> None:
+def _check_alike(module: nn.Module) -> None:
     """Raise ``ValueError`` for trainable parameters that cannot be views of one tensor."""
-    kind = type(module).__name__
+    kind, named = type(module).__name__, [(name, p) for name, p in module.named_parameters() if p.requires_grad]
     if not named or any(is_lazy(p) or p.is_complex() for _, p in named):
-        return  # `check` has a better message
+        return  # `trainable` has a better message
     first_name, first = named[0]
     if odd := [f"{name} is {p.dtype} on {p.device}" for name, p in named if _place(p) != _place(first)]:
         raise ValueError(

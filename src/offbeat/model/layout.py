@@ -1,17 +1,13 @@
-"""The layout of a model: the name and the shape of each parameter, in their order in the flat vector."""
+"""The layout of a model: which parameters make up its vector, in which order, and under which names."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import NamedTuple
 
-from torch import nn
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
-from .._base.log import WORKER
 from ..core.problem import Problem, shapes_of
-from ..runtime.protocol.description import ModelDescription
-from ..runtime.protocol.model import Layout, ParameterEntry
-from ..runtime.worker.describe import describe
-from .flat import local
 
 WRAPPERS = {
     "_orig_mod": ("OptimizedModule",),
@@ -23,7 +19,51 @@ module may have an attribute of that name. ``OptimizedModule`` is torch.compile'
 Fabric's."""
 
 
-def plain_name(model: nn.Module, name: str) -> str:
+class ParameterEntry(NamedTuple):
+    """One trainable parameter."""
+
+    name: str
+    shape: tuple[int, ...]
+
+    def __str__(self) -> str:
+        return f"{self.name[:200]} {list(self.shape)}"
+
+
+Layout = list[ParameterEntry]
+"""The trainable parameters, in their order in the vector."""
+
+
+def local(t: Tensor) -> Tensor:
+    """The part of ``t`` that this process has."""
+    return t.to_local() if hasattr(t, "to_local") else t  # a DTensor, whose module is not imported here
+
+
+def trainable(module: nn.Module) -> dict[str, nn.Parameter]:
+    """The parameters that make up the module's vector, by name. Raises ``ValueError`` if they cannot be one vector."""
+    kind, named = type(module).__name__, [(name, p) for name, p in module.named_parameters() if p.requires_grad]
+    if not named:
+        raise ValueError(f"{kind} has no trainable parameters: give a module with requires_grad=True somewhere")
+    if lazy := [name for name, p in named if is_lazy(p)]:
+        raise ValueError(
+            f"{kind} has parameters without a shape ({', '.join(lazy)}): run the module on one batch first, "
+            "or name the sizes instead of using Lazy layers"
+        )
+    if complex_ := [name for name, p in named if p.is_complex()]:
+        raise ValueError(
+            f"{kind} has complex parameters ({', '.join(complex_)}): messages and rules are of real numbers. Keep a "
+            "real parameter, torch.view_as_real of it, and take torch.view_as_complex in forward"
+        )
+    seen: dict[int, str] = {}
+    for name, p in named:
+        if local(p).numel() and (other := seen.setdefault(local(p).data_ptr(), name)) != name:
+            raise ValueError(
+                f"{kind}.{name} and {kind}.{other} are two parameters in the same memory: "
+                "tie them by assigning one Parameter to both"
+            )
+    return dict(named)
+
+
+def unwrapped_name(model: nn.Module, name: str) -> str:
     """The name in the user's own module of a parameter or buffer ``name`` of ``model``, which may be in wrappers.
 
     ``"_orig_mod.0.weight"`` of a compiled module is ``"0.weight"``. A user's own attribute ``module`` stays.
@@ -37,33 +77,17 @@ def plain_name(model: nn.Module, name: str) -> str:
 
 
 def layout_of(model: nn.Module) -> Layout:
-    """The layout of the model's trainable parameters, named by `plain_name`. Shards have shapes of their own."""
-    named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
-    return [ParameterEntry(plain_name(model, name), tuple(local(p).shape)) for name, p in named]
+    """The layout of the model's trainable parameters, named by `unwrapped_name`. Shards have shapes of their own."""
+    return [ParameterEntry(unwrapped_name(model, name), tuple(local(p).shape)) for name, p in trainable(model).items()]
 
 
-def module_hello(model: nn.Module) -> dict[str, Any]:
-    """The fields of `frames.Hello` that describe a script's model."""
-    dtypes = [str(p.dtype) for p in model.parameters() if p.requires_grad]
-    try:
-        description = describe(_unwrapped(model))
-    except Exception as error:  # of other libraries, in any of their versions: training does not depend on them
-        WORKER.warning(
-            f"the run will write no files for from_pretrained ({error}): load its model.pt into the model, by "
-            "load_state_dict(..., strict=False), and call save_pretrained"
-        )
-        description = ModelDescription()
-    return {"layout": layout_of(model), "description": description._replace(dtypes=dtypes)}
+def task_layout(problem: Problem) -> Layout:
+    """The layout of a task's vector: one parameter, unless the task names its `shapes_of`."""
+    shapes = shapes_of(problem) or {"x": problem.x0().shape}
+    return [ParameterEntry(name, tuple(shape)) for name, shape in shapes.items()]
 
 
-def _unwrapped(model: nn.Module) -> nn.Module:
+def unwrapped(model: nn.Module) -> nn.Module:
     """The user's own module inside `WRAPPERS`."""
     inside = [attribute for attribute, classes in WRAPPERS.items() if type(model).__name__ in classes]
-    return _unwrapped(getattr(model, inside[0])) if inside else model
-
-
-def task_hello(problem: Problem) -> dict[str, Any]:
-    """The fields of `frames.Hello` that describe a task."""
-    shapes = shapes_of(problem) or {"x": problem.x0().shape}
-    layout = [ParameterEntry(name, tuple(shape)) for name, shape in shapes.items()]
-    return {"problem": repr(problem), "layout": layout}
+    return unwrapped(getattr(model, inside[0])) if inside else model

@@ -6,14 +6,15 @@ import ctypes
 import os
 from collections.abc import Sequence
 from functools import reduce
-from typing import Any
+from itertools import starmap
 
 import torch
 from torch import Tensor, nn
 from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 from torch.autograd.graph import increment_version
 
-from .flat import check, local
+from ..kernels.home import Home
+from .layout import local, trainable
 
 if os.name == "posix":
     _memcmp = ctypes.CDLL(None).memcmp
@@ -45,10 +46,9 @@ class Parameters:
         self.read()
 
     def _describe(self, module: nn.Module) -> None:
-        named = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
-        check(module, named)
-        self.names = [name for name, _ in named]
-        self.tensors: list[Tensor] = [p for _, p in named]
+        named = trainable(module)
+        self.names = list(named)
+        self.tensors: list[Tensor] = list(named.values())
         self.whole = not any(hasattr(p, "to_local") for p in self.tensors)
         """Whether this process has all of each parameter."""
         self.dtype = reduce(torch.promote_types, {p.dtype for p in self.tensors}, torch.float32)
@@ -58,8 +58,8 @@ class Parameters:
         self._sizes = [shape.numel() for shape in self._shapes]
 
     @property
-    def source(self) -> Any:
-        """The parameters as `runtime.entry.enter` takes them."""
+    def source(self) -> Tensor | Home:
+        """The parameters as `entry.enter` takes them."""
         return self.held
 
     def read(self) -> Tensor:
@@ -70,11 +70,9 @@ class Parameters:
 
     def write(self, x: Tensor) -> None:
         """Write ``x`` [d] into the parameters."""
-        if self._tiny and all(map(self._plain, self.tensors, self._bytes)) and self._like(x):
-            at = x.data_ptr()
-            for p, size in zip(self.tensors, self._bytes, strict=True):
-                ctypes.memmove(p.data_ptr(), at, size)
-                at += size
+        if self._tiny and (spans := self._spans(x)):
+            for span in spans:
+                ctypes.memmove(*span)
             increment_version(self.tensors)  # autograd checks versions to detect changes in place
         else:
             with torch.no_grad():
@@ -105,14 +103,8 @@ class Parameters:
         one pass over the memory. Raises ``RuntimeError`` if a parameter was moved, cast or resized.
         """
         x = self.held
-        if self._mapped and self._like(x):
-            at = x.data_ptr()
-            for p, size in zip(self.tensors, self._bytes, strict=True):
-                if not self._plain(p, size) or _memcmp(p.data_ptr(), at, size):
-                    break
-                at += size
-            else:
-                return []
+        if self._mapped and (spans := self._spans(x)) and not any(starmap(_memcmp, spans)):
+            return []
         return self._touched(x)
 
     @torch.no_grad()
@@ -186,13 +178,21 @@ class Parameters:
         """This process's part of each parameter."""
         return self.tensors if self.whole else [local(p) for p in self.tensors]
 
-    def _plain(self, p: Tensor, size: int) -> bool:
-        """Whether a parameter is contiguous, on the CPU, and of the dtype and size that it had at first."""
-        return p.is_contiguous() and p.nbytes == size and p.dtype is self.dtype and p.is_cpu
+    def _spans(self, x: Tensor) -> list[tuple[int, int, int]]:
+        """For each parameter: its address, that of its numbers in ``x`` [d], and their bytes.
 
-    def _like(self, x: Tensor) -> bool:
-        """Whether a vector has the memory layout of the parameters on the CPU."""
-        return type(x) is Tensor and x.is_cpu and x.is_contiguous() and x.dtype is self.dtype
+        Empty unless all are contiguous, on the CPU, and of the dtype and size that they had at first.
+        """
+        dtype, spans = self.dtype, list[tuple[int, int, int]]()
+        if not (type(x) is Tensor and x.is_cpu and x.is_contiguous() and x.dtype is dtype):
+            return []
+        at = x.data_ptr()
+        for p, size in zip(self.tensors, self._bytes, strict=True):
+            if not (p.is_contiguous() and p.nbytes == size and p.dtype is dtype and p.is_cpu):
+                return []
+            spans.append((p.data_ptr(), at, size))
+            at += size
+        return spans
 
 
 def _flat(parts: list[Tensor]) -> Tensor:

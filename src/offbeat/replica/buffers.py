@@ -1,35 +1,68 @@
-"""Makes the buffers that training changes, such as running statistics, equal at all workers after a pass over the data.
-
-A worker sends its buffers to the host over a separate connection. The host returns the mean over all workers, or the
-buffers of the first worker. It uses what each worker has sent last, so that no worker waits for another.
-"""
+"""Updates the buffers that training changes, such as running statistics, after each pass over the data."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Literal
+
+from torch import nn
 
 from .._base.log import WORKER
 from ..errors import LinkLost
 from ..runtime.protocol import frames as f
+from ..runtime.protocol.description import STATE_DTYPES
 from ..runtime.protocol.digests import parts
-from ..runtime.protocol.model import STATE_DTYPES
 from ..runtime.rendezvous import Rendezvous
-from ..runtime.worker.frozen import SharedState
-from ..runtime.worker.joining import connected
-from ..runtime.worker.state_sending import receive_entries
+from ..runtime.worker.frozen import FrozenState
+from ..runtime.worker.host_link import connected, receive_entries
+from ..runtime.worker.ranks import RankGroup
+from .batch_norm import BatchNormStatistics
+from .models import callable_modules
 
-if TYPE_CHECKING:
-    from ..runtime.worker.ranks import RankGroup
-
+Policy = Literal["fresh", "average", "first", "own"]
 RULES = ("average", "first")
 """The mean over all workers, for buffers of floating point; or the buffers of the worker with the lowest number."""
 
 
-class Buffers:
-    """Exchanges the buffers of one worker's model by a rule of `RULES`."""
+class BufferPolicy:
+    """Applies a `Policy` to the buffers of ``module``."""
 
-    def __init__(self, shared: SharedState, rule: str) -> None:
-        self.shared, self.rule = shared, rule
+    def __init__(
+        self, policy: Policy, module: nn.Module, frozen: FrozenState | None, rendezvous: Rendezvous, ranks: RankGroup
+    ) -> None:
+        """``frozen`` is None in a run of one worker, where "average" and "first" change nothing."""
+        if policy in RULES and not ranks.whole:
+            raise ValueError(
+                f'buffers = {policy!r}: no rank has all buffers of a sharded model: choose "fresh" or "own"'
+            )
+        self.rendezvous, self.ranks = rendezvous, ranks
+        parts = callable_modules(module) if policy == "fresh" else ()
+        self.statistics = [BatchNormStatistics(part, WORKER) for part in parts]
+        self.exchange = BufferExchange(frozen, policy) if frozen is not None and policy in RULES else None
+
+    def apply(self, worker: int, moved: bool) -> None:
+        """Update the buffers after a pass, when the model holds the shipped parameters.
+
+        ``moved``: whether they differ from the parameters of the ``worker``.
+        """
+        for statistics in self.statistics if moved else ():
+            statistics.recompute(lambda count: -self.ranks.maximum(-count))
+        if self.exchange is not None:
+            self.exchange.synchronize(self.rendezvous, worker, self.ranks)
+
+    def close(self) -> None:
+        """Stop recording, when the worker has left."""
+        for statistics in self.statistics:
+            statistics.close()
+
+
+class BufferExchange:
+    """Exchanges the buffers of one worker's model by a rule of `RULES`.
+
+    They go to the host over a separate connection. It uses what each worker has sent last, so that none waits.
+    """
+
+    def __init__(self, frozen: FrozenState, rule: str) -> None:
+        self.frozen, self.rule = frozen, rule
         self._changed = set[int]()  # entries that training has changed so far
 
     def synchronize(self, run: Rendezvous, worker: int, ranks: RankGroup) -> None:
@@ -45,24 +78,24 @@ class Buffers:
             except (LinkLost, f.Corrupt) as lost:
                 WORKER.warning(f"worker {worker} keeps its own buffers after this pass: {lost}")
         for k in ranks.broadcast(replaced) if ranks.size > 1 else ():
-            self.shared.put(k, ranks.broadcast(self.shared.bytes_of(k)))
+            self.frozen.put(k, ranks.broadcast(self.frozen.bytes_of(k)))
 
     def _exchange(self, run: Rendezvous, worker: int) -> list[int]:
         """Exchange buffers with the host. Returns the entries that were replaced."""
-        shared = self.shared
-        for k, entry in enumerate(shared.entries):
+        frozen = self.frozen
+        for k, entry in enumerate(frozen.entries):
             eligible = entry.buffer and (self.rule == "first" or STATE_DTYPES[entry.dtype].is_floating_point)
-            if eligible and k not in self._changed and shared.has_changed(k):
+            if eligible and k not in self._changed and frozen.has_changed(k):
                 self._changed.add(k)
         if not self._changed:
             return []
         changed = sorted(self._changed)
         with connected(run, "the host", run.timeout) as host:
-            host.entry_sizes = [entry.bytes for entry in shared.entries]
+            host.entry_sizes = [entry.bytes for entry in frozen.entries]
             host.send(f.AskBuffers(worker, self.rule, changed))
             for k in changed:
-                for offset, part in parts(shared.bytes_of(k)):
+                for offset, part in parts(frozen.bytes_of(k)):
                     host.send(f.StateTensor(k, offset=offset), part)
             replaced = host.receive(f.BufferAnswer, "the buffers of all workers")[0].entries
-            receive_entries(host, shared, replaced, confirm=False)
+            receive_entries(host, frozen, replaced, confirm=False)
         return replaced

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import os
 import weakref
-from typing import TYPE_CHECKING
 
 from .._base.log import WORKER
 from ..core.method import Method
 from ..names import launched_method
 from ..runtime.rendezvous import Address, Rendezvous
+from ..runtime.worker.driver import Driver
 from .exit import was_done
 
-if TYPE_CHECKING:
-    from .replica import Replica
-
-_replicas: weakref.WeakValueDictionary[tuple[tuple[Address, ...], int], Replica] = weakref.WeakValueDictionary()
-"""The replicas of this process, by the run's servers and the worker's number."""
+_workers: weakref.WeakValueDictionary[tuple[tuple[Address, ...], int], Driver] = weakref.WeakValueDictionary()
+"""The drivers of the replicas of this process, by the run's servers and the worker's number."""
 
 
 ONE_MODEL = (
@@ -30,10 +27,10 @@ def membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:
     return (rendezvous.servers, rendezvous.token, rendezvous.worker) if rendezvous.servers else None
 
 
-def register(replica: Replica, rendezvous: Rendezvous) -> None:
-    """Record that ``replica`` has joined, for `refuse_second`."""
+def register(worker: Driver, rendezvous: Rendezvous) -> None:
+    """Record that a replica's ``worker`` has joined, for `refuse_second`."""
     if rendezvous.servers and rendezvous.worker is not None:
-        _replicas[rendezvous.servers, rendezvous.worker] = replica
+        _workers[rendezvous.servers, rendezvous.worker] = worker
 
 
 def refuse_second(rendezvous: Rendezvous) -> None:
@@ -45,8 +42,8 @@ def refuse_second(rendezvous: Rendezvous) -> None:
         return
     if was_done(membership(rendezvous)):
         raise RuntimeError(f"this process has trained a model in this run already, and {ONE_MODEL}")
-    other = None if rendezvous.worker is None else _replicas.get((rendezvous.servers, rendezvous.worker))
-    if other is not None and not other.worker.left:
+    other = None if rendezvous.worker is None else _workers.get((rendezvous.servers, rendezvous.worker))
+    if other is not None and not other.left:
         raise RuntimeError(
             f"this process is worker {rendezvous.worker} of the run already, by another Replica. To train two modules "
             f"together, make one Replica of both, as in Replica([a, b]). Otherwise, {ONE_MODEL}"

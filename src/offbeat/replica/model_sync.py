@@ -21,7 +21,7 @@ from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.ranks import RankGroup
-from .buffer_policy import BufferPolicy
+from .buffers import BufferPolicy
 from .edits import cannot_follow
 from .exit import ExitGuard
 from .optim.optimizer import OptimizerBinding

@@ -17,18 +17,18 @@ from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
 from ..launcher.hosting import host
 from ..model.block_parameters import parameters_of
-from ..model.layout import module_hello, plain_name
+from ..model.layout import unwrapped_name
 from ..names import read
 from ..runtime.protocol.leases import LeaseRequest
 from ..runtime.rendezvous import Rendezvous
+from ..runtime.worker.describe import module_hello
 from ..runtime.worker.driver import MAX_NONFINITE, Driver
 from ..runtime.worker.entry import enter
-from ..runtime.worker.frozen import SharedState
+from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
-from .buffer_policy import BufferPolicy, Policy
-from .buffers import RULES
+from .buffers import RULES, BufferPolicy, Policy
 from .data.passes import Passes
-from .data.schedulers import RunScheduler, StepsDue, refuse_metric
+from .data.schedulers import RunScheduler, StepsDue, advance, refuse_metric
 from .data.shard import Shard
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard, failed, interrupted
@@ -145,9 +145,11 @@ class Replica(Optimizer):
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
         self._monitor, self._binding = monitor, OptimizerBinding(own, self.flat, monitor)
         self._parameter_guard = ParameterGuard(module, self.flat.tensors) if self.flat.whole else None
-        shared = SharedState(module, buffers != "own", self.ranks.whole) if rendezvous.servers else None
-        self._buffers = BufferPolicy(buffers, module, shared, rendezvous, self.ranks)
-        hello = module_hello(module) | ({} if default is None else {"default": repr(default)})
+        frozen = FrozenState(module, buffers != "own", self.ranks.whole) if rendezvous.servers else None
+        self._buffers = BufferPolicy(buffers, module, frozen, rendezvous, self.ranks)
+        hello = module_hello(module)
+        if default is not None:
+            hello["default"] = repr(default)
         show_by_default()
         self._guard = ExitGuard(WORKER)
         try:
@@ -159,14 +161,14 @@ class Replica(Optimizer):
                 hello,
                 read,
                 WORKER,
-                self._guard.terminating,
-                self._binding,
-                self.ranks,
-                shared,
+                stopped=self._guard.terminating,
+                adapt=self._binding,
+                ranks=self.ranks,
+                frozen=frozen,
             )
             self._guard.joined(self.worker, self, membership(rendezvous))
-            if shared is not None:
-                shared.joined(self.ranks)
+            if frozen is not None:
+                frozen.joined(self.ranks)
                 terms = self.worker.terms
                 seed_streams(terms.seed, terms.worker, terms.step, self.ranks.rank)
             self._sync = ModelSync(self.flat, self.worker, self._guard, self._binding, self._buffers, self.ranks)
@@ -182,7 +184,7 @@ class Replica(Optimizer):
         self._rendezvous = rendezvous
         self._schedulers = 0  # how many `schedule` has wrapped
         self._evaluating = False  # whether `eval` has switched an optimizer
-        register(self, rendezvous)
+        register(self.worker, rendezvous)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Raises ``ValueError``: the parameters are those that the model had when the replica was made."""
@@ -243,7 +245,7 @@ class Replica(Optimizer):
         parts = {id(p): part for p, part in zip(self.flat.tensors, self.flat.parts(x), strict=True)}
         state = {}
         for key, value in self.model.state_dict(keep_vars=True).items():
-            name = key if key.endswith("_extra_state") else plain_name(self.model, key)
+            name = key if key.endswith("_extra_state") else unwrapped_name(self.model, key)
             if id(value) in parts:
                 state[name] = parts[id(value)]
             else:
@@ -401,7 +403,7 @@ class Replica(Optimizer):
 
         Raises ``ValueError`` for data that cannot be shared. The message has the alternative.
         """
-        return Shard(self, loader, epoch, accumulate, skip)
+        return Shard(self.passes, self, loader, epoch, accumulate, skip)
 
     def epochs(self, *bounds: int, scheduler: Any = None) -> Iterator[int]:
         """Loop over the epochs, beginning at that of the run: ``for epoch in replica.epochs(20)``, or ``epochs(start,
@@ -412,7 +414,7 @@ class Replica(Optimizer):
         there as well. Raises ``ValueError`` for ``ReduceLROnPlateau``, whose steps depend on a metric.
         """
         refuse_metric(scheduler)
-        return self.passes.epochs(range(*bounds), scheduler)
+        return self.passes.epochs(range(*bounds), None if scheduler is None else partial(advance, scheduler))
 
     def steps(self, count: int) -> Shard[int]:
         """Share the numbers 0, ..., ``count`` - 1 among all workers, which together take ``count`` steps.

@@ -12,8 +12,8 @@ from .._base.log import WORKER
 from ..core.method import ServerMethod
 from ..errors import LinkLost
 from ..kernels.home import Home
-from ..model.layout import module_hello
 from ..runtime.rendezvous import Rendezvous
+from ..runtime.worker.describe import module_hello
 from ..runtime.worker.ending import Ending
 from ..runtime.worker.own_model import OwnModel
 from .model_sync import ModelSync

@@ -11,7 +11,8 @@ from typing import Any
 from torch import Tensor
 
 from .. import __version__
-from .._base.json import dumps, numbers, replace_text
+from .._base.files import replace_text
+from .._base.json import dumps, numbers
 from ..experiment import Cell, Grid, Key, run_grids
 from ..experiment.processes import Executor
 from ..trace import Trace

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.log import WORKER
 from .._base.token import SECRET, is_exposed, is_loopback
@@ -163,11 +164,7 @@ class AddressFile:
 
     def write(self, address: str, token: str) -> None:
         """Write the file atomically. Only this user can read it."""
-        part = self.path.with_name(f".{self.path.name}.part")
-        part.unlink(missing_ok=True)
-        with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
-            file.write(dumps({"server": address, "token": token}))
-        os.replace(part, self.path)
+        replace_text(self.path, dumps({"server": address, "token": token}), mode=0o600)
 
     def _read(self) -> dict[str, str]:
         try:

@@ -8,7 +8,8 @@ bits.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from itertools import zip_longest
 from typing import Any
 
 import torch
@@ -18,7 +19,7 @@ from ..core.gossip import PairGossipMethod
 from ..core.loops import SERVER, Ask, Begin, Collect, Gradient, Node, Post, Recv, Reduce, Send, loop, messages
 from ..core.method import Local, Message, Method, ServerMethod
 from ..core.old_names import old_arguments
-from ..core.problem import Point, Problem, shapes_of, widened
+from ..core.problem import Point, Problem, is_batched, shapes_of, widened
 from ..core.tree import version
 from ..core.values import refuse
 from ..errors import Deadlock, Failure, WorkerLost
@@ -26,7 +27,7 @@ from ..trace import Event, Incident, Trace, Traffic
 from .clock import Clock
 from .cluster import Cluster, Crash, Join, Leave, MemberEvent
 from .faults import Crashes, hooks
-from .gradients import Count, GradientResult, PendingGradient, check_batched
+from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched
 from .one_way import OneWayMessages
 from .population import PeerPopulation, ServerPopulation, average, population
 from .processors import Processors
@@ -34,7 +35,6 @@ from .recorder import Recorder
 from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
-from .side_by_side import run_all
 from .timing_only import run_server, timing_only
 from .transport import Transport
 from .workers import Computed, SimulatedWorker
@@ -516,6 +516,62 @@ class Simulation:
         if isinstance(request, Reduce):
             return f"worker {number} waits for {', '.join(map(str, self.reductions.missing(request)))} to reduce"
         return f"worker {number} waits for the server's reply"
+
+
+def run_all(simulations: Sequence[Simulation]) -> list[Run | Failure]:
+    """Run all simulations to their end. Those whose problems have the same `Batched.batch_key` run alternately,
+    and share the calls that compute gradients.
+
+    Returns the result of each, or the failure that ended it.
+    """
+    results: dict[Simulation, Run | Failure] = {}
+    groups: dict[int, list[Simulation]] = {}
+    for s in simulations:
+        groups.setdefault(id(s.problem.batch_key() if is_batched(s.problem) else s), []).append(s)
+    for group in groups.values():
+        results |= _run_group(group)
+    return [results[simulation] for simulation in simulations]
+
+
+def _run_group(simulations: list[Simulation]) -> dict[Simulation, Run | Failure]:
+    first = simulations[0]
+    gradients = Gradients(first.problem, first.batched, first.threaded, sum(s.gradients for s in simulations))
+    results: dict[Simulation, Run | Failure] = {}
+    waiting: dict[Simulation, list[SimulatedWorker]] = {}  # the workers whose gradients a simulation needs
+
+    def proceed(simulation: Simulation) -> None:
+        simulation.start_early = gradients.start if gradients.threads else None
+        try:
+            waiting[simulation] = simulation.proceed(single=gradients.single)
+            if waiting[simulation]:
+                return
+            if len(results) + 1 == len(simulations):
+                gradients.close()  # so that the last evaluation has all threads
+            results[simulation] = simulation.end()
+        except Failure as failure:
+            results[simulation] = failure
+        waiting.pop(simulation, None)
+
+    try:
+        for simulation in simulations:
+            simulation.begin()
+            proceed(simulation)
+        while waiting:
+            if gradients.single:
+                needed = [next((s, workers[0]) for s, workers in waiting.items())]
+            else:  # the most urgent of each simulation first
+                ranks = zip_longest(*([(s, w) for w in workers] for s, workers in waiting.items()))
+                needed = [each for rank in ranks for each in rank if each]
+            points = [Point(s.problem, w.x, w.node.id, w.steps - 1) for s, w in needed]
+            for (_, worker), result in zip(needed, gradients(points), strict=False):
+                worker.early = result
+            for simulation in [s for s, workers in waiting.items() if workers[0].early]:
+                proceed(simulation)
+    finally:
+        gradients.close()
+        for simulation in simulations:
+            simulation.trace.header |= {"batched": gradients.largest, "threaded": gradients.threaded}
+    return results
 
 
 def _first(messages: list[Message]) -> Message:

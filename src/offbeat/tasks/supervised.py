@@ -12,21 +12,24 @@ from typing import Any, Literal, Self, TypeAlias
 import torch
 from torch import Generator, Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import Dataset, IterableDataset, default_collate
 
 from ..core.old_names import OldNames
 from ..core.problem import Point, Shapes
 from ..core.seeds import derive
 from ..core.values import refuse, require
 from ..model.flat import Flat
-from .gradients.draws import DRAW, EVALUATE, Seeded, all_seeded
+from .gradients.draws import DRAW, EVALUATE, INIT, PythonSeeded, Seeded, all_seeded
+from .gradients.minibatches import DatasetExamples, Examples, Minibatches, TensorExamples
 from .gradients.recorded_graph import Pair
-from .gradients.shared_module import SharedModule, build
+from .gradients.task_module import TaskModule
 
 Dtype: TypeAlias = Literal["float32", "float64"]
 
 CHUNK = 250
 """Examples per forward pass of an evaluation, if the problem does not set them."""
+HELD = 2 << 30
+"""Bytes up to which a data set is kept in memory as tensors."""
 BATCHED_BYTES = 1 << 30
 """Bytes that gradients computed in one call may need."""
 
@@ -124,7 +127,7 @@ class Supervised(OldNames):
     @property
     def shapes(self) -> Shapes:
         """The shape of each trainable parameter of the module, by name, in the order of the flat vector."""
-        return self._shared.shapes
+        return self._built.shapes
 
     def grad(self, x: Tensor, worker: int, step: int) -> tuple[Tensor, Tensor]:
         """The gradient ``Tensor[d]`` and the loss ``Tensor[]`` of this worker's ``step``-th minibatch at ``x``.
@@ -133,9 +136,9 @@ class Supervised(OldNames):
         few calls the gradient is replayed from a recording (tasks/gradients/recorded_graph.py), unless the module draws from
         Python's generators, has hooks, or keeps a state from call to call. In the last case there is a ``UserWarning``.
         """
-        shared = self._shared
+        built = self._built
         with _LOCK, torch.enable_grad():
-            return shared.grad(x, self.seed, worker, step)
+            return built.grad(x, self.seed, worker, step)
 
     def grads(self, points: Sequence[Point]) -> tuple[Tensor, Tensor]:
         """The gradients ``Tensor[n, d]`` and losses ``Tensor[n]`` at n points in one call: `grad` of each, to rounding.
@@ -144,44 +147,44 @@ class Supervised(OldNames):
         are replayed from a recording, as with `grad`. Raises ``RuntimeError`` for a module that cannot compute several
         at once, such as one that branches on a value or draws from Python's generators.
         """
-        shared = self._shared
+        built = self._built
         with _LOCK, torch.enable_grad(), _without_vmap_warnings():
-            return shared.grads(points)
+            return built.grads(points)
 
     def batch_key(self) -> object:
         """The same object for this problem and those made of it by `with_seed` that share module and data."""
-        return self._shared
+        return self._built
 
     def max_batched(self, point: Point) -> int:
         """The number of gradients like that at ``point`` that fit into a GiB, at least 1. Computes one to find out."""
-        shared, held = self._shared, dict[int, int]()
+        built, held = self._built, dict[int, int]()
 
         def weigh(t: Tensor) -> Tensor:
             held[t.untyped_storage().data_ptr()] = t.untyped_storage().nbytes()
             return t
 
         number = derive(DRAW, self.seed, point.worker, point.step)
-        with _LOCK, torch.enable_grad(), Seeded(shared.generators, number), saved_tensors_hooks(weigh, lambda t: t):
-            shared.single(number, point.x, *shared.minibatches.take(self.seed, point.worker, point.step))
-        data = shared.flat.data
+        with _LOCK, torch.enable_grad(), Seeded(built.generators, number), saved_tensors_hooks(weigh, lambda t: t):
+            built.single(number, point.x, *built.minibatches.take(self.seed, point.worker, point.step))
+        data = built.flat.data
         return max(1, BATCHED_BYTES // (sum(held.values()) + 4 * data.numel() * data.element_size()))
 
     def threaded_grad(self, point: Point) -> Callable[[], Pair] | None:
         """A function that returns `grad` at ``point`` in any thread. None without a recording, and on a GPU."""
-        shared = self._shared
+        built = self._built
         with _LOCK:
-            return shared.threaded_grad(point.x, self.seed, point.worker, point.step)
+            return built.threaded_grad(point.x, self.seed, point.worker, point.step)
 
     def with_seed(self, seed: int) -> Self:
         """The same problem with another seed. They share module and data, unless these depend on the seed."""
         other = replace(self, seed=seed)
-        shared, start = self._shared, None
+        built, start = self._built, None
         with _LOCK:
-            module = build(other)
-            same = shared.same_constants(module)
+            module = other._build()
+            same = built.same_constants(module)
             start = Flat(module).data
         if same:
-            other.__dict__.update(_shared=shared, _start=start)
+            other.__dict__.update(_built=built, _start=start)
         return other
 
     def evaluate(self, x: Tensor) -> dict[str, float]:
@@ -189,42 +192,80 @@ class Supervised(OldNames):
 
         With ``finish`` it returns the figures of that function.
         """
-        shared = self._shared
-        with _LOCK, all_seeded(shared.generators, derive(EVALUATE, self.seed)), torch.no_grad():
-            shared.load(x)
-            shared.module.eval()
+        built = self._built
+        with _LOCK, all_seeded(built.generators, derive(EVALUATE, self.seed)), torch.no_grad():
+            built.load(x)
+            built.module.eval()
             try:
-                shared.measure_statistics(self.seed)
-                means = self._measure(shared)
-                return means if self.finish is None else self.finish(shared.module, means)
+                built.measure_statistics(self.seed)
+                means = self._measure(built)
+                return means if self.finish is None else self.finish(built.module, means)
             finally:
-                shared.module.train()
+                built.module.train()
 
     def minibatch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:
         """``(inputs, targets)``, each ``Tensor[batch, ...]``, as ``grad(x, worker, step)`` sees them."""
-        shared = self._shared
-        with _LOCK, Seeded(shared.generators, derive(DRAW, self.seed, worker, step)):
-            return shared.minibatches.take(self.seed, worker, step)
+        built = self._built
+        with _LOCK, Seeded(built.generators, derive(DRAW, self.seed, worker, step)):
+            return built.minibatches.take(self.seed, worker, step)
 
     @cached_property
-    def _shared(self) -> SharedModule:
+    def _built(self) -> TaskModule:
         with _LOCK:
-            return SharedModule(self)
+            module = self._build()
+            flat = Flat(module)
+            device = flat.data.device
+            with all_seeded((torch.default_generator,), derive(INIT, self.seed)):  # an item may draw random numbers
+                train, test = self._examples("train", device), self._examples("test", device)
+            return TaskModule(module, flat, self.loss, Minibatches(train, self.batch, self.augment, device), test)
 
     @cached_property
     def _start(self) -> Tensor:
-        return self._shared.start
+        return self._built.start
 
     def __getstate__(self) -> dict[str, Any]:
         return {f.name: getattr(self, f.name) for f in fields(self)}
 
-    def _measure(self, shared: SharedModule) -> dict[str, float]:
+    def _build(self) -> nn.Module:
+        """The module with the initial weights of the seed, in training mode."""
+        with all_seeded((torch.default_generator,), derive(INIT, self.seed)):
+            module = self.model()
+            if found := [f"{name} ({p.dtype})" for name, p in module.named_parameters() if p.is_complex()]:
+                cure = "hold each as a real one with a last dimension of 2, and use torch.view_as_complex of it in forward()"
+                refuse(self, "model", f"{type(module).__name__} with complex parameters {', '.join(found)}", cure)
+            like = self.dtype.to_complex()  # `Module.to` would make complex buffers real
+            module._apply(lambda t: t.to(like if t.is_complex() else self.dtype if t.is_floating_point() else t.dtype))  # type: ignore[no-untyped-call]
+            return module.train()
+
+    def _examples(self, name: str, device: torch.device) -> Examples:
+        """The examples in the field ``name``, as tensors on ``device``."""
+
+        def cast(values: Any) -> Tensor:
+            t = torch.as_tensor(values).detach()
+            return t.to(device, self.dtype if t.is_floating_point() else None)
+
+        data = getattr(self, name)
+        if isinstance(data, tuple | list):
+            return TensorExamples(cast(data[0]), cast(data[1]))
+        before = torch.get_rng_state()
+        with PythonSeeded(0) as python:
+            first = data[0]
+        # tensors in memory would never change again
+        random = python.drawn or not torch.equal(before, torch.get_rng_state())
+        if not (isinstance(first, tuple | list) and len(first) == 2):
+            refuse(self, name, data, f"its items must be (input, target) pairs, item 0 is a {type(first).__name__}")
+        if random or len(data) * sum(torch.as_tensor(t).nbytes for t in first) > HELD:
+            return DatasetExamples(data, cast)
+        inputs, targets = default_collate([data[i] for i in range(len(data))])
+        return TensorExamples(cast(inputs), cast(targets))
+
+    def _measure(self, built: TaskModule) -> dict[str, float]:
         sums: dict[str, float] = {}
-        size, chunk = len(shared.test), self.chunk or CHUNK
+        size, chunk = len(built.test), self.chunk or CHUNK
         for start in range(0, size, chunk):
-            index = torch.arange(start, min(start + chunk, size), dtype=torch.int32, device=shared.device)
-            inputs, targets = shared.test.take(index)
-            outputs = shared.module(inputs)
+            index = torch.arange(start, min(start + chunk, size), dtype=torch.int32, device=built.device)
+            inputs, targets = built.test.take(index)
+            outputs = built.module(inputs)
             metrics = self.metrics if self.metrics is not None else _default_metrics(outputs, targets)
             for name, figure in {"loss": self.loss, **metrics}.items():
                 sums[name] = sums.get(name, 0.0) + float(figure(outputs, targets)) * len(index)

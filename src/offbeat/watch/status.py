@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from .._base.json import dumps, replace_text
+from .._base.files import replace_text
+from .._base.json import dumps
 
 FILE = "status.json"
 STALE = 10.0

@@ -23,6 +23,7 @@ from torch import Tensor
 import offbeat as ob
 from offbeat._base import files as whole_file
 from offbeat._base.log import SERVER, Lines, lines_to
+from offbeat.cli.run import train
 from offbeat.runtime.host import host, snapshot, trace_writer
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.host.trace_writer import TraceWriter, gradients_after, intact_length
@@ -30,7 +31,6 @@ from offbeat.runtime.io import network
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
 from offbeat.runtime.protocol.peer_models import PeerModels
-from offbeat.runtime.worker.driver import train
 from offbeat.runtime.worker.worker import Worker
 from tests.support.peer_runs import PROBLEM as QUADRATIC
 from tests.support.peer_runs import Run, start_run  # noqa: F401
@@ -472,7 +472,7 @@ def test_the_number_of_a_dead_worker_is_free_at_once(serve: Serve) -> None:
     """The kernel closes its connection, which the host notices before it reads the `Hello` of the next worker."""
     run = serve(config(timeout=60.0, beat=2.0))
     first = connect_worker(run.rendezvous(3), PROBLEM)
-    first.exchange.shards[0].host.link.sock.shutdown(socket.SHUT_RDWR)  # type: ignore[attr-defined]
+    first.exchange.servers[0].host.link.sock.shutdown(socket.SHUT_RDWR)  # type: ignore[attr-defined]
     second = connect_worker(run.rendezvous(3), PROBLEM)
     first.leave(done=False)
     assert second.terms.worker == 3

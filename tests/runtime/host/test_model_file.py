@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, MixtralConfig, MixtralForCausalLM
 
 import offbeat as ob
-from offbeat.model.layout import module_hello
 from offbeat.names import read
 from offbeat.runtime.host import safetensors_files, spool
 from offbeat.runtime.host.export import loading_calls
@@ -29,7 +28,8 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.description import ModelDescription
 from offbeat.runtime.protocol.frames import Hello
 from offbeat.runtime.protocol.model_state import ModelState
-from offbeat.runtime.worker.frozen import SharedState
+from offbeat.runtime.worker.describe import module_hello
+from offbeat.runtime.worker.frozen import FrozenState
 from tests.support.runs import Processes, make_logger
 
 SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 2}
@@ -81,7 +81,7 @@ def admitted(hello: Hello, method: ob.Method | None = None) -> Admission:
 
 
 def state_of(model: nn.Module, sent: bool = True, whole: bool = True) -> ModelState:
-    shared = SharedState(model, whole=whole)
+    shared = FrozenState(model, whole=whole)
     return ModelState(shared.account(), {k: shared.bytes_of(k) for k in range(len(shared.entries)) if sent})
 
 

@@ -19,7 +19,7 @@ from offbeat.runtime.host.model_file import file_content, unite_parts
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.model_state import ModelState
-from offbeat.runtime.worker.frozen import SharedState
+from offbeat.runtime.worker.frozen import FrozenState
 from tests.support.cases import matrix_except
 from tests.support.host_machine import HostHarness
 
@@ -201,7 +201,7 @@ def test_the_parts_of_several_hosts_make_up_the_state_dict(method: ob.ServerMeth
     model = nn.Sequential(nn.Linear(3, 5), nn.BatchNorm1d(5), nn.Linear(5, 3), nn.Linear(3, 5))
     model[3].weight = model[0].weight
     model[2].bias.requires_grad_(False)
-    shared = SharedState(model)
+    shared = FrozenState(model)
     state, d = (
         ModelState(shared.account(), {k: shared.bytes_of(k) for k in range(len(shared.entries))}),
         Parameters(model).held,

@@ -192,7 +192,7 @@ def test_small_steps_add_up_for_a_weight_in_bfloat16_whose_messages_are_in_bfloa
     run = serve(RunConfig(ob.DanaZero(1e-4)))
     model = nn.ParameterList([torch.ones(200, dtype=torch.bfloat16)])
     with ob.Replica(model, rendezvous=run.rendezvous(0)) as replica:
-        link = replica.worker.exchange.shards[0].host.link
+        link = replica.worker.exchange.servers[0].host.link
         before = link.sent_bytes
         for _ in range(100):
             model[0].sum().backward()

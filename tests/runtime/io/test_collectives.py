@@ -20,12 +20,12 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.cli.run import train
 from offbeat.names import read
 from offbeat.runtime.io.collectives import Backend, Gloo, Nccl
 from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.protocol.events import GroupSum
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.driver import train
 from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.ranks import collective_device
 from tests.replica.test_devices import DEVICE, DEVICE_NAME, net

@@ -11,13 +11,13 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat.cli.run import train
 from offbeat.runtime.io import tls
 from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.io.tls import TlsSocket
 from offbeat.runtime.protocol.events import Closed, Event, Opened, PartReceived, Received
 from offbeat.runtime.protocol.frames import Model
 from offbeat.runtime.protocol.handshake import NONCE, Handshake
-from offbeat.runtime.worker.driver import train
 from tests.support.peer_runs import PROBLEM, Run, start_run
 from tests.support.runs import wait_until
 

@@ -9,8 +9,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from offbeat.runtime.protocol.history import PassHistory
-from offbeat.runtime.protocol.leases import COUNTED, KEPT, TASK, Grant, Lease, LeaseRequest, Leases, Opening
+from offbeat.runtime.protocol.leases import (
+    COUNTED,
+    KEPT,
+    TASK,
+    Grant,
+    Lease,
+    LeaseRequest,
+    Leases,
+    Opening,
+    PassHistory,
+)
 
 
 def pass_(number: int, length: int | None = 4, order: str = "loader a", series: int = COUNTED) -> Opening:

@@ -14,12 +14,12 @@ from torch import Tensor
 import offbeat as ob
 from offbeat._base.formats import OtherVersion
 from offbeat.core.tree import far_from_overflow, finite, leaves
+from offbeat.model.layout import ParameterEntry
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.handshake import GREETING, NONCE, REFUSAL, Handshake
 from offbeat.runtime.protocol.leases import TASK, Lease, LeaseRequest
-from offbeat.runtime.protocol.model import ParameterEntry
 from offbeat.runtime.protocol.wire import AT_ONCE, MAX_FRAME, SIZE, Decoder, Place, checksum, encode
 from offbeat.trace import Event, Load
 from tests.support.host_machine import HostHarness, decode_frames, frame_bytes, refuse_shared_memory

@@ -19,17 +19,19 @@ from offbeat.runtime.host.archive import STATE, Archive
 from offbeat.runtime.host.vault import FileVault
 from offbeat.runtime.io import network
 from offbeat.runtime.io.connection import Connection
-from offbeat.runtime.protocol import digests, model
+from offbeat.runtime.protocol import description as model
+from offbeat.runtime.protocol import digests
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.description import StateAccount, StateEntry
 from offbeat.runtime.protocol.digests import digest_and_sum
-from offbeat.runtime.protocol.model import StateAccount, StateEntry
 from offbeat.runtime.protocol.model_state import ModelState
 from offbeat.runtime.protocol.progress import INTERVAL
 from offbeat.runtime.protocol.sessions import State
 from offbeat.runtime.protocol.state_transfers import ATTEMPTS, WINDOW
-from offbeat.runtime.worker.frozen import SharedState
-from offbeat.runtime.worker.joining import HostLink, agree_on_terms
+from offbeat.runtime.worker.frozen import FrozenState
+from offbeat.runtime.worker.host_link import HostLink
+from offbeat.runtime.worker.joining import agree_on_terms
 from offbeat.runtime.worker.ranks import RankGroup
 from tests.support.host_machine import HostHarness
 from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes
@@ -59,17 +61,17 @@ def same_frozen(a: nn.Module, b: nn.Module) -> bool:
 
 
 class Run(HostHarness):
-    """A server's machine with a vault in ``folder``. Its workers are `SharedState` objects, named by their links."""
+    """A server's machine with a vault in ``folder``. Its workers are `FrozenState` objects, named by their links."""
 
     def __init__(self, folder: Path, **config: Any) -> None:
         super().__init__(SERVER, timeout=TIMEOUT, beat=1.0, **config)
         self.archive = Archive(folder, make_logger(self.log))
         self.machine.vault = self.archive.vault
-        self.workers: dict[str, SharedState] = {}
+        self.workers: dict[str, FrozenState] = {}
         self.welcomes: dict[str, f.Welcome] = {}
 
     def enter(self, name: str, net: nn.Module, is_local: bool = False, whole: bool = True, **hello: Any) -> f.Welcome:
-        shared = self.workers[name] = SharedState(net, whole=whole)
+        shared = self.workers[name] = FrozenState(net, whole=whole)
         entries = [shared.bytes_of(k) for k in range(len(shared.entries))]
         self.welcomes[name] = self.join(name, torch.zeros(2), entries, is_local, state=shared.account(), **hello)
         return self.welcomes[name]
@@ -241,7 +243,7 @@ def test_a_newcomer_is_refused_with_the_cure_if_no_worker_has_the_tensors(run: R
 
 
 def test_a_worker_that_joins_again_tells_a_new_host_the_digests_and_lends(run: Run) -> None:
-    shared = run.workers["a"] = SharedState(Adapted(1))
+    shared = run.workers["a"] = FrozenState(Adapted(1))
     shared.joined(RankGroup())
     entries = [shared.bytes_of(k) for k in range(3)]
     run.welcomes["a"] = run.join("a", torch.zeros(2), entries, state=shared.account())
@@ -333,11 +335,11 @@ def test_the_sums_are_those_that_older_runs_have_stored() -> None:
 @pytest.mark.parametrize("has_data", [True, False])
 def test_the_state_of_an_older_run_compares_right(has_data: bool) -> None:
     """It has sums in the place of digests, and no data if the model was sharded or had more than 2 GiB."""
-    shared = SharedState(Adapted(1))
+    shared = FrozenState(Adapted(1))
     data = {k: shared.bytes_of(k) for k in range(3)} if has_data else {}
     old = {"account": [[tuple(entry) for entry in shared.entries], shared.keys, shared.sums, True], "data": data}
     state = ModelState.restored(ModelState.restored(old).content())
-    assert state.compare(SharedState(Adapted(2)).account()) == [BASE, TABLE, SCALE]
+    assert state.compare(FrozenState(Adapted(2)).account()) == [BASE, TABLE, SCALE]
     assert state.compare(shared.account()) == []
     assert (state.digests, state.sums) == (shared.digests, {})
 
@@ -416,7 +418,7 @@ def test_a_worker_refuses_what_is_not_due_and_knows_what_it_has(run: Run, frame:
         return frame_bytes(sent, payload)
 
     run.enter("a", Adapted(1), is_local=True)
-    shared, fake = SharedState(Adapted(2)), FakeNetwork(run, encode)
+    shared, fake = FrozenState(Adapted(2)), FakeNetwork(run, encode)
     with pytest.raises((f.Corrupt, ob.LinkLost), match=why):
         agree_on_terms(HostLink(fake, "10.0.0.1:1", "the server"), f.Hello("b", 2, 0), read, shared)
     assert not any(shared.has_changed(k) for k in range(3))

@@ -14,10 +14,11 @@ import offbeat as ob
 from offbeat.names import read
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.description import StateAccount, StateEntry
 from offbeat.runtime.protocol.digests import BLOCK, PART, as_bytes, digest, digest_and_sum, parts
-from offbeat.runtime.protocol.model import StateAccount, StateEntry
-from offbeat.runtime.worker.frozen import SharedState
-from offbeat.runtime.worker.joining import HostLink, agree_on_terms
+from offbeat.runtime.worker.frozen import FrozenState
+from offbeat.runtime.worker.host_link import HostLink
+from offbeat.runtime.worker.joining import agree_on_terms
 from offbeat.runtime.worker.ranks import RankGroup
 from tests.support.host_machine import HostHarness
 from tests.support.hostile import FakeNetwork
@@ -129,8 +130,8 @@ class HostState:
     def __init__(self) -> None:
         self.network = FakeNetwork(HostHarness(SERVER))
 
-    def join(self, model: nn.Module, buffers: bool = True) -> SharedState:
-        shared, host = SharedState(model, buffers), HostLink(self.network, "10.0.0.1:1", "the server")
+    def join(self, model: nn.Module, buffers: bool = True) -> FrozenState:
+        shared, host = FrozenState(model, buffers), HostLink(self.network, "10.0.0.1:1", "the server")
         if agree_on_terms(host, f.Hello(str(len(self.network.host.sent)), 2, 0), read, shared).first:
             host.send(f.Model(), torch.zeros(8, dtype=torch.uint8))
         host.max_payload = 8
@@ -185,7 +186,7 @@ def test_a_worker_that_joins_again_keeps_its_state() -> None:
 @pytest.mark.parametrize(("number", "changed"), [(99, True), (6, True), (0, False)])
 def test_state_that_was_not_requested_is_refused(number: int, changed: bool) -> None:
     """There is no number 99, number 6 is a frozen parameter, and the host already has number 0."""
-    harness, shared = HostHarness(SERVER), SharedState(Net(1))
+    harness, shared = HostHarness(SERVER), FrozenState(Net(1))
     entries = [shared.bytes_of(k) for k in range(len(shared.entries))]
     harness.join("it", torch.zeros(20), entries, state=shared.account())
     assert not shared.entries[6].buffer
@@ -198,7 +199,7 @@ def test_state_that_was_not_requested_is_refused(number: int, changed: bool) -> 
 
 def test_a_first_worker_whose_state_does_not_match_its_digest_is_refused() -> None:
     """The next worker then counts as the first."""
-    harness, shared = HostHarness(SERVER), SharedState(Net(1))
+    harness, shared = HostHarness(SERVER), FrozenState(Net(1))
     harness.connect("it")
     harness.send("it", f.Hello("it", 20, 0, state=shared.account()))
     harness.send("it", f.StateTensor(0), shared.bytes_of(0) + 1)

@@ -20,8 +20,8 @@ from offbeat.runtime.protocol.wire import AT_ONCE
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter
-from offbeat.runtime.worker.frozen import SharedState
-from offbeat.runtime.worker.joining import MAX_QUEUED, HostLink
+from offbeat.runtime.worker.frozen import FrozenState
+from offbeat.runtime.worker.host_link import MAX_QUEUED, HostLink
 from tests.support.cases import matrix_pairs
 from tests.support.host_machine import HostHarness
 from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes
@@ -49,7 +49,7 @@ class Net(nn.Module):
 
 def run_worker(network: Any, method: ob.Method) -> Driver:
     """Join, take some steps and leave."""
-    shared = SharedState(Net())
+    shared = FrozenState(Net())
     driver = enter(
         PLACE, torch.ones(5, dtype=torch.float64), method, {}, read, make_logger(), shared=shared, network=network
     )
@@ -67,7 +67,7 @@ def run_worker(network: Any, method: ob.Method) -> Driver:
 
 def started_host(method: ob.Method) -> HostHarness:
     """A host whose first worker has left, so that it sends the model and its buffers to the next one."""
-    host, first = HostHarness(method, beat=1.0, timeout=20.0), SharedState(Net())
+    host, first = HostHarness(method, beat=1.0, timeout=20.0), FrozenState(Net())
     entries = [first.bytes_of(k) for k in range(len(first.entries))]
     address = "" if isinstance(method, ob.ServerMethod) else "10.0.0.2:1"
     host.join("first", torch.ones(5, dtype=torch.float64), entries, state=first.account(), address=address)

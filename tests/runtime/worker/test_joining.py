@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.cli.run import train
 from offbeat.core.method import ServerMethod
 from offbeat.names import read
 from offbeat.runtime.host.host import Host
@@ -22,10 +23,9 @@ from offbeat.runtime.protocol.frames import Hello
 from offbeat.runtime.protocol.handshake import GREETING, NONCE
 from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.driver import train
 from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.exchange import RemoteServer
-from offbeat.runtime.worker.joining import HostLink
+from offbeat.runtime.worker.host_link import HostLink
 from offbeat.runtime.worker.worker import Worker
 from tests.support.runs import TOKEN, connect_worker, make_logger, remote_server, wait_until
 from tests.support.small import PROBLEM, SGD, Serve, config, error_message, net, wait_for_end

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat.cli.run import train
 from offbeat.core.topology import Ring
 from offbeat.errors import LinkLost
 from offbeat.names import read
@@ -18,7 +19,6 @@ from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
 from offbeat.runtime.protocol.server import ServerMachine
-from offbeat.runtime.worker.driver import train
 from tests.support.cases import matrix_except, matrix_pairs
 from tests.support.gate import Gate
 from tests.support.peer_runs import (

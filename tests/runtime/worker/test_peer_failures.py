@@ -13,7 +13,7 @@ import offbeat as ob
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Received
 from offbeat.runtime.worker.driver import Driver
-from offbeat.runtime.worker.joining import HostLink
+from offbeat.runtime.worker.host_link import HostLink
 from tests.support.peer_machines import NOTHING, World
 from tests.support.peer_runs import Run, start_run, take_gradients, take_steps
 from tests.support.runs import wait_until

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.cli.run import train
 from offbeat.experiment import rerun
 from offbeat.runtime.protocol.leases import TASK
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.driver import train
 from offbeat.runtime.worker.exchange import RemoteServer
 from offbeat.runtime.worker.worker import Worker
 from offbeat.simulator.replay import replay
@@ -279,7 +279,7 @@ def test_a_restarted_process_keeps_the_number_that_its_launcher_gave(serve: Serv
     """The connection of the previous process is still open, and the server closes it."""
     run = serve(config(SGD, None, workers=1))
     previous = connect_worker(run.rendezvous(5), PROBLEM)
-    previous.exchange.shards[0].host.deadline = math.inf  # type: ignore[attr-defined]
+    previous.exchange.servers[0].host.deadline = math.inf  # type: ignore[attr-defined]
     first_incarnation = run.machine.sessions[5].incarnation
     restarted = connect_worker(run.rendezvous(5), PROBLEM)
     assert [worker.terms.worker for worker in (previous, restarted)] == [5, 5]
@@ -297,7 +297,7 @@ def test_a_message_of_an_ended_incarnation_is_dropped(serve: Serve) -> None:
     run = serve(config(SGD, None, workers=1))
     messages: list[str] = []
     worker = connect_worker(run.rendezvous(0), PROBLEM, make_logger(messages))
-    link = worker.exchange.shards[0].host.link  # type: ignore[attr-defined]
+    link = worker.exchange.servers[0].host.link  # type: ignore[attr-defined]
     sent = link.sent_bytes
     with run.server.lock:
         sender = threading.Thread(target=worker.step, args=(torch.ones(11, dtype=torch.float64), 0.0))

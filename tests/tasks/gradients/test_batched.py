@@ -23,8 +23,7 @@ from offbeat.errors import Diverged
 from offbeat.experiment import Grid, compare, rerun
 from offbeat.simulator import gradients as gradients_module
 from offbeat.simulator.gradients import AUTO, Gradients
-from offbeat.simulator.side_by_side import run_all
-from offbeat.simulator.simulation import Simulation
+from offbeat.simulator.simulation import Simulation, run_all
 from offbeat.tasks.gradients.recorded_graph import RECORDED_CALL, Function, RecordedGraphs, alike
 from tests.support.cases import matrix_except
 
@@ -170,7 +169,7 @@ def test_a_module_may_begin_to_draw_random_numbers_at_any_call() -> None:
     base = problem(LateRandom)
     points = [Point(base, base.x0(), worker, 0) for worker in range(3)]
     base.grads(points)
-    base._shared.module.random = True  # type: ignore[assignment]
+    base._built.module.random = True  # type: ignore[assignment]
     grads, _ = base.grads(points)
     for point, g in zip(points, grads, strict=True):
         torch.testing.assert_close(g, base.grad(point.x, point.worker, 0)[0], rtol=1e-10, atol=1e-12)
@@ -198,21 +197,21 @@ class Mixed(nn.Module):
 def test_a_replay_of_batched_gradients_has_the_same_bits(net: Callable[[], nn.Module]) -> None:
     """Also at new points, with new minibatches, and with calls for another number of gradients in between."""
     replayed, called = problem(net), problem(net)
-    called._shared.recorded_batches = NeverRecorded()
+    called._built.recorded_batches = NeverRecorded()
     for call in range(RECORDED_CALL + 4):
         for count in (3, 2):
             points = [Point(replayed, replayed.x0() * (1 + call / 10 + w / 100), w, call) for w in range(count)]
             for result, expected in zip(replayed.grads(points), called.grads(points), strict=True):
                 assert torch.equal(result, expected)
                 assert not result.requires_grad
-    assert len(replayed._shared.recorded_batches.graphs) == 2
+    assert len(replayed._built.recorded_batches.graphs) == 2
 
 
 @pytest.mark.parametrize("net", [plain, Mixed, convolutional, attentive])
 def test_a_replay_of_a_gradient_has_the_same_bits(net: Callable[[], nn.Module]) -> None:
     """This includes its random numbers, and gradients that another thread computes."""
     replayed, called = problem(net, flip), problem(net, flip)
-    called._shared.recorded = NeverRecorded()
+    called._built.recorded = NeverRecorded()
     state = torch.get_rng_state()
     threaded = 0
     for call in range(RECORDED_CALL + 4):
@@ -222,7 +221,7 @@ def test_a_replay_of_a_gradient_has_the_same_bits(net: Callable[[], nn.Module]) 
             assert all(map(torch.equal, gradient(), expected))
             threaded += 1
         assert all(map(torch.equal, replayed.grad(x, 1, call), expected))
-    assert len(replayed._shared.recorded.graphs) == 1
+    assert len(replayed._built.recorded.graphs) == 1
     assert threaded
     assert torch.equal(torch.get_rng_state(), state)
 
@@ -266,7 +265,7 @@ import sys, offbeat as ob
 problem = ob.tasks.Digits()
 for step in range({RECORDED_CALL + 2}):
     problem.grad(problem.x0(), 0, step)
-assert problem.problem._shared.recorded.graphs, "nothing was recorded"
+assert problem.problem._built.recorded.graphs, "nothing was recorded"
 print("torch._dynamo" in sys.modules)
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)

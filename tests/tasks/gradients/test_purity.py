@@ -49,7 +49,7 @@ def gradients(problem: ob.Supervised, count: int = 20) -> list[Tensor]:
 
 def is_recorded(problem: ob.Supervised) -> bool:
     """Whether the operations of a gradient were recorded, so that they can be replayed for others."""
-    return bool(problem._shared.recorded.graphs)
+    return bool(problem._built.recorded.graphs)
 
 
 # Python's random numbers
@@ -216,7 +216,7 @@ def test_state_in_python_causes_one_warning_for_batched_gradients_too() -> None:
     with pytest.warns(UserWarning, match="changes calls") as warned:
         _ = [case.grads(points) for _ in range(20)]
     assert len(warned) == 1
-    assert not case._shared.recorded_batches.graphs
+    assert not case._built.recorded_batches.graphs
 
 
 class Inspectable(Net):
@@ -373,7 +373,7 @@ def test_complex_parameters_are_refused_with_the_cure() -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_complex_buffers_stay_complex(dtype: torch.dtype) -> None:
     case = problem(lambda: Filtered(False), dtype=dtype)
-    buffer = case._shared.module.w
+    buffer = case._built.module.w
     assert buffer.dtype == dtype.to_complex()
     torch.testing.assert_close(buffer.to(torch.complex64), Filtered(False).w)
     assert case.grad(case.x0(), 0, 0)[0].dtype == dtype

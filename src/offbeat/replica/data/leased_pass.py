@@ -72,7 +72,7 @@ class LeasedPass:
     def items(self, skip: int) -> Generator[Any]:
         """This worker's minibatches, but none of the first ``skip`` of the pass."""
         passes, worker, whole = self.passes, self.worker, False
-        passes.leased.append(self)
+        passes.leased[self] = self.opening.number
         try:
             if (skip := max(skip, self.plan.start - self.first)) > 0:
                 passes.request(LeaseRequest(open=self.opening, skip=skip))
@@ -84,7 +84,7 @@ class LeasedPass:
                 self._begin()
             whole = True
         finally:
-            passes.leased.remove(self)
+            del passes.leased[self]
             worker.close_pass(self.opening, whole)
             worker.unused.extend(lease for joins, lease, _ in self.loading if joins == worker.joins)
 
@@ -131,9 +131,9 @@ class LeasedPass:
     def _lease(self) -> tuple[Lease, list[Any]] | None:
         """The next lease and its indices; None at the end."""
         passes, worker = self.passes, self.worker
-        if (innermost := passes.leased[-1]) is not self:
+        if (innermost := next(reversed(passes.leased))) is not self:
             raise ValueError(
-                f"shard: pass {self.opening.number} goes on before the end of pass {innermost.opening.number}, which "
+                f"shard: pass {self.opening.number} goes on before the end of pass {passes.leased[innermost]}, which "
                 "was begun later, as in zip(shard(a), shard(b)); their minibatches would go to different workers: "
                 "combine the data sets (torch.utils.data.StackDataset) and shard one loader; to evaluate on some "
                 "minibatches in the middle of a pass, use the plain loader"

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch.utils.data import DataLoader, SequentialSampler
 
 from ...runtime.protocol.leases import Key
-
-if TYPE_CHECKING:
-    from .passes import Passes
+from .passes import Passes
 
 PLACE = "offbeat"
 """The only key of a state. Its value has the number of a pass, and how many of its minibatches are done."""

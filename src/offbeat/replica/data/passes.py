@@ -7,19 +7,15 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple
 
 from ...runtime.protocol.leases import COUNTED, Grant, Key, Lease, LeaseRequest
 from ...runtime.worker.driver import Driver
 from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
-from .schedulers import advance
 from .script_epoch import ScriptEpochs, script_epoch
 from .sources import Clones
-
-if TYPE_CHECKING:
-    from .leased_pass import LeasedPass
 
 
 class Plan(NamedTuple):
@@ -50,8 +46,8 @@ class Passes:
         """``alone``: the run has no host, and ends with this process."""
         self.worker, self.ranks, self.guard, self.model, self.alone = worker, ranks, guard, model, alone
         self.clones: Clones = weakref.WeakKeyDictionary()
-        self.leased: list[LeasedPass] = []
-        """Passes over leased data that have not ended, the innermost last."""
+        self.leased: dict[object, int] = {}
+        """Passes over leased data that have not ended, with their numbers; the innermost last."""
         self.running = 0
         """Number of passes, over any data, that have not ended."""
         self.ended = False
@@ -72,8 +68,8 @@ class Passes:
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
         self._logged = set[str]()
 
-    def epochs(self, epochs: range, scheduler: Any = None) -> Iterator[int]:
-        """See `Replica.epochs`."""
+    def epochs(self, epochs: range, on_epoch: Callable[[int], None] | None = None) -> Iterator[int]:
+        """See `Replica.epochs`. ``on_epoch`` is called with each epoch, before it begins."""
         if epochs.step != 1 or epochs.start < 0:
             raise ValueError(f"epochs: {epochs} must go up by one, from 0 or more")
         self.model.offer_initial()
@@ -84,8 +80,8 @@ class Passes:
                 self.guard.unfinished = False
         try:
             for self._current in range(first, epochs.stop):
-                if scheduler is not None:
-                    advance(scheduler, self._current)
+                if on_epoch is not None:
+                    on_epoch(self._current)
                 yield self._current
                 if self._complete():
                     return

@@ -10,12 +10,11 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch.optim.lr_scheduler import ChainedScheduler, ReduceLROnPlateau
 
-if TYPE_CHECKING:
-    from .passes import Passes
+from .passes import Passes
 
 
 def advance(scheduler: Any, steps: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -15,9 +15,6 @@ from .loader_state import LoaderState
 from .passes import Passes, Plan
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
 from .streamed_pass import StreamedPass
-
-if TYPE_CHECKING:
-    from ..replica import Replica
 
 T = TypeVar("T")
 
@@ -33,28 +30,29 @@ class Shard(Generic[T]):
 
     def __init__(
         self,
-        replica: Replica,
+        passes: Passes,
+        owner: object,
         data: Iterable[Any],
         epoch: int | None = None,
         accumulate: int | None = None,
         skip: int = 0,
         plan: Plan | None = None,
     ) -> None:
-        """Arguments as for `Replica.shard`. Only a Trainer has a ``plan``."""
+        """``owner`` is the replica, and the rest as for `Replica.shard`. Only a Trainer has a ``plan``."""
         if isinstance(data, Shard):
             raise ValueError("shard: this is sharded already: give the loader itself")
         for name, value, least in (("epoch", epoch, 0), ("accumulate", accumulate, 1), ("skip", skip, 0)):
             if value is not None and (type(value) is not int or value < least):
                 raise ValueError(f"shard: {name} = {value!r}: it must be a whole number from {least} on")
-        self._replica = replica  # which would leave its run if nothing referred to it
+        self._passes, self._owner = passes, owner  # the owner would leave its run if nothing referred to it
         self._data, self._epoch, self._accumulate = data, epoch, accumulate
         self._skip, self._plan = skip, plan or Plan()
-        self._source = _source(data, accumulate, self._plan.minibatches, replica.passes)
+        self._source = _source(data, accumulate, self._plan.minibatches, passes)
         is_copied = plan is None and isinstance(self._source, DataSource)
-        self._state = LoaderState.of(data, replica.passes) if is_copied else None
+        self._state = LoaderState.of(data, passes) if is_copied else None
 
     def __iter__(self) -> Iterator[T]:
-        passes, skip, self._skip = self._replica.passes, self._skip, 0
+        passes, skip, self._skip = self._passes, self._skip, 0
         if self._state is None:
             return self._pass(passes.next_key(self._epoch), skip)
         key = self._state.begin(passes, self._epoch)
@@ -68,7 +66,7 @@ class Shard(Generic[T]):
 
     def _pass(self, key: Key, skip: int) -> Generator[T]:
         """This worker's items of one pass, of which the first ``skip`` are left out."""
-        passes, source, state = self._replica.passes, self._source, self._state
+        passes, source, state = self._passes, self._source, self._state
         guard, model = passes.guard, passes.model
         guard.check()
         guard.unfinished = True

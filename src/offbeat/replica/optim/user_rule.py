@@ -20,7 +20,7 @@ from ...core.server import ParameterServer
 from ...core.tree import finite, leaves, rebuild
 from ...kernels import heap
 from ...kernels.vector import dense, is_large
-from ...model.flat import local
+from ...model.layout import local
 from ...model.parameters import Parameters
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer

@@ -20,9 +20,9 @@ from ..._base.files import whole_file
 from ..._base.json import dumps
 from ..._base.log import LAUNCH
 from ...core.fragments import Fragments
+from ...model.layout import Layout, ParameterEntry
 from ..protocol.admission import Admission
-from ..protocol.description import ModelDescription
-from ..protocol.model import STATE_DTYPES, Layout, ParameterEntry
+from ..protocol.description import STATE_DTYPES, ModelDescription
 from ..protocol.model_state import ModelState
 from . import snapshot
 from .export import export

@@ -40,7 +40,7 @@ def migrated(content: dict[str, Any], trace: Path, parse: Callable[[str], Any], 
         "method": repr(method),
         "default": False,
         "problem": problem and repr(parse(problem)),
-        "layout": _plain_layout(content["layout"]),
+        "layout": _unwrapped_layout(content["layout"]),
         "whole": 0,
         "seed": _seed(trace),
         "buffers": {},
@@ -62,7 +62,7 @@ def _state_without_workers(method: ServerMethod, content: dict[str, Any]) -> lis
     return leaves(state)
 
 
-def _plain_layout(layout: list[tuple[str, list[int]]]) -> list[tuple[str, list[int]]] | None:
+def _unwrapped_layout(layout: list[tuple[str, list[int]]]) -> list[tuple[str, list[int]]] | None:
     """``layout``, or None if the next worker must tell it. Tasks and shards stored none, and names had the attributes of
     wrappers in them, which only the model can tell from the user's own."""
     wrapped = any(part in WRAPPERS for name, _ in layout for part in name.split("."))

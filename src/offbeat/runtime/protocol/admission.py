@@ -13,10 +13,10 @@ import torch
 from ...core.fragments import Contiguous, Fragments, tensors_of
 from ...core.method import Method, ServerMethod
 from ...core.old_names import with_earlier_defaults
+from ...model.layout import Layout, ParameterEntry
 from .config import RunConfig
-from .description import ModelDescription
+from .description import ModelDescription, difference
 from .frames import Hello
-from .model import Layout, ParameterEntry, difference
 from .wire import DTYPES
 
 

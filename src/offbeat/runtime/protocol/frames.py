@@ -22,11 +22,11 @@ from typing import Annotated, Any, Literal, Union
 import msgspec
 from msgspec import Meta
 
+from ...model.layout import ParameterEntry
 from ...trace import Load
-from .description import ModelDescription
+from .description import ModelDescription, StateAccount
 from .fields import Count, Endpoint, Members, Short
 from .leases import Grant, Lease, LeaseRequest
-from .model import ParameterEntry, StateAccount
 
 
 class Corrupt(ValueError):

@@ -24,11 +24,12 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from .fields import Count
-from .passes import Pass
 
 Key = tuple[int, int]
 """The series and the number of a pass. Series 0, 1, ... are the passes within an epoch, and the number is the epoch."""
@@ -148,6 +149,72 @@ class Numbered(NamedTuple):
             start = number * pass_.length
             pass_.next = min(max(self.issued - start, 0), pass_.length)
             pass_.returned = [k - start for k in self.returned if start <= k < start + pass_.length]
+
+
+@dataclass
+class Pass:
+    """An unfinished pass."""
+
+    length: int | None  # as in `Opening`
+    order: str
+    end: float = math.inf  # its number of minibatches; below `length` if a sampler yields fewer
+    next: int = 0  # the first minibatch that was never leased
+    returned: list[int] = field(default_factory=list)  # a heap of minibatches
+    retries: list[int] = field(default_factory=list)  # minibatches that failed once, and are to be leased again
+    failed: set[int] = field(default_factory=set)  # all minibatches that failed once
+    served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
+    leased: int = 0  # its leases that workers hold
+    drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
+    limit: float = math.inf  # as in `Opening`. It is not saved, because a resumed run may train for longer.
+    first: int = 0  # as in `Opening`
+    lanes: int = 0  # as in `Opening`
+    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `Grant.streamed`
+    is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
+
+    def __post_init__(self) -> None:
+        if self.length is not None:
+            self.end = min(self.end, self.length)
+
+    @property
+    def new(self) -> float:
+        """How many minibatches before the `limit` were never leased."""
+        return max(0, min(self.end, self.limit) - self.next)
+
+    @property
+    def settled(self) -> bool:
+        """Whether no minibatch before the `limit` is left, and none is leased."""
+        return not (self.new or self.returned or self.retries or self.leased)
+
+    @property
+    def over(self) -> bool:
+        """Whether no minibatch is left, and none is leased."""
+        return self.settled and self.next >= self.end
+
+    def advance_lane(self, worker: int, items: int) -> None:
+        """Record that a worker needs none of the first ``items`` of this stream any longer."""
+        lane = worker % self.lanes, self.lanes
+        self.streamed[lane] = max(items, self.streamed.get(lane, 0))
+
+    def has_lane_of(self, worker: int) -> bool:
+        """Whether a worker has begun this stream."""
+        return any(lane == worker % lanes for lane, lanes in self.streamed)
+
+    def draw(self, worker: int, count: int, reserved: int) -> Iterator[int]:
+        """Yield up to ``count`` minibatches. The worker's first one may be reserved for another worker. After it, the
+        last ``reserved`` ones are left, not counting those that failed."""
+        for _ in range(count):
+            if len(self.returned) + self.new > (reserved if worker in self.served else 0):
+                if self.returned:
+                    index = heapq.heappop(self.returned)
+                else:
+                    index, self.next = self.next, self.next + 1
+            elif self.retries:  # last, so that other workers may retry them, at other parameters
+                index = self.retries.pop(0)
+            else:
+                return
+            self.leased += 1
+            self.served.add(worker)
+            yield index
 
 
 class Leases:
@@ -542,3 +609,40 @@ def _mismatch(opening: Opening, pass_: Pass) -> str:
         "order: shard seeds the global generators of torch, Python and numpy, and those that loader and samplers have "
         "as attributes. Draw from those only. The order must not depend on time, process, worker or earlier passes"
     )
+
+
+class PassHistory:
+    """The source of `LeaseRequest.finished`: each incarnation reports the training passes of earlier ones, once.
+    A host that has crashed learns from them which minibatches to lease again.
+
+    A pass with minibatches but without a step is an evaluation, and is not reported. A pass in which the worker got no
+    minibatch may be either. It counts as training when the worker has stepped in one of the same series and length.
+    """
+
+    def __init__(self) -> None:
+        self.stepped: Opening | None = None  # the pass of the last step
+        self.empty: Opening | None = None  # the current pass, if the worker has got no minibatch in it
+        self._completed: deque[Opening] = deque(maxlen=KEPT)
+        self._training: set[tuple[int, int | None]] = set()  # series and length of passes with a step
+        self._unreported: list[Opening] = []
+
+    def complete(self, opening: Opening) -> None:
+        """Record that the worker's loop over a pass has reached its end."""
+        self._note_step()
+        if opening in (self.stepped, self.empty) and opening.length is not None:
+            self._completed.append(opening)
+
+    def rejoin(self) -> None:
+        """Begin a new incarnation, whose host may know none of the passes."""
+        self._unreported = list(self._completed)
+
+    def report(self) -> list[Opening]:
+        """The training passes that this incarnation has not reported yet."""
+        self._note_step()
+        due = [opening for opening in self._unreported if (opening.series, opening.length) in self._training]
+        self._unreported = [opening for opening in self._unreported if opening not in due]
+        return due
+
+    def _note_step(self) -> None:
+        if self.stepped is not None:
+            self._training.add((self.stepped.series, self.stepped.length))

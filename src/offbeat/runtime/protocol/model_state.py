@@ -12,8 +12,8 @@ from typing import Any, Protocol, Self
 import torch
 from torch import Tensor
 
+from .description import STATE_DTYPES, StateAccount, StateEntry, difference
 from .digests import as_bytes, digest
-from .model import STATE_DTYPES, StateAccount, StateEntry, difference
 
 
 class Vault(Protocol):

@@ -18,9 +18,9 @@ from torch import Tensor
 
 from . import frames as f
 from .config import RunConfig
+from .description import StateAccount
 from .digests import Digest, offsets, part_size, parts
 from .events import INFO, Link, Save
-from .model import StateAccount
 from .model_state import ModelState, Vault
 from .parcel import Payload
 from .progress import Transfer

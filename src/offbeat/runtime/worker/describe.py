@@ -1,5 +1,6 @@
-"""Asks transformers and PEFT, at a worker, under which names and with which configuration they would save a model.
+"""How a worker describes its model to a host.
 
+transformers and PEFT are asked under which names and with which configuration they would save it.
 Neither is imported here. If the model is of one of their classes, the script has imported it.
 """
 
@@ -9,15 +10,47 @@ import copy
 import sys
 import tempfile
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import torch
 from torch import nn
 
+from ..._base.log import WORKER
+from ...core.problem import Problem
+from ...model.layout import Layout, layout_of, task_layout, unwrapped
 from ..protocol.description import ModelDescription
 
 PEFT_PREFIX = "base_model.model."
 """What the keys of a ``PeftModel`` have before those of the model inside."""
+
+
+class Introduction(TypedDict, total=False):
+    """The fields of `frames.Hello` that say what a worker trains."""
+
+    layout: Layout
+    description: ModelDescription
+    problem: str
+    method: str
+    default: str
+
+
+def task_hello(problem: Problem) -> Introduction:
+    """The introduction of a worker of a task."""
+    return {"problem": repr(problem), "layout": task_layout(problem)}
+
+
+def module_hello(model: nn.Module) -> Introduction:
+    """The introduction of a worker that trains a script's ``model``."""
+    dtypes = [str(p.dtype) for p in model.parameters() if p.requires_grad]
+    try:
+        description = describe(unwrapped(model))
+    except Exception as error:  # of other libraries, in any of their versions: training does not depend on them
+        WORKER.warning(
+            f"the run will write no files for from_pretrained ({error}): load its model.pt into the model, by "
+            "load_state_dict(..., strict=False), and call save_pretrained"
+        )
+        description = ModelDescription()
+    return {"layout": layout_of(model), "description": description._replace(dtypes=dtypes)}
 
 
 def describe(model: Any) -> ModelDescription:
@@ -40,7 +73,7 @@ def _is_a(model: nn.Module, package: str, name: str) -> bool:
     return any(cls.__name__ == name and cls.__module__.startswith(f"{package}.") for cls in type(model).__mro__)
 
 
-def _plain(key: str) -> str:
+def _uncompiled(key: str) -> str:
     """A key without the wrappers of compiled modules."""
     return key.replace("_orig_mod.", "")
 
@@ -48,8 +81,8 @@ def _plain(key: str) -> str:
 def _keys(model: nn.Module) -> dict[str, str]:
     """Each key under which the model saves a tensor, with the key that the tensor has at the host. They differ if a
     hook renames keys, and for all but the first of tied tensors."""
-    names = {id(t): _plain(name) for name, t in (*model.named_buffers(), *model.named_parameters())}
-    return {_plain(key): names.get(id(t), key) for key, t in model.state_dict(keep_vars=True).items()}
+    names = {id(t): _uncompiled(name) for name, t in (*model.named_buffers(), *model.named_parameters())}
+    return {_uncompiled(key): names.get(id(t), key) for key, t in model.state_dict(keep_vars=True).items()}
 
 
 def _class_name(model: nn.Module) -> str:
@@ -81,14 +114,14 @@ def _adapter(model: Any, adapter: str, base: nn.Module, prefix: str) -> ModelDes
         raise ValueError(f"PEFT computes the file of a {type(config).__name__} from the trained tensors")
     keys = _keys(model)
     # PEFT selects and renames these, and so shows what it would do to the tensors, without gathering any shards
-    shapes = {_plain(key): getattr(t, "shape", ()) for key, t in model.state_dict().items()}
+    shapes = {_uncompiled(key): getattr(t, "shape", ()) for key, t in model.state_dict().items()}
     tokens = {name: torch.empty(shapes[name], device="meta") for name in keys}
     sources = {id(token): keys[name] for name, token in tokens.items()}
     selected = sys.modules["peft"].get_peft_model_state_dict(model, tokens, adapter, save_embedding_layers=False)
     if computed := [name for name, token in selected.items() if id(token) not in sources]:
         raise ValueError(f"PEFT computes {computed[0]} from the trained tensors")
     names = {name: sources[id(token)] for name, token in selected.items()}
-    rest = {_plain(name) for name, p in model.named_parameters() if p.requires_grad} - set(names.values())
+    rest = {_uncompiled(name) for name, p in model.named_parameters() if p.requires_grad} - set(names.values())
     if others := sorted(key for key in rest if set(key.split(".")) & set(model.peft_config) - {adapter}):
         raise ValueError(f"{others[0]} is trained, and belongs to another adapter than {adapter!r}")
     names |= {name: key for name, key in keys.items() if key in rest}

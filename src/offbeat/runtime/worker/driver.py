@@ -7,7 +7,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, TypeVar
 
@@ -16,16 +16,12 @@ from torch import Tensor
 
 from ...core.loops import Begin, Gradient, Node
 from ...core.method import Message, Method
-from ...core.problem import Problem
 from ...core.tree import finite, leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected
-from ...simulator.faults import Fault
-from ...simulator.speed import Speed
 from ...trace import Trace
 from ..meter import Meter
 from ..protocol.frames import Progress
-from ..protocol.history import PassHistory
-from ..protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, remedy
+from ..protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, PassHistory, remedy
 
 T = TypeVar("T")
 
@@ -315,33 +311,3 @@ class Driver(ABC):
     @abstractmethod
     def _leave(self, done: bool) -> None:
         """Leave the run in good order."""
-
-
-def train(
-    worker: Driver,
-    problem: Problem,
-    speed: Speed | None = None,
-    faults: Sequence[Fault] = (),
-    stopped: Callable[[], bool] = lambda: False,
-) -> None:
-    """Take gradients of ``problem`` until there are no more minibatches, or ``stopped()`` is true. Then leave.
-
-    With ``speed`` a gradient takes at least as long as on that simulated machine, and ``faults`` slow it further: the
-    rest of the time is slept.
-    """
-    number, began = worker.terms.worker, time.monotonic()
-    times = speed.stream(worker.terms.seed, number) if speed else None
-    while not (stopped() and worker.free) and (lease := worker.draw()) is not None:
-        worker.use(lease)
-        start = time.monotonic()
-        g, loss = problem.grad(worker.x, number, worker.node.step)
-        duration = max(time.monotonic() - start, next(times) if times else 0.0)
-        for fault in faults:
-            duration *= fault.slowdown(number, start - began)
-        time.sleep(max(0.0, duration - (time.monotonic() - start)))
-        with worker.lock:
-            if worker.left:  # another thread has called `leave`
-                return
-            worker.node.count_of(problem, worker.node.step)
-            worker.step(g, float(loss))
-    worker.leave(done=not stopped())

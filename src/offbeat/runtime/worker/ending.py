@@ -18,7 +18,7 @@ from ..protocol import frames as f
 from ..protocol.form import Form
 from ..protocol.leases import LeaseRequest
 from ..rendezvous import Rendezvous
-from .joining import HostLink
+from .host_link import HostLink
 from .own_model import OwnModel
 
 

@@ -19,39 +19,40 @@ from ...kernels.home import Home
 from ..io.network import ProcessNetwork
 from ..protocol.admission import OtherKind
 from ..rendezvous import Rendezvous
+from .describe import Introduction
 from .driver import Driver
-from .exchange import RemoteServer
-from .frozen import SharedState
+from .exchange import RankExchange, RemoteServer
+from .frozen import FrozenState
 from .own_model import OwnModel
 from .peer import Peer
-from .ranks import RankGroup, ShardedExchange
-from .standalone import StandalonePeer
-from .worker import StandaloneServer, Worker
+from .ranks import RankGroup
+from .standalone import StandalonePeer, StandaloneServer
+from .worker import Worker
 
 
 def enter(
     run: Rendezvous,
     x0: Tensor | Home,
     method: Method | None,
-    hello: dict[str, Any],
+    hello: Introduction,
     parse: Callable[[str], Any],
     log: logging.Logger,
     stopped: Callable[[], bool] = lambda: False,
     adapt: Callable[[Method], Method] = lambda method: method,
     ranks: RankGroup | None = None,
-    shared: SharedState | None = None,
+    frozen: FrozenState | None = None,
     network: ProcessNetwork | None = None,
 ) -> Driver:
     """Join the run that ``run`` describes, or run alone if it names no server. Returns the worker's driver.
 
     - ``x0``: the model's parameters: a vector [d], or their `Home`, for which the worker's state is in blocks.
     - ``method``: the run's method; None if the host is to name it.
-    - ``hello``: fields of the `frames.Hello` that describe the model and the task.
+    - ``hello``: describes the model and the task.
     - ``parse``: makes a method from its ``repr``.
     - ``stopped``: returns whether the worker is asked to stop. It then makes no more attempts to connect.
     - ``adapt``: puts this worker's own optimizer into the run's method. Raises ``ValueError`` if that is impossible.
     - ``ranks``: the ranks that form this worker; None: this process alone.
-    - ``shared``: the frozen parameters and buffers of the model; None: there are none to compare.
+    - ``frozen``: the frozen parameters and buffers of the model; None: there are none to compare.
     - ``network``: used for all connections; None: a new one.
 
     Raises ``ValueError`` if the method, the ranks and the servers do not fit together, and the exceptions of
@@ -103,18 +104,18 @@ def enter(
                 "shard it with fully_shard, or take a method with a server or with averages"
             )
         run = replace(run, servers=(run.servers[ranks.rank],))
-    # the first rank exchanges it with the host, and `SharedState.joined` copies it to the others
-    rank_shared = None if ranks.rank and ranks.whole else shared
-    hello = {**hello, "method": "" if method is None else repr(method)}
+    # the first rank exchanges it with the host, and `FrozenState.joined` copies it to the others
+    rank_frozen = None if ranks.rank and ranks.whole else frozen
+    hello = hello | Introduction(method="" if method is None else repr(method))
     if method is None or isinstance(method, ServerMethod):
         if method is not None:
             fitted(method)  # raises an error before any connection is made
         if ranks.size > 1:
             assert method is not None
             shard, fragments = (ranks.rank, ranks.size), method.divide(d, shapes) if ranks.whole else None
-            remote = RemoteServer(run, model, hello, parse, shard, rank_shared, stopped, log, network, fragments)
-            return Worker(ShardedExchange(remote, ranks), log, fitted_to_rank if ranks.whole else fitted)
-        remote = RemoteServer(run, model, hello, parse, None, shared, stopped, log, network)
+            remote = RemoteServer(run, model, hello, parse, shard, rank_frozen, stopped, log, network, fragments)
+            return Worker(RankExchange(remote, ranks), log, fitted_to_rank if ranks.whole else fitted)
+        remote = RemoteServer(run, model, hello, parse, None, frozen, stopped, log, network)
         with contextlib.suppress(OtherKind):  # the host has named a method without a server
             return Worker(remote, log, fitted)
-    return Peer(run, model, hello, parse, log, fitted, stopped, ranks, rank_shared, network)
+    return Peer(run, model, hello, parse, log, fitted, stopped, ranks, rank_frozen, network)

@@ -1,14 +1,15 @@
-"""A worker's connections to its server, or to all servers if each has a share of the model."""
+"""A worker's exchange with its server, or with all servers if each has a share of the model."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
 import secrets
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -19,7 +20,9 @@ from ...core.method import Message, ServerMethod, only_sends_gradients
 from ...core.shares import slice_of
 from ...core.tree import leaves, rebuild
 from ...errors import LinkLost, MessageRejected
+from ...kernels import blocks
 from ...kernels.home import Home
+from ...kernels.vector import Vector
 from ..io.network import ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.form import Form
@@ -28,15 +31,70 @@ from ..protocol.parcel import digests
 from ..protocol.server import VisitForms, forms, needs_sums
 from ..protocol.wire import DTYPES
 from ..rendezvous import Rendezvous
+from .describe import Introduction
 from .driver import Terms
-from .frozen import SharedState
-from .joining import HostLink, agree_on_terms, join_with_retries
+from .frozen import FrozenState
+from .host_link import HostLink
+from .joining import agree_on_terms, join_with_retries
 from .own_model import OwnModel
-from .worker import Exchange
+from .ranks import RankGroup
+
+
+class Exchange(Protocol):
+    """A worker's access to its server."""
+
+    def join(self) -> Terms:
+        """Join the run, for the first time or again."""
+        ...
+
+    def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
+        """Send a message, and the report on its gradients. Raises `LinkLost` if the connection is lost.
+
+        ``request`` is None for the last messages of a worker that leaves, which does not wait for the reply.
+        """
+        ...
+
+    def reply(self) -> tuple[Message, Grant]:
+        """Wait for the reply to the last message, which comes with leases for the next minibatches.
+
+        Raises `LinkLost` if the connection is lost, and `MessageRejected` if the server has refused the message.
+        """
+        ...
+
+    def would_wait(self) -> bool:
+        """Whether `reply` would have to wait now."""
+        return False
+
+    def request_leases(self, request: LeaseRequest) -> Grant:
+        """Return leases, request others, or open a pass: see `Leases.handle`."""
+        ...
+
+    def master(self) -> Tensor:
+        """The model that the run would ship now. [d]"""
+        ...
+
+    def offer_initial(self, x: Tensor) -> Message | None:
+        """Begin the run at ``x`` [d], unless it has taken a gradient already.
+
+        Returns the first reply, or None if the initial model cannot be set.
+        """
+        return None
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        """See `Driver.exclusive`."""
+        return contextlib.nullcontext()
+
+    def leave(self, done: bool, report: f.Progress) -> None:
+        """Leave the run in good order. Raises `LinkLost` if a worker that is ``done`` cannot report this."""
+        ...
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep before the next attempt to join."""
+        time.sleep(seconds)
 
 
 @dataclass(eq=False)
-class _Shard:
+class _ServerLink:
     """One server, and its share of the model."""
 
     host: HostLink
@@ -56,23 +114,23 @@ class RemoteServer(Exchange):
         self,
         run: Rendezvous,
         x0: Tensor | Home | OwnModel,
-        hello: dict[str, Any],
+        hello: Introduction,
         parse: Callable[[str], Any],
-        shard: tuple[int, int] | None = None,
-        shared: SharedState | None = None,
+        rank: tuple[int, int] | None = None,
+        frozen: FrozenState | None = None,
         stopped: Callable[[], bool] = lambda: False,
         log: logging.Logger = WORKER,
         network: ProcessNetwork | None = None,
         fragments: Fragments | None = None,
     ) -> None:
-        """``shard`` = (k, n): this is rank k of n, and there is one server. None: the worker has one rank.
+        """``rank`` = (k, n): this is rank k of n, and there is one server. None: the worker has one rank.
 
         ``x0`` is the rank's shard of the model, unless ``fragments`` are given. It is then the whole model, and these
         are its fragments. The server has share k of it, and replies and `master` are those of this share.
 
-        The other arguments are those of `entry.enter`. Only the first server compares ``shared``.
+        The other arguments are those of `entry.enter`. Only the first server compares ``frozen``.
         """
-        self.run, self.hello, self.parse, self.shard, self.shared = run, hello, parse, shard, shared
+        self.run, self.hello, self.parse, self.rank, self.frozen = run, hello, parse, rank, frozen
         self.model = OwnModel.of(x0)
         self.stopped, self.log = stopped, log
         self.divided = fragments is not None or len(run.servers) > 1  # whether a server has a share of ``x0``
@@ -83,7 +141,7 @@ class RemoteServer(Exchange):
         self.worker, self.named = run.worker, run.worker is not None
         self.process = secrets.token_hex(8)
         self.network = network or ProcessNetwork(run.token, run.timeout)
-        self.shards: list[_Shard] = []
+        self.servers: list[_ServerLink] = []
         self.pushed, self.fragment = 0, 0  # the number of gradients in the last message, and its fragment
         self.network.show_progress = log.info
 
@@ -100,37 +158,37 @@ class RemoteServer(Exchange):
         for i, address in enumerate(self.run.servers):
             host = HostLink(self.network, address, "the server")
             host.max_payload = 8 * max(64, x0.nbytes)
-            place = (self.shard or (i, k)) if self.divided else (0, 1)
-            is_known = i or self.shard  # else the run's method says how the model is cut
+            place = (self.rank or (i, k)) if self.divided else (0, 1)
+            is_known = i or self.rank  # else the run's method says how the model is cut
             share = x0 if not self.divided else self.fragments.share(x0, *place) if is_known else None
             welcome, method = self._agree_on_terms(host, i, k, [] if share is None else digests(share))
             if i == 0:
                 terms, self.worker = welcome, welcome.worker  # the first server assigns the number
                 self.method, self.fragments = method, method.divide(len(x0), dict(self.hello.get("layout", ())))
-                self.needs_sums = (k > 1 or self.shard is not None) and needs_sums(method)
+                self.needs_sums = (k > 1 or self.rank is not None) and needs_sums(method)
                 self.network.urgent = method.late > 0  # replies arrive during the script's own computation
             share = self.fragments.share(x0, *place) if share is None else share
             weights = self.hello["description"].dtypes if "description" in self.hello else ()
             visit = forms(method, self.fragments.of_share(*place), x0.dtype, weights)
-            shard = _Shard(host, place, Form.of(share), visit)
-            self.shards.append(shard)
+            server = _ServerLink(host, place, Form.of(share), visit)
+            self.servers.append(server)
             if welcome.first:
-                host.send(f.Model(), shard.model.pack(share))
-            frame, payload = host.receive(f.Reply, "its first reply", shard.forms.first_reply.bytes)
-            shard.step, self.stamp = frame.step, self.stamp if i else frame.version
-            replies.append(shard.forms.first_reply.unpack(payload, self.model.state_device, share))
+                host.send(f.Model(), server.model.pack(share))
+            frame, payload = host.receive(f.Reply, "its first reply", server.forms.first_reply.bytes)
+            server.step, self.stamp = frame.step, self.stamp if i else frame.version
+            replies.append(server.forms.first_reply.unpack(payload, self.model.state_device, share))
         first = self._combined(replies, self._united)
-        return Terms(terms.worker, method, terms.seed, terms.workers, self.shards[0].step, first)
+        return Terms(terms.worker, method, terms.seed, terms.workers, self.servers[0].step, first)
 
-    def _agree_on_terms(self, host: HostLink, i: int, k: int, blocks: list[int]) -> tuple[f.Welcome, ServerMethod]:
-        """Agree on the terms of the run with server ``i`` of ``k``. ``blocks``: see `Hello`."""
-        part = self.shard or (i, k)
+    def _agree_on_terms(self, host: HostLink, i: int, k: int, known: list[int]) -> tuple[f.Welcome, ServerMethod]:
+        """Agree on the terms of the run with server ``i`` of ``k``. ``known``: see `Hello.blocks`."""
+        part = self.rank or (i, k)
         hello = f.Hello(
             self.process, self.model.size, DTYPES.index(self.model.dtype), self.worker,
-            self.named or part[0] > 0, part, self.divided, **self.hello, blocks=blocks,
+            self.named or part[0] > 0, part, self.divided, **self.hello, blocks=known,
         )  # fmt: skip
         try:
-            welcome = agree_on_terms(host, hello, self.parse, None if i else self.shared)
+            welcome = agree_on_terms(host, hello, self.parse, None if i else self.frozen)
             method = self.parse(welcome.method)
             if not isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} serves {welcome.method[:100]}, which has no server")
@@ -146,59 +204,59 @@ class RemoteServer(Exchange):
 
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
         self.pushed, self.fragment = len(report.losses), self.method.fragment(msg)
-        for k, shard in enumerate(self.shards):
-            part, form, link = msg, shard.forms.push[self.fragment], shard.host.link
+        for k, server in enumerate(self.servers):
+            part, form, link = msg, server.forms.push[self.fragment], server.host.link
             if self.divided and not self.method.compressed:  # a compressed message is that of the share already
-                cut = [slice_of(self.fragments, self.fragment, t, *shard.share) if t.dim() else t for t in leaves(msg)]
+                cut = [slice_of(self.fragments, self.fragment, t, *server.share) if t.dim() else t for t in leaves(msg)]
                 part = rebuild(msg, cut)
             leases = request if request is None or not k else LeaseRequest()
             with self._translated_errors(), self.network.locked():
                 link.send(report)
-                link.send(f.Push(shard.step, self.pushed, leases, self.fragment, self.stamp), form.pack(part))
+                link.send(f.Push(server.step, self.pushed, leases, self.fragment, self.stamp), form.pack(part))
                 if request is not None and (home := self._reply_home()) is not None:
-                    link.sinks[f.Reply] = shard.forms.reply[0].sink(home.replace)
-        if self.needs_sums and request is not None and self.shard is None:
-            self.send_totals(self.sums(self.shards[:1]) + self.sums(self.shards[1:]))
+                    link.sinks[f.Reply] = server.forms.reply[0].sink(home.replace)
+        if self.needs_sums and request is not None and self.rank is None:
+            self.send_totals(self.sums(self.servers[:1]) + self.sums(self.servers[1:]))
 
-    def sums(self, shards: list[_Shard]) -> Tensor:
+    def sums(self, servers: list[_ServerLink]) -> Tensor:
         """The method's sums for the last message, over the parts of these servers. float64 [sums]"""
         with self._translated_errors():
-            for shard in shards:
-                shard.host.send(f.AskSums())
-            rows = [shard.host.receive(f.Sums, "its sums")[0].values for shard in shards]
+            for server in servers:
+                server.host.send(f.AskSums())
+            rows = [server.host.receive(f.Sums, "its sums")[0].values for server in servers]
         return torch.tensor(rows, dtype=torch.float64).sum(0)
 
     def send_totals(self, totals: Tensor) -> None:
         """Let the servers serve the last message with the ``totals`` of the `sums` of all."""
-        for shard in self.shards:
-            shard.host.send(f.Sums(totals.tolist()))
+        for server in self.servers:
+            server.host.send(f.Sums(totals.tolist()))
 
     def _reply_home(self) -> Home | None:
         """The script's parameters, if the chunks of a reply go straight into them.
 
         A reply that breaks off leaves a mixture there. The worker then joins again, and gets a whole model.
         """
-        direct = not self.divided and self.shards[0].forms.reply[0].is_large and only_sends_gradients(self.method)
+        direct = not self.divided and self.servers[0].forms.reply[0].is_large and only_sends_gradients(self.method)
         return self.model.home if direct else None
 
     def reply(self) -> tuple[Message, Grant]:
         replies, frames = [], []
         with self._translated_errors():
-            for shard in self.shards:
-                form = shard.forms.reply[self.fragment]
-                frame, payload = shard.host.receive(f.Reply, "its reply", form.bytes)
-                shard.step += self.pushed
-                own = self.model.read() if shard.host.link.sinks.pop(f.Reply, None) else None
+            for server in self.servers:
+                form = server.forms.reply[self.fragment]
+                frame, payload = server.host.receive(f.Reply, "its reply", form.bytes)
+                server.step += self.pushed
+                own = self.model.read() if server.host.link.sinks.pop(f.Reply, None) else None
                 replies.append(form.unpack(payload, self.model.state_device, own))
                 frames.append(frame)
             self.stamp = frames[0].version
             return self._combined(replies), frames[0].leases
 
     def would_wait(self) -> bool:
-        return not all(shard.host.readable() for shard in self.shards)  # the background thread receives replies
+        return not all(server.host.readable() for server in self.servers)  # the background thread receives replies
 
     def request_leases(self, request: LeaseRequest) -> Grant:
-        host = self.shards[0].host
+        host = self.servers[0].host
         with self._translated_errors():
             host.send(f.AskLeases(request))
             return host.receive(f.LeaseAnswer, "minibatches")[0].grant
@@ -206,34 +264,36 @@ class RemoteServer(Exchange):
     def master(self) -> Tensor:
         shares = []
         with self._translated_errors():
-            for shard in self.shards:
-                shard.host.send(f.AskModel())
-                payload = shard.host.receive(f.Model, "the model", shard.model.bytes)[1]
-                shares.append(shard.model.unpack(payload, self.model.state_device))
+            for server in self.servers:
+                server.host.send(f.AskModel())
+                payload = server.host.receive(f.Model, "the model", server.model.bytes)[1]
+                shares.append(server.model.unpack(payload, self.model.state_device))
         return self._united(shares)
 
     def offer_initial(self, x: Tensor) -> Message | None:
-        shard = self.shards[0]
+        server = self.servers[0]
         if self.divided:  # some servers may have begun the run and others not
             return None
         with self._translated_errors():
-            shard.host.send(f.Model(), shard.model.pack(x))
-            first = shard.forms.first_reply
-            return first.unpack(shard.host.receive(f.Reply, "the first reply", first.bytes)[1], self.model.state_device)
+            server.host.send(f.Model(), server.model.pack(x))
+            first = server.forms.first_reply
+            return first.unpack(
+                server.host.receive(f.Reply, "the first reply", first.bytes)[1], self.model.state_device
+            )
 
     def exclusive(self) -> AbstractContextManager[None]:
         return self.network.locked()
 
     def leave(self, done: bool, report: f.Progress) -> None:
-        for k, shard in enumerate(self.shards):
-            if shard.host.lost is None:
-                for entry, data in self.shared.changed() if self.shared is not None and not k else ():
-                    shard.host.send(entry, data)
-                shard.host.send(report)
-                shard.host.send(f.Leaving(done))
-                shard.host.flush()
-        for shard in self.shards if done else ():
-            shard.host.wait_for_permission()
+        for k, server in enumerate(self.servers):
+            if server.host.lost is None:
+                for entry, data in self.frozen.changed() if self.frozen is not None and not k else ():
+                    server.host.send(entry, data)
+                server.host.send(report)
+                server.host.send(f.Leaving(done))
+                server.host.flush()
+        for server in self.servers if done else ():
+            server.host.wait_for_permission()
         self._disconnect()
         self.network.close()
 
@@ -249,7 +309,7 @@ class RemoteServer(Exchange):
         except f.Corrupt as corrupt:
             raise LinkLost(str(corrupt)) from None
         except MessageRejected as refused:
-            raise MessageRejected(str(refused), self.shards[0].step) from None
+            raise MessageRejected(str(refused), self.servers[0].step) from None
 
     def _united(self, shares: list[Tensor]) -> Tensor:
         """The model [d] that consists of these shares."""
@@ -263,6 +323,78 @@ class RemoteServer(Exchange):
         return rebuild(replies[0], [join(list(part)) if part[0].dim() else part[0] for part in parts])
 
     def _disconnect(self) -> None:
-        for shard in self.shards:
-            shard.host.close()
-        self.shards = []
+        for server in self.servers:
+            server.host.close()
+        self.servers = []
+
+
+class RankExchange(Exchange):
+    """The exchange of a worker of several ranks: each rank exchanges its part with a server of its own."""
+
+    def __init__(self, remote: RemoteServer, ranks: RankGroup) -> None:
+        """``remote`` takes this rank's part of the model."""
+        self.remote, self.ranks = remote, ranks
+
+    def join(self) -> Terms:
+        terms: Terms | None = None
+        for rank in range(self.ranks.size):  # in turn: the first rank's server assigns the worker's number
+            with self.ranks:
+                if rank == self.ranks.rank:
+                    terms = self.remote.join()
+            self.remote.worker = self.ranks.broadcast(self.remote.worker)
+        assert terms is not None
+        reply = self._whole_model(terms.reply)
+        terms, self.remote.stamp = self.ranks.broadcast((terms._replace(reply=()), self.remote.stamp))
+        return terms._replace(reply=reply)
+
+    def _whole_model(self, message: Message) -> Message:
+        """The message about the whole model, of which each rank passes its share."""
+        fragments, count = self.remote.fragments, self.ranks.size
+        lengths = [sum(fragments.of_share(rank, count).sizes) for rank in range(count)]
+        return self.ranks.unite(self._placed(message, sum(lengths)), lengths, fragments.join_shares)
+
+    def _placed(self, message: Message, size: int) -> Message:
+        """``message``, in blocks if the vectors of ``size`` elements that the ranks make of it are to be."""
+        if self.remote.model.state_device is not None or size <= blocks.BLOCK or not self.ranks.whole:
+            return message
+        return rebuild(message, [Vector.of(t) if t.dim() else t for t in leaves(message)])
+
+    def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
+        with contextlib.nullcontext() if request is None else self.ranks:  # the ranks leave one after the other
+            self.remote.push(msg, report, request)
+        if self.remote.needs_sums and request is not None:
+            for is_turn in not self.ranks.rank, self.ranks.rank > 0:  # the first server puts the workers in order
+                with self.ranks:
+                    if is_turn:
+                        sums = self.remote.sums(self.remote.servers)
+            self.remote.send_totals(self.ranks.total(sums))
+
+    def reply(self) -> tuple[Message, Grant]:
+        with self.ranks:
+            reply, grant = self.remote.reply()
+        grant, self.remote.stamp = self.ranks.broadcast((grant, self.remote.stamp))
+        size = self.remote.fragments.sizes[self.remote.fragment]
+        return self.ranks.join(self._placed(reply, size), size), grant
+
+    def would_wait(self) -> bool:
+        return self.ranks.any(self.remote.would_wait())
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        return self.remote.exclusive()
+
+    def request_leases(self, request: LeaseRequest) -> Grant:
+        with self.ranks:
+            grant = self.remote.request_leases(request) if not self.ranks.rank else Grant()
+        return self.ranks.broadcast(grant)
+
+    def master(self) -> Tensor:
+        with self.ranks:
+            part = self.remote.master()
+        x: Tensor = self._whole_model(part)
+        return x
+
+    def leave(self, done: bool, report: f.Progress) -> None:
+        try:
+            self.remote.leave(done, report)
+        except LinkLost:  # the ranks leave one after the other, so none can join again
+            self.remote.leave(False, report)

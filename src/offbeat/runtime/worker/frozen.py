@@ -3,31 +3,27 @@
 They are compared by digests, and a worker receives those that differ from the first worker's.
 
 - If the ranks of a worker have shards of the model, each rank compares its shards at a host of its own.
-- Buffers that change in training, such as running statistics, change at each worker separately. `runtime.buffers` can
+- Buffers that change in training, such as running statistics, change at each worker separately. `replica.buffers` can
   make them equal after a pass. A worker that leaves sends them for ``model.pt``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from ...model.flat import local
-from ...model.layout import plain_name
+from ...model.layout import local, unwrapped_name
+from ..protocol.description import STATE_DTYPES, StateAccount, StateEntry
 from ..protocol.digests import as_bytes, digest, digest_and_sum, parts
 from ..protocol.frames import StateTensor
-from ..protocol.model import STATE_DTYPES, StateAccount, StateEntry
 from ..protocol.model_state import shaped
-
-if TYPE_CHECKING:
-    from .ranks import RankGroup
+from .ranks import RankGroup
 
 
-class SharedState:
+class FrozenState:
     """The frozen parameters and buffers of a worker's model."""
 
     def __init__(self, model: nn.Module, buffers: bool = True, whole: bool = True) -> None:
@@ -51,7 +47,7 @@ class SharedState:
                     or str(t.dtype) not in STATE_DTYPES
                 ):
                     continue
-                path, buffer = plain_name(model, f"{prefix}.{key}" if prefix else key), key in module._buffers
+                path, buffer = unwrapped_name(model, f"{prefix}.{key}" if prefix else key), key in module._buffers
                 if id(t) not in names:
                     names[id(t)] = path
                     if buffer or not t.requires_grad:

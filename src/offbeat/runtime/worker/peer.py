@@ -32,9 +32,11 @@ from ..protocol.parcel import digests
 from ..protocol.peer import PeerMachine, PeerState, spent
 from ..protocol.wire import DTYPES
 from ..rendezvous import Rendezvous, resolve
+from .describe import Introduction
 from .driver import Driver, Terms
-from .frozen import SharedState
-from .joining import HostLink, agree_on_terms, join_with_retries
+from .frozen import FrozenState
+from .host_link import HostLink
+from .joining import agree_on_terms, join_with_retries
 from .own_model import OwnModel
 from .ranks import RankGroup
 
@@ -50,19 +52,19 @@ class Peer(Driver):
         self,
         run: Rendezvous,
         x0: Tensor | Home | OwnModel,
-        hello: dict[str, Any],
+        hello: Introduction,
         parse: Callable[[str], Any],
         log: logging.Logger,
         adapt: Callable[[Method], Method] = lambda method: method,
         stopped: Callable[[], bool] = lambda: False,
         ranks: RankGroup | None = None,
-        shared: SharedState | None = None,
+        frozen: FrozenState | None = None,
         network: ProcessNetwork | None = None,
     ) -> None:
         """The arguments are those of `entry.enter`."""
         super().__init__(log)
         self.run, self.model, self.hello, self.parse, self.adapt = run, OwnModel.of(x0), hello, parse, adapt
-        self.stopped, self.ranks, self.shared = stopped, ranks or RankGroup(), shared
+        self.stopped, self.ranks, self.frozen = stopped, ranks or RankGroup(), frozen
         self.worker, self.named = run.worker, run.worker is not None
         self.process = secrets.token_hex(8)
         self.rounds_ahead = 1  # how far ahead several ranks ask to enter, because other peers continue meanwhile
@@ -149,7 +151,7 @@ class Peer(Driver):
                 address=f"{self.scheme}{bracketed}:{self.listener.port}", endpoint=endpoint, blocks=digests(x0),
             )  # fmt: skip
             host.max_payload = x0.nbytes + 8
-            welcome = agree_on_terms(host, hello, self.parse, self.shared)
+            welcome = agree_on_terms(host, hello, self.parse, self.frozen)
             method = self.parse(welcome.method)
             if not isinstance(method, Method) or isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} hosts {welcome.method[:100]}, which has no peers")
@@ -353,7 +355,7 @@ class Peer(Driver):
             self.report.used += self.begun_leases
         self.begun_leases = []
         with self.network.locked():
-            for entry, data in self.shared.changed() if self.shared is not None else ():
+            for entry, data in self.frozen.changed() if self.frozen is not None else ():
                 self.machine.link.send(entry, data)
         self._submit_report()
 

@@ -10,7 +10,6 @@ all of them, so that they join the run again together.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from itertools import pairwise
 from typing import TypeVar
 
@@ -24,11 +23,7 @@ from ...core.tree import leaves, rebuild
 from ...errors import LinkLost, MessageRejected
 from ...kernels import blocks, pages
 from ...kernels.vector import Vector
-from ..protocol.frames import Corrupt, Progress
-from ..protocol.leases import Grant, LeaseRequest
-from .driver import Terms
-from .exchange import RemoteServer
-from .worker import Exchange
+from ..protocol.frames import Corrupt
 
 T = TypeVar("T")
 
@@ -164,75 +159,3 @@ class RankGroup:
             ) from error
         if worst:
             raise Agreed(str(error or "another rank of this worker has lost its connection")) from error
-
-
-class ShardedExchange(Exchange):
-    """The exchange of a worker of several ranks: each rank exchanges its part with a server of its own."""
-
-    def __init__(self, server: RemoteServer, ranks: RankGroup) -> None:
-        """``server`` takes this rank's part of the model."""
-        self.server, self.ranks = server, ranks
-
-    def join(self) -> Terms:
-        terms: Terms | None = None
-        for rank in range(self.ranks.size):  # in turn: the first rank's server assigns the worker's number
-            with self.ranks:
-                if rank == self.ranks.rank:
-                    terms = self.server.join()
-            self.server.worker = self.ranks.broadcast(self.server.worker)
-        assert terms is not None
-        reply = self._whole_model(terms.reply)
-        terms, self.server.stamp = self.ranks.broadcast((terms._replace(reply=()), self.server.stamp))
-        return terms._replace(reply=reply)
-
-    def _whole_model(self, message: Message) -> Message:
-        """The message about the whole model, of which each rank passes its share."""
-        fragments, count = self.server.fragments, self.ranks.size
-        lengths = [sum(fragments.of_share(rank, count).sizes) for rank in range(count)]
-        return self.ranks.unite(self._placed(message, sum(lengths)), lengths, fragments.join_shares)
-
-    def _placed(self, message: Message, size: int) -> Message:
-        """``message``, in blocks if the vectors of ``size`` elements that the ranks make of it are to be."""
-        if self.server.model.state_device is not None or size <= blocks.BLOCK or not self.ranks.whole:
-            return message
-        return rebuild(message, [Vector.of(t) if t.dim() else t for t in leaves(message)])
-
-    def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
-        with nullcontext() if request is None else self.ranks:  # the ranks leave one after the other
-            self.server.push(msg, report, request)
-        if self.server.needs_sums and request is not None:
-            for is_turn in not self.ranks.rank, self.ranks.rank > 0:  # the first server puts the workers in order
-                with self.ranks:
-                    if is_turn:
-                        sums = self.server.sums(self.server.shards)
-            self.server.send_totals(self.ranks.total(sums))
-
-    def reply(self) -> tuple[Message, Grant]:
-        with self.ranks:
-            reply, grant = self.server.reply()
-        grant, self.server.stamp = self.ranks.broadcast((grant, self.server.stamp))
-        size = self.server.fragments.sizes[self.server.fragment]
-        return self.ranks.join(self._placed(reply, size), size), grant
-
-    def would_wait(self) -> bool:
-        return self.ranks.any(self.server.would_wait())
-
-    def exclusive(self) -> AbstractContextManager[None]:
-        return self.server.exclusive()
-
-    def request_leases(self, request: LeaseRequest) -> Grant:
-        with self.ranks:
-            grant = self.server.request_leases(request) if not self.ranks.rank else Grant()
-        return self.ranks.broadcast(grant)
-
-    def master(self) -> Tensor:
-        with self.ranks:
-            part = self.server.master()
-        x: Tensor = self._whole_model(part)
-        return x
-
-    def leave(self, done: bool, report: Progress) -> None:
-        try:
-            self.server.leave(done, report)
-        except LinkLost:  # the ranks leave one after the other, so none can join again
-            self.server.leave(False, report)

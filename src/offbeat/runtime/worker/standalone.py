@@ -1,4 +1,4 @@
-"""A peer alone, for a script that was started without a launcher."""
+"""A run inside its only worker, for a script that was started without a launcher."""
 
 from __future__ import annotations
 
@@ -7,9 +7,72 @@ import logging
 from torch import Tensor
 
 from ...core.loops import Begin, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, loop
-from ...core.method import Method
-from ..protocol.leases import Grant, Lease, LeaseRequest, Leases
+from ...core.method import Message, Method, ServerMethod
+from ...core.problem import Shapes
+from ...core.server import NotFinite, ParameterServer
+from ...core.tree import finite
+from ...errors import MessageRejected
+from ...kernels.vector import settle
+from ...kernels.visits import transaction
+from ..protocol.frames import Progress
+from ..protocol.leases import Grant, Lease, LeaseRequest, Leases, remedy
 from .driver import Driver, Terms
+from .exchange import Exchange
+
+
+class StandaloneServer(Exchange):
+    """A server inside its only worker."""
+
+    def __init__(self, method: ServerMethod, x0: Tensor, shapes: Shapes) -> None:
+        self.method, self.shapes, self.leases = method, shapes, Leases()
+        self._begin_run(x0)
+        self.last_reply: Message = ()
+        self.last_grant = Grant()
+
+    def join(self) -> Terms:
+        if 0 in self.server.own:
+            self.server.leave(0)
+        self.leases.join(0)
+        return Terms(0, self.method, 0, 1, self.server.version, self.server.join(0))
+
+    def offer_initial(self, x: Tensor) -> Message:
+        self._begin_run(x)
+        return self.server.join(0)
+
+    def _begin_run(self, x: Tensor) -> None:
+        self.server = ParameterServer.start(self.method, x, transaction, self.shapes)
+        settle(self.server.state)
+
+    def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
+        version = self.server.version
+        self.server.set_rate(report.rates or None)
+        try:
+            if request is None:
+                self.server.hand_in(0, msg)
+            else:
+                self.last_reply = self.server.visit(0, msg)[0]
+        except NotFinite:
+            self.leases.fail(0, report.used)
+            problem = "is finite, but the model would not be" if finite(msg) else "is not finite"
+            raise MessageRejected(f"visit {version}: the gradient {problem}; {remedy(report.used)}", version) from None
+        settle((self.server.state, self.server.own))
+        self.leases.use(0, report.used)
+        self.leases.fail(0, report.failed)
+        self.last_grant = Grant() if request is None else self.leases.handle(0, request)
+
+    def reply(self) -> tuple[Message, Grant]:
+        reply, self.last_reply = self.last_reply, ()
+        return reply, self.last_grant
+
+    def request_leases(self, request: LeaseRequest) -> Grant:
+        return self.leases.handle(0, request)
+
+    def master(self) -> Tensor:
+        return self.server.x()
+
+    def leave(self, done: bool, report: Progress) -> None:
+        if self.method.hands_in and 0 in self.server.own:  # last messages are merged now
+            self.server.leave(0)
 
 
 class StandalonePeer(Driver):

@@ -8,129 +8,17 @@ import math
 import time
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
 
 from torch import Tensor
 
-from ...core.loops import Collect, Gradient, Loop, Node, Post, last_messages, loop
+from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, last_messages, loop
 from ...core.method import GradientServer, Message, Method, ServerMethod
-from ...core.problem import Shapes
-from ...core.server import NotFinite, ParameterServer
-from ...core.tree import finite
-from ...errors import LinkLost, MessageRejected
-from ...kernels.vector import settle
-from ...kernels.visits import transaction
+from ...errors import LinkLost
 from ..protocol.frames import Progress
-from ..protocol.leases import Grant, LeaseRequest, Leases, remedy
+from ..protocol.leases import Grant, LeaseRequest
 from .driver import Driver, Terms
-
-
-class Exchange(Protocol):
-    """A worker's access to its server."""
-
-    def join(self) -> Terms:
-        """Join the run, for the first time or again."""
-        ...
-
-    def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
-        """Send a message, and the report on its gradients. Raises `LinkLost` if the connection is lost.
-
-        ``request`` is None for the last messages of a worker that leaves, which does not wait for the reply.
-        """
-        ...
-
-    def reply(self) -> tuple[Message, Grant]:
-        """Wait for the reply to the last message, which comes with leases for the next minibatches.
-
-        Raises `LinkLost` if the connection is lost, and `MessageRejected` if the server has refused the message.
-        """
-        ...
-
-    def would_wait(self) -> bool:
-        """Whether `reply` would have to wait now."""
-        return False
-
-    def request_leases(self, request: LeaseRequest) -> Grant:
-        """Return leases, request others, or open a pass: see `Leases.handle`."""
-        ...
-
-    def master(self) -> Tensor:
-        """The model that the run would ship now. [d]"""
-        ...
-
-    def offer_initial(self, x: Tensor) -> Message | None:
-        """Begin the run at ``x`` [d], unless it has taken a gradient already.
-
-        Returns the first reply, or None if the initial model cannot be set.
-        """
-        return None
-
-    def exclusive(self) -> AbstractContextManager[None]:
-        """See `Driver.exclusive`."""
-        return contextlib.nullcontext()
-
-    def leave(self, done: bool, report: Progress) -> None:
-        """Leave the run in good order. Raises `LinkLost` if a worker that is ``done`` cannot report this."""
-        ...
-
-    def sleep(self, seconds: float) -> None:
-        """Sleep before the next attempt to join."""
-        time.sleep(seconds)
-
-
-class StandaloneServer(Exchange):
-    """A server inside its only worker, for a script that was started without a launcher."""
-
-    def __init__(self, method: ServerMethod, x0: Tensor, shapes: Shapes) -> None:
-        self.method, self.shapes, self.leases = method, shapes, Leases()
-        self._begin_run(x0)
-        self.last_reply: Message = ()
-        self.last_grant = Grant()
-
-    def join(self) -> Terms:
-        if 0 in self.server.own:
-            self.server.leave(0)
-        self.leases.join(0)
-        return Terms(0, self.method, 0, 1, self.server.version, self.server.join(0))
-
-    def offer_initial(self, x: Tensor) -> Message:
-        self._begin_run(x)
-        return self.server.join(0)
-
-    def _begin_run(self, x: Tensor) -> None:
-        self.server = ParameterServer.start(self.method, x, transaction, self.shapes)
-        settle(self.server.state)
-
-    def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
-        version = self.server.version
-        self.server.set_rate(report.rates or None)
-        try:
-            if request is None:
-                self.server.hand_in(0, msg)
-            else:
-                self.last_reply = self.server.visit(0, msg)[0]
-        except NotFinite:
-            self.leases.fail(0, report.used)
-            problem = "is finite, but the model would not be" if finite(msg) else "is not finite"
-            raise MessageRejected(f"visit {version}: the gradient {problem}; {remedy(report.used)}", version) from None
-        settle((self.server.state, self.server.own))
-        self.leases.use(0, report.used)
-        self.leases.fail(0, report.failed)
-        self.last_grant = Grant() if request is None else self.leases.handle(0, request)
-
-    def reply(self) -> tuple[Message, Grant]:
-        reply, self.last_reply = self.last_reply, ()
-        return reply, self.last_grant
-
-    def request_leases(self, request: LeaseRequest) -> Grant:
-        return self.leases.handle(0, request)
-
-    def master(self) -> Tensor:
-        return self.server.x()
-
-    def leave(self, done: bool, report: Progress) -> None:
-        if self.method.hands_in and 0 in self.server.own:  # last messages are merged now
-            self.server.leave(0)
+from .exchange import Exchange
+from .standalone import StandaloneServer
 
 
 class Worker(Driver):
@@ -231,7 +119,7 @@ class Worker(Driver):
             self.request = request
         self._begin_gradient()
 
-    def _answer(self, request: Any) -> Message:
+    def _answer(self, request: Request) -> Message:
         """The answer to a request of the loop other than `Gradient`."""
         if isinstance(request, Collect):
             if not request.wait and self._unanswered and self.exchange.would_wait():
@@ -240,6 +128,7 @@ class Worker(Driver):
             self._await_reply()
             reply, self._early_reply = self._early_reply, None
             return reply
+        assert isinstance(request, Ask | Post)
         self._push(request.msg)
         return None if isinstance(request, Post) else self._take_reply()
 

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Generator, Tensor
 from torch.utils.data import default_collate
 
 from ...core.seeds import derive
-from ...core.values import refuse
 from .draws import AUGMENT, ORDER, BatchedDraws, PythonSeeded
 from .recorded_graph import Pair
 
-if TYPE_CHECKING:
-    from ..supervised import Supervised
-
-HELD = 2 << 30
-"""Bytes up to which a data set is kept in memory as tensors."""
 NOTHING = torch.empty(0, dtype=torch.int32)
 
 
@@ -52,39 +46,24 @@ class DatasetExamples:
         return self.cast(inputs), self.cast(targets)
 
 
-def examples(problem: Supervised, name: str, device: torch.device) -> TensorExamples | DatasetExamples:
-    """The examples in the problem's field ``name``, as tensors on ``device``."""
-
-    def cast(values: Any) -> Tensor:
-        t = torch.as_tensor(values).detach()
-        return t.to(device, problem.dtype if t.is_floating_point() else None)
-
-    data = getattr(problem, name)
-    if isinstance(data, tuple | list):
-        return TensorExamples(cast(data[0]), cast(data[1]))
-    before = torch.get_rng_state()
-    with PythonSeeded(0) as python:
-        first = data[0]
-    random = python.drawn or not torch.equal(
-        before, torch.get_rng_state()
-    )  # tensors in memory would never change again
-    if not (isinstance(first, tuple | list) and len(first) == 2):
-        refuse(problem, name, data, f"its items must be (input, target) pairs, item 0 is a {type(first).__name__}")
-    if random or len(data) * sum(torch.as_tensor(t).nbytes for t in first) > HELD:
-        return DatasetExamples(data, cast)
-    inputs, targets = default_collate([data[i] for i in range(len(data))])
-    return TensorExamples(cast(inputs), cast(targets))
+Examples = TensorExamples | DatasetExamples
 
 
 class Minibatches:
     """The minibatches of all workers. In each pass, each worker has its own permutation of the training set."""
 
-    def __init__(self, problem: Supervised, examples: TensorExamples | DatasetExamples, device: torch.device) -> None:
+    def __init__(
+        self,
+        examples: Examples,
+        batch: int,
+        augment: Callable[[Tensor, Generator], Tensor] | None,
+        device: torch.device,
+    ) -> None:
         self.examples, self.device = examples, device
-        self.batch, self.augment = problem.batch, problem.augment
-        self.count = len(examples) // problem.batch
+        self.batch, self.augment = batch, augment
+        self.count = len(examples) // batch
         """Minibatches in a pass."""
-        self.constant = isinstance(examples, TensorExamples) and problem.augment is None
+        self.constant = isinstance(examples, TensorExamples) and augment is None
         """Whether taking a minibatch draws no random numbers."""
         self.generator = Generator(device)
         self.orders: dict[tuple[int, int], tuple[int, Tensor]] = {}  # by seed and worker: the pass, its order

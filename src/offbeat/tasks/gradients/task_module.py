@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 from torch import Generator, Tensor, nn
@@ -14,15 +14,11 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from ...core.problem import Point
 from ...core.seeds import derive
-from ...core.values import refuse
 from ...model.flat import Flat
-from .draws import DRAW, INIT, SAMPLE, BatchedDraws, PythonSeeded, Seeded, all_seeded, drawn, generators
-from .minibatches import DatasetExamples, Minibatches, examples
+from .draws import DRAW, SAMPLE, BatchedDraws, PythonSeeded, Seeded, drawn, generators
+from .minibatches import DatasetExamples, Examples, Minibatches
 from .purity import PurityCheck
 from .recorded_graph import Pair, RecordedGraphs, Replay
-
-if TYPE_CHECKING:
-    from ..supervised import Supervised
 
 STATISTICS = 20
 """Training batches from which an evaluation recomputes the statistics of batch normalisation."""
@@ -32,32 +28,19 @@ IGNORED = -100
 """The target that ``cross_entropy`` ignores by default."""
 
 
-def build(problem: Supervised) -> nn.Module:
-    """The module with the initial weights of the problem's seed, in training mode."""
-    with all_seeded((torch.default_generator,), derive(INIT, problem.seed)):
-        module = problem.model()
-        if found := [f"{name} ({p.dtype})" for name, p in module.named_parameters() if p.is_complex()]:
-            cure = (
-                "hold each as a real one with a last dimension of 2, and use torch.view_as_complex of it in forward()"
-            )
-            refuse(problem, "model", f"{type(module).__name__} with complex parameters {', '.join(found)}", cure)
-        like = problem.dtype.to_complex()  # `Module.to` would make complex buffers real
-        module._apply(lambda t: t.to(like if t.is_complex() else problem.dtype if t.is_floating_point() else t.dtype))  # type: ignore[no-untyped-call]
-        return module.train()
-
-
-class SharedModule:
+class TaskModule:
     """What a problem builds on first use, once per process: the module, its vector, the data and recorded gradients."""
 
-    def __init__(self, problem: Supervised) -> None:
-        self.loss = problem.loss
-        self.module = build(problem)
-        self.flat = Flat(self.module)
-        self.start = self.flat.data.clone()
-        self.device = self.flat.data.device
-        with all_seeded((torch.default_generator,), derive(INIT, problem.seed)):  # an item may draw random numbers
-            self.minibatches = Minibatches(problem, examples(problem, "train", self.device), self.device)
-            self.test = examples(problem, "test", self.device)
+    def __init__(
+        self,
+        module: nn.Module,
+        flat: Flat,
+        loss: Callable[[Tensor, Tensor], Tensor],
+        minibatches: Minibatches,
+        test: Examples,
+    ) -> None:
+        self.module, self.flat, self.loss, self.minibatches, self.test = module, flat, loss, minibatches, test
+        self.start, self.device = flat.data.clone(), flat.data.device
         self.shapes = {name: tuple(p.shape) for name, p in self.module.named_parameters() if p.requires_grad}
         self.sizes = [p.numel() for p in self.flat.parameters]
         self.generators = generators(self.device)

@@ -1,0 +1,343 @@
+"""A worker's connection to a host, and the frozen parameters and buffers that travel over it, a part at a time."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from ..._base.formats import OtherVersion
+from ..._base.log import WORKER
+from ...errors import LinkLost, MessageRejected, NumberTaken
+from ..io.network import ProcessNetwork
+from ..io.reactor import Owner
+from ..protocol import frames as f
+from ..protocol.description import StateAccount
+from ..protocol.digests import offsets, part_size
+from ..protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
+from ..protocol.parcel import Payload
+from ..protocol.progress import INTERVAL, Transfer
+from ..rendezvous import Address, Rendezvous, resolve
+from .frozen import FrozenState
+
+F = TypeVar("F", bound=f.Frame)
+MAX_QUEUED = 8
+"""The most frames, beside frozen parameters and buffers, that may wait for `HostLink.receive`."""
+MAX_LOANS = 4
+"""The most `AskState` frames that a worker answers at once. A host asks again only if it has given up an answer."""
+THREAD = "offbeat's frozen parameters"
+"""The name of a thread that sends entries while the worker trains."""
+
+
+class HostLink:
+    """A worker's connection to a host. It queues the host's frames until `receive` takes them.
+
+    The connection is lost if nothing arrives for ``timeout`` seconds. After the host's `Welcome`, it sends a heartbeat
+    every ``beat`` seconds.
+    """
+
+    def __init__(self, network: ProcessNetwork, server: Address, name: str) -> None:
+        """Connect to ``server``, which messages call ``name``.
+
+        Raises `LinkLost` if that fails, ``PermissionError`` for a wrong token, and `OtherVersion` for another protocol.
+        """
+        address = resolve(server)
+        self.network, self.name = network, f"{name} at {address}"
+        self.address, self.title = address, name
+        self.link: Any = None
+        self.frames: deque[tuple[f.Frame, Any]] = deque()
+        self.lost: Closed | None = None
+        self.beat, self.timeout = math.inf, network.timeout
+        self.deadline, self.last_received = math.inf, network.now()
+        self.max_payload = 0  # bytes of the largest payload that is accepted in a `Reply` or `Model`
+        self.entry_sizes: list[int] = []  # bytes of each frozen parameter and buffer of the model
+        self.frozen: FrozenState | None = None  # the entries that the host may ask for
+        self.incarnation = 0  # from the host's `Welcome`; 0 before it
+        self.loans: list[threading.Thread] = []  # each answers an `AskState`
+        network.dial(address, name, self)
+        network.wait(lambda: self.link is not None or self.lost is not None)
+        if self.link is None:
+            self._raise_lost()
+
+    def handle(self, event: Event) -> None:
+        now = self.network.now()
+        match event:
+            case Opened(link):
+                self.link = link
+                self.last_received, self.deadline = now, now + self.timeout / 4
+                self.network.owners.append(self)
+            case Received(_, frame, payload):
+                self.last_received = now
+                if isinstance(frame, f.Welcome):  # an `AskState` may follow before `receive` takes this frame
+                    self.incarnation = frame.incarnation
+                if isinstance(frame, f.AskState):
+                    self.lend(frame)
+                elif not isinstance(frame, f.Heartbeat):
+                    self.frames.append((frame, payload))
+            case PartReceived():
+                self.last_received = now
+            case Closed():
+                self.lost = event
+            case DeadlinePassed():
+                self.deadline = now + min(self.beat, self.timeout / 4)
+                if now - self.last_received > self.timeout:
+                    self.link.close()
+                    self.lost = Closed(self.link, f"{self.name} was silent for {now - self.last_received:.0f} s")
+                elif self.beat < math.inf and not self.link.pending:
+                    self.link.send(f.Heartbeat())
+
+    def admit(self, link: Link, frame: f.Frame, length: int) -> None:
+        allowed = self.max_payload if isinstance(frame, f.Reply | f.Model) else 0
+        if isinstance(frame, f.SharedMemory):
+            length, allowed = max(frame.sizes), self.max_payload if frame.places == 1 else -1
+        elif isinstance(frame, f.StateTensor):
+            size = self.entry_sizes[frame.number] if frame.number < len(self.entry_sizes) else -1
+            allowed = part_size(size, frame.offset) if frame.offset in offsets(size) else -1
+        elif isinstance(frame, f.AskState):
+            self._admit_request(frame)
+        beyond = len(self.frames) - MAX_QUEUED
+        if beyond > len(self.entry_sizes) and beyond > sum(len(offsets(size)) for size in self.entry_sizes):
+            raise f.Corrupt(f"{self.name} sends more frames than are due")
+        if length > allowed or (isinstance(frame, f.StateTensor) and length < allowed):
+            raise f.Corrupt(
+                f"{self.name} sends {type(frame).__name__} with {length:,} bytes, where {allowed:,} are due"
+            )
+
+    def _admit_request(self, ask: f.AskState) -> None:
+        """Raise `Corrupt` unless the host may ask for these entries now."""
+        self.loans = [thread for thread in self.loans if thread.is_alive()]
+        account = StateAccount() if self.frozen is None else self.frozen.account()
+        large = set(range(len(account.entries))) - account.small
+        if not (self.incarnation and ask.entries and set(ask.entries) <= large and len(self.loans) < MAX_LOANS):
+            raise f.Corrupt(f"{self.name} sends an AskState that is not due")
+
+    def lend(self, ask: f.AskState) -> None:
+        """Begin to send the entries that the host asks for, while the worker goes on."""
+        assert self.frozen is not None
+        connect = partial(_connected, self.address, self.network.token, self.title, self.timeout)
+        self.loans.append(lend(connect, self.incarnation, self.frozen, ask.entries))
+
+    def start_heartbeats(self, welcome: f.Welcome | f.EndReached) -> None:
+        """Send heartbeats from now on. ``welcome`` says how often, and for how long the host may be silent."""
+        self.beat, self.timeout = welcome.beat, welcome.timeout
+        self.deadline = self.network.now() + self.beat
+
+    def wait_for_end(self, timeout: float) -> None:
+        """Wait until the host has written the results of the run and disconnects, or is silent for ``timeout``
+        seconds."""
+        self.beat, self.timeout = 1.0, timeout
+        self.deadline = self.last_received = self.network.now()
+        self.network.wait(lambda: self.lost is not None)
+
+    def wait_for_close(self) -> None:
+        """Wait until the host disconnects, or is silent for too long. Raises its refusal, if it sends one."""
+        self.network.wait(self.readable)
+        if self.frames:
+            self._next("")
+
+    def send(self, frame: f.Frame, payload: Payload | None = None) -> None:
+        """Send a frame."""
+        with self.network.locked():
+            self.link.send(frame, payload)
+
+    def flush(self) -> None:
+        """Wait until all queued frames are sent, so that the memory of their payloads can be used again."""
+        if self.link.pending:
+            self.network.wait(lambda: not self.link.pending or self.lost is not None)
+
+    def readable(self) -> bool:
+        """Whether `receive` would return or raise at once."""
+        return bool(self.frames) or self.lost is not None
+
+    def receive(self, kind: type[F], what: str, length: int = 0) -> tuple[F, Any]:
+        """Wait for the next frame, which must be a ``kind`` with ``length`` bytes of payload. Returns the frame and the
+        payload.
+
+        ``what`` names the frame in messages. Raises `LinkLost` if the connection is lost or another frame arrives, and
+        the exception that `refusal` returns if the host refuses.
+        """
+        frame, payload = self._next(f"; {what} had not arrived")
+        if not isinstance(frame, kind) or (payload.numel() != length and not isinstance(frame, f.StateTensor)):
+            raise LinkLost(f"{self.name} sent {type(frame).__name__} with {payload.numel():,} bytes (expected: {what})")
+        return frame, payload
+
+    def wait_for_permission(self) -> None:
+        """Wait for the `MayLeave` that answers a `Leaving`, and drop the frames before it. Raises `LinkLost` if the
+        connection is lost."""
+        while not isinstance(self._next("; it may not know that this worker is done")[0], f.MayLeave):
+            pass
+
+    def _next(self, detail: str) -> tuple[f.Frame, Payload]:
+        """Wait for the next frame, and return it with its payload. Raises `LinkLost` if the connection is lost, with a
+        message that ends with ``detail``, and the exception that `refusal` returns if the host refuses."""
+        self.network.wait(self.readable)
+        if not self.frames:
+            self._raise_lost(detail)
+        frame, payload = self.frames.popleft()
+        if isinstance(frame, f.Refused):
+            raise refusal(frame, self.name)
+        return frame, payload
+
+    def _raise_lost(self, detail: str = "") -> None:
+        """Close the connection, and raise the reason for its loss. ``detail`` ends the message."""
+        lost = self.lost
+        assert lost is not None
+        self.close()
+        if isinstance(lost.error, PermissionError | OtherVersion):
+            raise lost.error
+        raise LinkLost(lost.reason + detail) from None
+
+    def close(self) -> None:
+        """Send the queued frames, then close the connection."""
+        with self.network.locked():
+            if self in self.network.owners:
+                self.network.owners.remove(self)
+            if self.link is not None:
+                self.link.close()
+            self.lost = self.lost or Closed(self.link, f"the connection to {self.name} is closed")
+
+    def hand_over(self, owner: Owner) -> None:
+        """Make ``owner`` the owner of the connection. It also gets the frames that are queued here, but no `AskState`."""
+        with self.network.locked():
+            self.network.owners.remove(self)
+            self.link.owner = _HandedOver(self, owner) if self.entry_sizes else owner
+            for frame, payload in self.frames:
+                owner.handle(Received(self.link, frame, payload))
+            if self.lost is not None:
+                owner.handle(self.lost)
+
+
+class _HandedOver:
+    """The owner of a connection that ``host`` has handed over to ``owner``. It leaves `AskState` to ``host``."""
+
+    def __init__(self, host: HostLink, owner: Owner) -> None:
+        self._host, self._owner = host, owner
+
+    def handle(self, event: Event) -> None:
+        if isinstance(event, Received) and isinstance(event.frame, f.AskState):
+            self._host.lend(event.frame)
+        else:
+            self._owner.handle(event)
+
+    def admit(self, link: Link, frame: f.Frame, length: int) -> Any:
+        return (self._host if isinstance(frame, f.AskState) else self._owner).admit(link, frame, length)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._owner, name)
+
+
+def connected(run: Rendezvous, name: str, timeout: float) -> contextlib.AbstractContextManager[HostLink]:
+    """A further connection to the first host of ``run``, for the time of a ``with`` block. See `HostLink` for ``name``
+    and exceptions."""
+    return _connected(run.servers[0], run.token, name, timeout)
+
+
+@contextlib.contextmanager
+def _connected(server: Address, token: str, name: str, timeout: float) -> Iterator[HostLink]:
+    network = ProcessNetwork(token, timeout)
+    try:
+        host = HostLink(network, server, name)
+        yield host
+        host.close()
+    finally:
+        network.close()
+
+
+def refusal(frame: f.Refused, name: str) -> Exception:
+    """The exception for a host's refusal: a `LinkLost` if the worker may join again, else a ``ValueError``."""
+    if frame.code == "taken":
+        return NumberTaken(f"{name} refuses this worker: {frame.reason}", frame.timeout)
+    if frame.code == "diverged":
+        return MessageRejected(frame.reason, -1)
+    if frame.code == "lost":
+        return LinkLost(f"{name} has closed the connection: {frame.reason}")
+    return ValueError(f"{name} refuses this worker: {frame.reason}")
+
+
+def send_entries(host: HostLink, frozen: FrozenState, entries: Sequence[int]) -> None:
+    """Send these entries. It ends early if the connection is lost, which the next `HostLink.receive` reports."""
+    total, done = sum(frozen.entries[k].bytes for k in entries), 0
+    transfer = Transfer(f"sending frozen parameters and buffers to {host.name}", total, host.network.now())
+    for k in entries:
+        for offset, part in frozen.parts(k):
+            host.send(f.StateTensor(k, offset=offset), part)
+            host.flush()
+            if host.lost is not None:
+                return
+            done += len(part)
+            if line := transfer.line(done, host.network.now()):
+                WORKER.info(line)
+
+
+def receive_entries(host: HostLink, frozen: FrozenState, entries: Sequence[int], confirm: bool) -> None:
+    """Overwrite these entries with those that the host sends, in this order. ``confirm``: answer each part with
+    `StateTaken`. Raises `Corrupt` for a part that is not due, and the exceptions of `HostLink.receive`."""
+    if not set(entries) <= set(range(len(frozen.entries))):
+        raise f.Corrupt(f"{host.name} offers entries that the model does not have")
+    network, total, done = host.network, sum(frozen.entries[k].bytes for k in entries), 0
+    transfer = Transfer(f"receiving the run's frozen parameters and buffers from {host.name}", total, network.now())
+
+    def arriving(k: int) -> Iterator[Tensor]:
+        nonlocal done
+        for offset in offsets(frozen.entries[k].bytes):
+            arrived = False
+            while not arrived:  # the host may have to fetch the entry first; it refuses the worker if it cannot
+                arrived = network.wait(host.readable, network.now() + INTERVAL)
+                if line := transfer.line(done, network.now()):
+                    WORKER.info(line)
+            frame, part = host.receive(f.StateTensor, "frozen parameters and buffers")
+            if (frame.number, frame.offset) != (k, offset):
+                raise f.Corrupt(
+                    f"{host.name} sends StateTensor {frame.number} from byte {frame.offset:,} on instead of {k} from "
+                    f"byte {offset:,} on"
+                )
+            if confirm:
+                host.send(f.StateTaken())
+            done += len(part)
+            yield part
+
+    for k in entries:
+        frozen.put_parts(k, arriving(k))
+
+
+def lend(
+    connect: Callable[[], AbstractContextManager[HostLink]],
+    incarnation: int,
+    frozen: FrozenState,
+    entries: Sequence[int],
+) -> threading.Thread:
+    """Answer an `AskState` in a thread, which is returned. It has a connection of its own: the memory of the worker's
+    connection may hold a gradient, and its messages must not wait behind these parts."""
+
+    def run() -> None:
+        try:
+            with connect() as host:
+                host.send(f.OfferState(incarnation))
+                send_entries(host, frozen, entries)
+                host.wait_for_close()
+        except (LinkLost, OSError, RuntimeError, ValueError) as error:
+            WORKER.warning(f"the frozen parameters that another worker needs were not sent: {error}")
+
+    thread = threading.Thread(target=run, name=THREAD, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError as error:  # Python may start no thread while it exits; the host then asks another worker
+        WORKER.warning(f"the frozen parameters that another worker needs are not sent: {error}")
+    return thread
+
+
+@atexit.register
+def _complete_loans() -> None:
+    """Wait for the threads of `lend`: this process may be the last one that has the entries. It is registered at
+    import, so it runs after the worker has left."""
+    for thread in threading.enumerate():
+        if thread.name == THREAD:
+            thread.join()
