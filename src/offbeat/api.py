@@ -4,11 +4,13 @@ from . import methods, tasks
 from .core.descent import SGD, Adam, AdamW, Rule
 from .core.fragments import Contiguous, Fragmentation, Fragments
 from .core.gossip import AveragingGossipMethod, GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
+from .core.groups import Grouped
 from .core.master import Correction, Master, Uncorrected
 from .core.method import GradientServer, Local, Method, ServerMethod
 from .core.periodic import OuterMethod, PeriodicMethod
 from .core.problem import Problem
-from .core.schedule import Constant, Cosine, MultiStep, Product, Schedule, Sequence, Warmup
+from .core.schedule import Constant, Cosine, MultiStep, Product, Schedule, Sequence, Table, Warmup
+from .core.server_optimizer import ServerOptimizer
 from .core.topology import (
     Complete,
     Exponential,
@@ -23,6 +25,7 @@ from .core.topology import (
     Topology,
     Torus,
 )
+from .core.values import ByWorkers
 from .errors import Deadlock, Diverged, Failure, LinkLost, WorkerLost
 from .experiment import Comparison, Grid, compare, rerun
 from .replica.replica import Replica
@@ -43,6 +46,7 @@ __all__ = [
     "Adam",
     "AdamW",
     "AveragingGossipMethod",
+    "ByWorkers",
     "Chips",
     "Cluster",
     "Comparison",
@@ -67,6 +71,7 @@ __all__ = [
     "GradientServer",
     "Graph",
     "Grid",
+    "Grouped",
     "Incident",
     "Join",
     "Leave",
@@ -101,10 +106,12 @@ __all__ = [
     "Schedule",
     "Sequence",
     "ServerMethod",
+    "ServerOptimizer",
     "Speed",
     "Star",
     "Straggler",
     "Supervised",
+    "Table",
     "Topology",
     "Torus",
     "Trace",

@@ -13,7 +13,7 @@ from .core.merge import Merge
 from .core.method import Method
 from .core.schedule import Schedule
 from .core.topology import Topology
-from .core.values import concrete_subclasses, parse
+from .core.values import ByWorkers, concrete_subclasses, parse
 from .methods import all_methods, find
 from .simulator.cluster import Cluster, MemberEvent
 from .simulator.faults import Fault
@@ -30,7 +30,7 @@ def names() -> dict[str, Callable[..., Any]]:
     """Every constructor by its class name. A class of the library takes precedence over a user's of the same name."""
     all_methods()  # imports them, so that they are subclasses below
     found = sorted((cls for kind in KINDS for cls in concrete_subclasses(kind)), key=_in_library)
-    return {cls.__name__: cls for cls in (*found, Cluster, Network, Link, Machines, *TASKS.values())}
+    return {cls.__name__: cls for cls in (*found, ByWorkers, Cluster, Network, Link, Machines, *TASKS.values())}
 
 
 def read(text: str, known: Mapping[str, Callable[..., Any]] | None = None) -> Any:

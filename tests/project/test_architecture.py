@@ -21,6 +21,7 @@ ALL_PARTS, ANY_PACKAGE = PARTS | {"__version__"}, None
 ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     # part of the package: (parts it may import, third-party packages it may import)
     "core": ({"core"}, {"torch"}),
+    "auto": ({"auto", "core", "methods", "trace"}, set()),
     "methods": ({"core", "methods"}, {"torch"}),
     "_base": ({"_base", "__version__"}, {"torch"}),
     "errors": ({"trace"}, set()),
@@ -35,9 +36,9 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "ray": ({"_base", "core", "errors", "launcher", "names", "replica", "runtime", "trace"}, {"ray", "torch"}),
     "tracking": ({"_base", "tracking"}, {"mlflow", "torch", "wandb"}),
     "kernels": ({"core", "kernels"}, {"torch"}),
-    "simulator": ({"_base", "core", "errors", "kernels", "simulator", "trace"}, {"torch"}),
+    "simulator": ({"_base", "auto", "core", "errors", "kernels", "model", "simulator", "trace"}, {"torch"}),
     "runtime": (
-        {"_base", "core", "errors", "kernels", "model", "runtime", "simulator", "trace"},
+        {"_base", "auto", "core", "errors", "kernels", "model", "runtime", "simulator", "trace"},
         {"msgspec", "torch"},
     ),
     "launcher": ({"_base", "errors", "launcher", "runtime", "watch"}, {"fsspec"}),

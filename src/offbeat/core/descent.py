@@ -25,7 +25,7 @@ def count(x: Tensor) -> Tensor:
 
 
 def axpy(a: float | Tensor, x: Tensor, y: Tensor) -> Tensor:
-    """``a x + y`` in one pass over the vectors [d]; ``a`` is a float, or 0-dim."""
+    """``a x + y`` in one pass over the vectors [d]; ``a`` is a float, 0-dim, or a vector too."""
     return torch.addcmul(y, x, a) if isinstance(a, Tensor) else torch.add(y, x, alpha=a)
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 from torch import Tensor
 
 from .descent import count
+from .groups import Grouped, has_momentum
 from .method import GradientServer, Message
 from .old_names import OldNames, old_class
 from .schedule import Rate, rate, require_rate
@@ -131,6 +132,9 @@ class Master(GradientServer):
     velocity_per_worker: ClassVar[bool] = False
     """Whether `velocity` belongs to each worker alone, so that it is 0 until the worker's first gradient."""
 
+    looks_ahead: ClassVar[bool] = False
+    """Whether `sends` is the look-ahead of Nesterov momentum, from which `remove_worker` takes a worker's share."""
+
     # what a subclass defines
 
     def begin(self, x: Tensor) -> Any:
@@ -167,6 +171,14 @@ class Master(GradientServer):
     def square_decay(self) -> float:
         """The decay of the running mean of squared directions (beta2 of Adam); 0.999 if there is no such mean."""
         return 0.999
+
+    def for_optimizer(self, rule: Grouped) -> GradientServer:
+        name = type(self).__name__
+        if hasattr(self, "momentum") and not has_momentum(rule):
+            raise ValueError(f"{name} acts on momentum, and SGD has none: give it momentum=0.9, or take GapAware")
+        if has_momentum(rule) and not hasattr(self, "momentum"):
+            raise ValueError(f"{name} has no momentum, and the optimizer has: take SGD without it, or take DanaGA")
+        return self
 
     # the server's handlers
 

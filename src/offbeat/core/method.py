@@ -21,10 +21,11 @@ from torch import Tensor
 
 from .descent import SGD, Rule
 from .fragments import Contiguous, Fragmentation, Fragments, tensors_of
+from .groups import Grouped
 from .old_names import OldNames
 from .problem import UNNAMED, Shapes
 from .tree import unused
-from .values import require_kind
+from .values import replaced, require_kind
 
 Message = Any
 """A tensor, or a tuple of tensors. Its size is the sum of ``numel * element_size``."""
@@ -225,7 +226,8 @@ class ServerMethod(Method):
 
     def for_probe(self, d: int) -> Self:
         """The method for a small vector [d] without tensors, on which an engine tries out what its handlers return."""
-        return self.with_fragments(Contiguous().divide(tensors_of(UNNAMED, d), self.fragments))
+        method = replaced(self, Grouped, lambda rule: replace(rule, spans=()))
+        return method.with_fragments(Contiguous().divide(tensors_of(UNNAMED, d), self.fragments))
 
     def fragment(self, msg: Message) -> int:
         """The index of the fragment that a worker's message contains. It must follow from the 0-dim tensors."""
@@ -393,6 +395,16 @@ class GradientServer(ServerMethod):
 
     def pull(self, w: Oracle, reply: Tensor) -> Oracle:
         return Oracle(reply, unused(reply))  # the old gradient is no longer needed, and its memory becomes free
+
+    def for_optimizer(self, rule: Grouped) -> GradientServer:
+        """The method that `ServerOptimizer` runs with the settings of ``rule``; usually this one.
+
+        It is a `Master`, or has the fields ``lr``, ``momentum`` and ``weight_decay``, and a shared state with ``x`` and
+        ``step``. Raises ``ValueError``, with a method that fits, if the two have no meaning together.
+        """
+        raise ValueError(
+            f"{type(self).__name__} steps by equations that take no optimizer: leave the optimizer out, or take DanaGA"
+        )
 
 
 def only_sends_gradients(method: Method) -> bool:

@@ -1,4 +1,4 @@
-"""The learning rate of a method, and a rate that can be set during a run."""
+"""The learning rate and the rule of a method, and a rate that can be set during a run."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from typing import TypeVar
 from torch import Tensor
 
 from .descent import Rule
-from .method import Method
+from .method import GradientServer, Method
 from .schedule import Rate, Schedule
+from .values import ByWorkers, replaced
 
 M = TypeVar("M", bound=Method)
 
@@ -43,17 +44,17 @@ class Dial(Schedule):
         return id(self)
 
 
+def _rate_field(method: Method) -> str:
+    """The field that has the learning rate: ``lr`` or a rule, else an inner method; empty if there is none."""
+    parts = {f.name: getattr(method, f.name) for f in fields(method)}
+    own = (name for name, part in parts.items() if name == "lr" or isinstance(part, Rule))
+    return next(own, "") or next((name for name, part in parts.items() if isinstance(part, Method)), "")
+
+
 def rate_of(method: Method) -> Rate | None:
     """The learning rate for gradients: the ``lr`` of the method, its rule or inner method; None if there is none."""
-    for f in fields(method):
-        part = getattr(method, f.name)
-        if f.name == "lr":
-            return part  # type: ignore[no-any-return]
-        if isinstance(part, Rule):
-            return part.lr
-        if isinstance(part, Method):
-            return rate_of(part)
-    return None
+    part = getattr(method, _rate_field(method), None)
+    return part.lr if isinstance(part, Rule) else rate_of(part) if isinstance(part, Method) else part
 
 
 def dial_of(method: Method) -> Dial | None:
@@ -64,12 +65,25 @@ def dial_of(method: Method) -> Dial | None:
 
 def with_rate(method: M, lr: Rate) -> M:
     """A copy of ``method`` with ``lr`` in place of its `rate_of`."""
-    for f in fields(method):
+    if not (name := _rate_field(method)):
+        return method
+    part = getattr(method, name)
+    new = replace(part, lr=lr) if isinstance(part, Rule) else with_rate(part, lr) if isinstance(part, Method) else lr
+    return replace(method, **{name: new})
+
+
+def with_rule(method: Method, rule: Rule) -> Method | None:
+    """``method`` with ``rule`` as the rule of its workers' local steps; None if they take none."""
+    for f in fields(method) if not isinstance(method, GradientServer) else ():  # its rule belongs to the server
         part = getattr(method, f.name)
-        if f.name == "lr":
-            return replace(method, lr=lr)  # type: ignore[call-arg]
         if isinstance(part, Rule):
-            return replace(method, **{f.name: replace(part, lr=lr)})
+            return replace(method, **{f.name: rule})
         if isinstance(part, Method):
-            return replace(method, **{f.name: with_rate(part, lr)})
-    return method
+            inner = with_rule(part, rule)
+            return None if inner is None else replace(method, **{f.name: inner})
+    return None
+
+
+def among(method: M, workers: int) -> M:
+    """``method`` with the number that each `ByWorkers` in it has for so many ``workers``."""
+    return replaced(method, ByWorkers, lambda lr: lr.among(workers))

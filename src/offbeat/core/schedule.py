@@ -67,6 +67,11 @@ def rate(lr: Rate, step: Tensor) -> float | Tensor:
     return lr.at(step) if isinstance(lr, Schedule) else lr
 
 
+def scaled(lr: Rate, factor: Rate) -> Rate:
+    """The product of two rates."""
+    return lr if factor == 1 else lr * factor
+
+
 def require_rate(owner: object, field: str) -> None:
     """Raise ``ValueError`` unless the field is a schedule or a finite number above 0."""
     lr = builtin(owner, field)
@@ -180,3 +185,17 @@ class Sequence(Schedule):
     def at(self, step: Tensor) -> Tensor:
         later = (step - self.steps).clamp(min=0.0)
         return torch.where(step < self.steps, self.first.at(step), self.then.at(later))
+
+
+@dataclass(frozen=True)
+class Table(Schedule):
+    """A rate for each step. The last one stays."""
+
+    rates: tuple[float, ...]
+    """The rates from step 0 on; finite, and at least one."""
+
+    def __post_init__(self) -> None:
+        require(self, "rates", bool(self.rates) and all(map(math.isfinite, self.rates)), "must be finite numbers")
+
+    def at(self, step: Tensor) -> Tensor:
+        return torch.full_like(step, self.rates[min(int(step), len(self.rates) - 1)])

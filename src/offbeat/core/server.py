@@ -7,18 +7,21 @@ makes sure that no two calls overlap.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self
 
 import torch
 from torch import Tensor
 
+from .groups import with_settings
 from .method import Message, ServerMethod
 from .problem import UNNAMED, Shapes
-from .rates import Dial, dial_of, with_rate
+from .rates import Dial, among, dial_of, rate_of, with_rate
+from .server_optimizer import server_rule, with_server_rule
 from .shares import stop_waiting
 from .tree import far_from_overflow, finite, leaves, require_tensors
+from .values import ByWorkers
 
 Handler = Callable[..., tuple[Any, Any, Message]]
 """Takes the shared state, the visiting worker's state, its message and any totals of `ServerMethod.sums`; returns both
@@ -68,8 +71,8 @@ class ParameterServer:
     version: int = 0
     """The number of visits served."""
     handler: Callable[[ServerMethod], Handler] = transaction
-    """Returns the function that serves the messages of a method. It is called at the start, and again when a script
-    sets a rate for the first time. If the function raises, all states stay as they were."""
+    """Returns the function that serves the messages of a method. It is called at the start, and again whenever the
+    method's numbers change. If the function raises, all states stay as they were."""
     own: dict[int, Any] = field(default_factory=dict)
     """The state ``own`` of each worker that has joined. The keys are worker numbers, as in the dictionaries below."""
     base_version: dict[int, int] = field(default_factory=dict)
@@ -88,6 +91,12 @@ class ParameterServer:
     """The method's own learning rate, once `dial` has taken its place."""
 
     def __post_init__(self) -> None:
+        self._settings: Sequence[Sequence[float]] = ()  # the last ones of `set_settings`
+        self._use(self.method)
+
+    def _use(self, method: ServerMethod) -> None:
+        """Serve by ``method`` from now on, with its rates for the workers that are present."""
+        self._given, self.method = method, among(method, len(self.own))
         self.handle = self.handler(self.method)
 
     @classmethod
@@ -112,6 +121,7 @@ class ParameterServer:
             for name, tree in ("s", state), ("own", own), ("reply", reply):
                 require_tensors(tree, f"{type(self.method).__name__}: {name}")
         self.state, self.own[worker] = state, own
+        self._count_workers()
         self.base_version[worker] = self.reply_version[worker] = self.version
         self.clock[worker] = min(self.clock.values(), default=0) if self.method.gated else 0
         return reply
@@ -119,12 +129,28 @@ class ParameterServer:
     def leave(self, worker: int) -> dict[int, Message]:
         """Remove ``worker``. Returns the replies that may be sent as a result, like `visit`."""
         self.state = self._advanced(self.method.leave(self.state, self.own.pop(worker)))
+        self._count_workers()
         del self.base_version[worker], self.reply_version[worker], self.clock[worker]
         self.waiting.pop(worker, None)
         self.waiting = {
             other: (-1, reply) for other, (_, reply) in self.waiting.items()
         }  # to be renewed, as the shared state has changed
         return self.release()
+
+    def _count_workers(self) -> None:
+        if self.method is not self._given:  # else no rate depends on their number
+            self._use(self._given)
+
+    def set_settings(self, settings: Sequence[Sequence[float]]) -> None:
+        """Use the `Settings` of the visiting worker's optimizer, one for each group, from the next visit on.
+
+        Raises ``ValueError`` if the method has no `server_rule`, or if they do not fit it.
+        """
+        if settings != self._settings:
+            if (rule := server_rule(self._given)) is None:
+                raise ValueError(f"the settings of an optimizer: {self._given!r} has none")
+            self._use(with_server_rule(self._given, with_settings(rule, settings)))
+            self._settings = settings
 
     def set_rate(self, lr: Any) -> None:
         """Set the learning rate for the next visit to ``lr``, which the visiting worker's script has set.
@@ -137,14 +163,19 @@ class ParameterServer:
         if lr is not None and (isinstance(lr, bool) or not isinstance(lr, int | float) or not 0 <= lr < math.inf):
             raise ValueError(f"the rate {str(lr)[:40]}: must be a number, at least 0")
         if lr is not None and self.dial is None:
-            dial = dial_of(self.method)
+            dial = dial_of(self._given)
             if dial is None:
-                raise ValueError(f"the rate {lr:g}: the rate of {self.method!r} is a schedule of its own")
-            method = with_rate(self.method, dial)
-            self.handle = self.handler(method)
-            self.dial, self.base, self.method = dial, dial.value, method
+                raise ValueError(f"the rate {lr:g}: the rate of {self._given!r} is a schedule of its own")
+            self.dial, self.base = dial, dial.value
+            self._use(with_rate(self._given, dial))
         if self.dial is not None:
-            self.dial.value = self.base if lr is None else lr
+            self.dial.value = self.base * self.rate_share if lr is None else lr
+
+    @property
+    def rate_share(self) -> float:
+        """The factor of the method's own learning rate for the workers that are present: see `ByWorkers`."""
+        own = rate_of(self._given) if self.dial is None else self.base
+        return own.share(len(self.own)) if isinstance(own, ByWorkers) else 1.0
 
     def sums(self, worker: int, msg: Message) -> tuple[Tensor, ...]:
         """The `ServerMethod.sums` over this server's part of the model, for a message of ``worker``."""

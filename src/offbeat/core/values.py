@@ -14,10 +14,56 @@ import numbers
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import is_dataclass
-from typing import Any, NoReturn
+from dataclasses import fields, is_dataclass, replace
+from typing import Any, NoReturn, TypeVar
+
+T = TypeVar("T")
 
 _PARSER_LOCK = threading.Lock()  # the parser of Python 3.11 sometimes fails if two threads use it at once
+
+
+class ByWorkers(float):
+    """A rate at a server that is ``value`` for up to ``workers`` workers, and ``value * workers / n`` for n above that.
+
+    n is the number of workers that are present at each visit. Anywhere else, such as in arithmetic, it is ``value``.
+
+    >>> ByWorkers(0.1, 8).among(32)
+    0.025
+    """
+
+    workers: float
+
+    def __new__(cls, value: float, workers: float) -> ByWorkers:
+        if not 1 <= workers < math.inf:
+            raise ValueError(f"ByWorkers.workers = {workers!r}: must be a finite number, at least 1")
+        self = super().__new__(cls, value)
+        self.workers = _python_numbers(workers)
+        return self
+
+    def share(self, n: int) -> float:
+        """The factor for ``n`` workers, in (0, 1]."""
+        return min(1.0, self.workers / max(1, n))
+
+    def among(self, n: int) -> float:
+        """The rate for ``n`` workers."""
+        return self * self.share(n)
+
+    def __repr__(self) -> str:
+        return f"ByWorkers({float(self)!r}, {self.workers!r})"
+
+    def __reduce__(self) -> tuple[type[ByWorkers], tuple[float, float]]:
+        return ByWorkers, (float(self), self.workers)
+
+
+def replaced(value: T, kind: type, change: Callable[[Any], Any]) -> T:
+    """``value`` with ``change(part)`` for each field of class ``kind``, at any depth; itself if it has none."""
+    if isinstance(value, kind):
+        return change(value)  # type: ignore[no-any-return]
+    if not is_dataclass(value) or isinstance(value, type):
+        return value
+    parts = {f.name: getattr(value, f.name) for f in fields(value) if f.init}
+    new = {name: changed for name, part in parts.items() if (changed := replaced(part, kind, change)) is not part}
+    return replace(value, **new) if new else value
 
 
 def refuse(owner: object, field: str, value: object, cure: str) -> NoReturn:
@@ -48,7 +94,7 @@ def _python_numbers(value: Any) -> Any:
     if type(value) is tuple:
         parts = tuple(map(_python_numbers, value))
         return value if all(a is b for a, b in zip(parts, value, strict=True)) else parts
-    if type(value) in (bool, int, float) or not isinstance(value, numbers.Real):
+    if type(value) in (bool, int, float, ByWorkers) or not isinstance(value, numbers.Real):
         return value
     return int(value) if isinstance(value, numbers.Integral) else float(value)
 

@@ -53,6 +53,7 @@ from .lwp import LWP as LWP
 from .multi_asgd import MultiASGD as MultiASGD
 from .nag_asgd import NAGASGD as NAGASGD
 from .overlap import Overlap as Overlap
+from .ringmaster import Ringmaster as Ringmaster
 from .rounded import Rounded as Rounded
 from .sgp import OSGP as OSGP
 from .sgp import SGP as SGP
@@ -115,6 +116,7 @@ __all__ = [
     "PullGossip",
     "PushGossip",
     "Radial",
+    "Ringmaster",
     "Rounded",
     "SGP",
     "SSP",

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from ..core.descent import axpy
+from ..core.groups import Grouped
 from ..core.master import Master, Number
 
 
@@ -33,11 +34,17 @@ class ASGD(Master):
     """Heavy-ball momentum (gamma) at the master, in [0, 1)."""
 
     def begin(self, x: Tensor) -> Any:
-        return torch.zeros_like(x) if self.momentum else ()  # v [d]
+        is_zero = isinstance(self.momentum, int | float) and not self.momentum  # groups make it a vector
+        return () if is_zero else torch.zeros_like(x)  # v [d]
 
     def move(self, x: Tensor, shared: Any, mine: Any, d: Tensor, lr: Number) -> tuple[Tensor, Any, Any]:
-        v = axpy(self.momentum, shared, d) if self.momentum else d
-        return axpy(-lr, v, x), v if self.momentum else (), mine
+        if not isinstance(shared, Tensor):
+            return axpy(-lr, d, x), (), mine
+        v = axpy(self.momentum, shared, d)
+        return axpy(-lr, v, x), v, mine
 
     def velocity(self, shared: Any, mine: Any, g: Tensor) -> Tensor:
-        return shared if self.momentum else g
+        return shared if isinstance(shared, Tensor) else g
+
+    def for_optimizer(self, rule: Grouped) -> Master:
+        return self

@@ -15,9 +15,11 @@ from typing import Any
 from torch import Tensor
 
 from ..core.descent import Adam, AdamState, axpy
+from ..core.groups import Grouped
 from ..core.master import Master, Number
 from ..core.schedule import Rate
 from ..core.values import require
+from .asgd import ASGD
 
 
 @dataclass(frozen=True)
@@ -60,3 +62,8 @@ class AsyncAdam(Master):
 
     def velocity(self, shared: AdamState, mine: Any, g: Tensor) -> Tensor:
         return self._adam().direction(shared)
+
+    def for_optimizer(self, rule: Grouped) -> Master:
+        if not isinstance(rule.groups[0], Adam):
+            raise ValueError(f"{type(self).__name__} is Adam, and the optimizer is SGD: take ASGD, GapAware or DanaGA")
+        return ASGD(correction=self.correction)  # `ServerOptimizer` has the second moment

@@ -32,7 +32,7 @@ class DanaZero(Master):
     out of the sum. A newcomer starts at the current look-ahead, without momentum.
     """
 
-    velocity_per_worker = True
+    velocity_per_worker = looks_ahead = True
     momentum: float = 0.9
     """Nesterov momentum (gamma) of each worker, in [0, 1)."""
 

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from ..core.descent import axpy, count
+from ..core.groups import Grouped, has_momentum
 from ..core.method import GradientServer
 from ..core.schedule import Rate, rate, require_rate
 from ..core.values import require, require_nonnegative
@@ -78,6 +79,11 @@ class GEM(GradientServer):
         require(self, "pi_max", self.pi_max > 0, "must be above 0")
         require(self, "eps", self.eps > 0, "must be above 0")
         require_nonnegative(self, "weight_decay")
+
+    def for_optimizer(self, rule: Grouped) -> GEM:
+        if not has_momentum(rule):
+            raise ValueError("GEM matches the energy of momentum, and SGD has none: give it some, or take GapAware")
+        return self
 
     def init_server(self, x: Tensor) -> GEMState:
         return GEMState(x, count(x))

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from ..core.descent import axpy
+from ..core.groups import Grouped
 from ..core.master import Master, Number
 
 
@@ -30,6 +31,7 @@ class NAGASGD(Master, name="nag-asgd"):
     Weight decay acts at the master's point theta. Evaluation uses theta. The master keeps no state for single workers.
     """
 
+    looks_ahead = True
     momentum: float = 0.9
     """Nesterov momentum (gamma), in [0, 1)."""
 
@@ -45,3 +47,8 @@ class NAGASGD(Master, name="nag-asgd"):
 
     def velocity(self, shared: Tensor, mine: Any, g: Tensor) -> Tensor:
         return shared
+
+    def for_optimizer(self, rule: Grouped) -> Master:
+        if not getattr(rule.groups[0], "nesterov", False):
+            raise ValueError("NAGASGD is Nesterov momentum: give SGD nesterov=True, or take ASGD or DanaZero")
+        return self

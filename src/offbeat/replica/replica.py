@@ -148,6 +148,7 @@ class Replica(Optimizer):
         frozen = FrozenState(module, buffers != "own", self.ranks.whole) if rendezvous.servers else None
         self._buffers = BufferPolicy(buffers, module, frozen, rendezvous, self.ranks)
         hello = module_hello(module)
+        hello["optimizer"] = self._binding.as_text()
         if default is not None:
             hello["default"] = repr(default)
         show_by_default()
@@ -528,13 +529,12 @@ class Replica(Optimizer):
             self._guard.end(error)
 
     def _share_groups(self) -> None:
-        """Share the groups and state of the script's own optimizer; without one, pass the rate on to the method."""
-        own, method = self._binding.given, self.worker.terms.method
+        """Share the groups and state of the script's own optimizer, and pass its numbers on to the method."""
+        own = self._binding.given
         if own is not None:
             self.param_groups, self.state = own.param_groups, own.state
             self.defaults = getattr(own, "defaults", {})
-        if self._binding.optimizer is None and self._binding.set_rate(self.param_groups, method):
-            self.worker.rate = self._binding.lr
+        self._binding.pass_numbers(self.param_groups, self.worker)
 
     def _check(self) -> Optimizer | None:
         """Raise if no step can be taken. Returns another optimizer that has stepped the parameters, if any."""

@@ -13,6 +13,8 @@ from itertools import zip_longest
 from typing import Any
 
 import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from .._base.provenance import versions
 from ..core.gossip import PairGossipMethod
@@ -29,6 +31,7 @@ from .cluster import Cluster, Crash, Join, Leave, MemberEvent
 from .faults import Crashes, hooks
 from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched
 from .one_way import OneWayMessages
+from .optimizer import with_optimizer
 from .population import PeerPopulation, ServerPopulation, average, population
 from .processors import Processors
 from .recorder import Recorder
@@ -52,6 +55,8 @@ def simulate(
     batched: Count = 1,
     threaded: int = 1,
     watch: Callable[[Event], None] | None = None,
+    optimizer: Optimizer | None = None,
+    scheduler: LRScheduler | None = None,
 ) -> Run:
     """Train ``problem`` with ``method`` on a simulated ``cluster``, until its workers have computed ``gradients``
     minibatch gradients in all.
@@ -59,6 +64,9 @@ def simulate(
     ``seed`` is the random seed of the cluster. The problem has its own seed for its data and minibatches. Every
     ``evaluate_every`` gradients, the shipped model is evaluated and the figures are added to the trace (None: only at
     the end). ``watch`` is called with every event as it happens, for example for a progress bar.
+
+    ``optimizer`` is a ``torch.optim.SGD``, ``Adam`` or ``AdamW`` over a model like the problem's. The method uses its
+    settings as with a `Replica`. Its ``scheduler`` counts the gradients of all workers. Neither is changed.
 
     The same arguments give the same bits, on the same kind of processor with the same torch and number of torch's
     threads. The last bits of a long sum depend on this number, so the header of the trace has it.
@@ -72,9 +80,9 @@ def simulate(
     Raises ``ValueError`` for a bad argument, `Diverged` if a gradient or loss is not finite or has the wrong shape,
     `Deadlock` if all nodes wait for each other, and `WorkerLost` if no worker is left. The last three have the trace.
     """
-    return Simulation(
-        method, problem, cluster or Cluster(), gradients, seed, evaluate_every, batched, threaded, watch
-    ).run()
+    cluster = cluster or Cluster()
+    method = with_optimizer(method, optimizer, scheduler, problem, gradients, cluster.workers)
+    return Simulation(method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch).run()
 
 
 class Simulation:

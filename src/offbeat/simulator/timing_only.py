@@ -15,6 +15,7 @@ from torch import Tensor
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
 from ..core.method import Message, Method, ServerMethod
 from ..core.periodic import OuterMethod, PeriodicMethod
+from ..core.rates import among
 from ..core.server import ParameterServer
 from ..trace import Event, Trace
 from .workers import SimulatedWorker
@@ -25,6 +26,7 @@ def timing_only(method: Method, x0: Tensor) -> Method:
     if isinstance(method, ServerMethod):
         if method.gated or type(method).length is not ServerMethod.length:
             return method
+        method = among(method, 1)  # a server would otherwise make the method anew, with its own handlers
         state, own, reply = method.admit(method.init_server(x0))
         w = method.local(method.init(reply), x0 * 0)
         visit = state, own, reply

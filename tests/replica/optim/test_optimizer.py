@@ -258,13 +258,15 @@ def test_an_optional_optimizer_is_used_if_workers_take_steps() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")  # the scheduler notices that its optimizer takes no steps
-def test_the_server_uses_the_learning_rate_of_an_optional_optimizer(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_server_uses_the_learning_rate_of_an_optional_optimizer_that_is_code(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Whether the scheduler changes the rate of the replica or of the optimizer."""
     plain = net()
     expected = train(plain, torch.optim.Adam(plain.parameters(), 0.02), exponential)
     for scheduled in ("replica", "optimizer"):
         model = net()
-        own = torch.optim.AdamW(model.parameters(), 0.02)
+        own = torch.optim.RMSprop(model.parameters(), 0.02)
         replica = ob.Replica(model, ob.methods.AsyncAdam(), optimizer=OptionalOptimizer(own))
         assert replica.param_groups is own.param_groups
         actual = train(
@@ -273,7 +275,8 @@ def test_the_server_uses_the_learning_rate_of_an_optional_optimizer(caplog: pyte
         torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-12)
         assert not own.state
     assert (
-        caplog.text.count("AsyncAdam takes the steps: it uses the learning rate of AdamW (0.02), and nothing else") == 2
+        caplog.text.count("AsyncAdam takes the steps: it uses the learning rate of RMSprop (0.02), and nothing else")
+        == 2
     )
 
 
@@ -331,3 +334,79 @@ def test_a_replay_uses_the_learning_rate_of_each_gradient(serve: Serve, method: 
     run.join()
     again = replay(run.trace(), method, PROBLEM)
     torch.testing.assert_close(again.x, run.x(), rtol=1e-12, atol=1e-14)
+
+
+def adamw(model: nn.Linear) -> torch.optim.AdamW:
+    return torch.optim.AdamW(
+        [{"params": [model.bias], "weight_decay": 0.0, "lr": 0.05}, {"params": [model.weight]}], 0.02
+    )
+
+
+def one_cycle(optimizer: Any) -> Any:
+    """It changes beta1 too."""
+    return schedulers.OneCycleLR(optimizer, [0.05, 0.02], total_steps=STEPS + 1)
+
+
+@pytest.mark.parametrize("servers", [0, 1, 2])
+def test_the_server_steps_with_the_groups_and_the_schedule_of_the_optimizer(serve: Serve, servers: int) -> None:
+    runs = [serve(RunConfig(ob.DanaGA(), beat=0.05, shard=(k, servers)), folder=f"{k}") for k in range(servers)]
+    where = runs[0].rendezvous(0, servers=tuple(run.address for run in runs)) if runs else None
+    model, plain = net(), net()
+    own = adamw(model)
+    replica = ob.Replica(model, None if runs else ob.DanaGA(), optimizer=own, rendezvous=where)
+    actual = train(model, replica, lambda _: one_cycle(own))
+    torch.testing.assert_close(actual, train(plain, adamw(plain), one_cycle), rtol=0, atol=1e-9)
+    assert not own.state
+
+
+def test_a_run_keeps_its_optimizer_and_the_moments_when_it_resumes(serve: Serve) -> None:
+    def step(model: nn.Module, optimizer: Any) -> None:
+        model(torch.ones(4).double()).square().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    plain = net()
+    run, expected = serve(RunConfig(ob.GapAware(), beat=0.05)), adamw(plain)
+    for _ in range(2):
+        model = net()
+        replica = ob.Replica(model, optimizer=adamw(model), rendezvous=run.rendezvous(0))
+        for _ in range(3):
+            step(model, replica)
+            step(plain, expected)
+        torch.testing.assert_close(model.weight, plain.weight, rtol=0, atol=1e-9)
+        replica.leave(done=False)
+        run.stop()
+        run = serve(run.server.config, resume=True)
+    for other, name in ((torch.optim.AdamW(model.parameters()), "AdamW"), (None, "none")):
+        with pytest.raises(ValueError, match=f"optimizer is {name}, and the run's is AdamW in 2 groups"):
+            ob.Replica(model, optimizer=other, rendezvous=run.rendezvous(0))
+
+
+def test_a_run_without_an_optimizer_takes_only_the_rate_of_an_optional_one(serve: Serve) -> None:
+    run, models = serve(RunConfig(ob.ASGD(), workers=2, beat=0.05)), [net(), net()]
+    first, own = ob.Replica(models[0], rendezvous=run.rendezvous(0)), torch.optim.Adam(models[1].parameters(), 0.25)
+    with pytest.raises(ValueError, match="the run has begun without the settings of this optimizer"):
+        ob.Replica(models[1], optimizer=own, rendezvous=run.rendezvous(1))
+    second, before = ob.Replica(models[1], optimizer=OptionalOptimizer(own), rendezvous=run.rendezvous(2)), run.x()
+    (3 * models[1].bias).sum().backward()
+    second.step()
+    assert float((before - run.x())[-1]) == pytest.approx(0.75)
+    first.leave(), second.leave()
+
+
+@pytest.mark.parametrize(("how", "move"), [("default", 0.25), ("scheduler", 0.125), ("by hand", 0.3)])
+def test_a_default_rate_follows_the_workers_and_a_rate_of_the_script_does_not(
+    serve: Serve, how: str, move: float
+) -> None:
+    run, models = serve(RunConfig(ob.ASGD(ob.ByWorkers(0.5, 1)), workers=2, beat=0.05)), [net(), net()]
+    replicas = [ob.Replica(model, rendezvous=run.rendezvous(i)) for i, model in enumerate(models)]
+    if how == "scheduler":
+        schedulers.ConstantLR(replicas[0], 0.5)
+    elif how == "by hand":
+        replicas[0].param_groups[0]["lr"] = move
+    before = run.x()
+    models[0].bias.sum().backward()
+    replicas[0].step()
+    assert float((before - run.x())[-1]) == pytest.approx(move)
+    for replica in replicas:
+        replica.leave()

@@ -68,10 +68,9 @@ def test_the_users_optimizer_gets_gradients_unchanged() -> None:
 
 def test_an_optimizer_that_cannot_take_the_steps_is_refused() -> None:
     model, other = nn.Linear(3, 2), nn.Linear(3, 2)
-    with pytest.raises(ValueError, match=r"ASGD has no local rule .* leave the optimizer out"):
-        ob.Replica(model, ob.methods.ASGD(), optimizer=torch.optim.SGD(model.parameters(), lr=0.1))
-    with pytest.raises(ValueError, match="BackupWorkers has no local rule"):
-        ob.Replica(model, ob.methods.BackupWorkers(), optimizer=torch.optim.SGD(model.parameters(), lr=0.1))
+    for method in ob.methods.ASGD(), ob.methods.BackupWorkers():
+        with pytest.raises(ValueError, match=r"RMSprop is code, .* such as LocalSGD"):
+            ob.Replica(model, method, optimizer=torch.optim.RMSprop(model.parameters()))
     with pytest.raises(ValueError, match="the optimizer has 2 trainable parameters, of which 0 are the model's"):
         ob.Replica(model, ob.methods.LocalSGD(), optimizer=torch.optim.SGD(other.parameters(), lr=0.1))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from dataclasses import fields
 from typing import Any
@@ -9,28 +10,34 @@ from typing import Any
 from torch.optim import Optimizer
 
 from ..._base.log import WORKER
+from ...core.descent import Rule
+from ...core.groups import form_difference, with_settings
 from ...core.method import Method
 from ...core.rates import Dial, dial_of, rate_of, with_rate
 from ...core.schedule import Schedule
+from ...core.server_optimizer import server_rule, with_server_rule
+from ...model.optimizer import rule_of, settings_of
 from ...model.parameters import Parameters
+from ...runtime.worker.driver import Driver
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer
 from .user_rule import UserRule, takes_rule, with_user_optimizer
 
 
 class OptionalOptimizer:
-    """An optimizer that takes the local steps if the method has any. If not, the method takes its learning rate only.
+    """An optimizer that is used like any other if it fits the method. If not, the method takes its learning rate only.
 
     For scripts that always make an optimizer, as those of a Trainer do, and that may use any method. ``DanaZero()``
-    then has the rate and the schedule of the script's ``SGD(lr=0.1)``, and momentum and weight decay of its own. A
+    then has the rate and the schedule of the script's ``RMSprop(lr=0.1)``, and momentum and weight decay of its own. A
     method that was given a rate must have the same one.
     """
 
     def __init__(self, *optimizers: Optimizer) -> None:
         self.optimizer: Any = optimizers[0] if len(optimizers) == 1 else CombinedOptimizer(optimizers)
 
-    def explain_unused(self, method: Method) -> str:
-        """The message that ``method`` uses only the learning rate. Raises ``ValueError`` if that cannot be intended."""
+    def explain_unused(self, method: Method, reason: str) -> str:
+        """The message that ``method`` uses only the learning rate, for a ``reason``. Raises ``ValueError`` if that
+        cannot be intended."""
         kind, name = type(method).__name__, type(self.optimizer).__name__
         if isinstance(self.optimizer, CombinedOptimizer):
             raise ValueError(
@@ -48,37 +55,80 @@ class OptionalOptimizer:
                 f"{kind} has the learning rate {own:g}, and {name} has {rate:g}: leave out that of the method, which "
                 "then uses the optimizer's, or make them equal"
             )
-        return f"{kind} takes the steps: it uses the learning rate of {name} ({rate:g}), and nothing else of it"
+        return (
+            f"{kind} takes the steps: it uses the learning rate of {name} ({rate:g}), and nothing else of it; {reason}"
+        )
 
 
 class OptimizerBinding:
-    """Puts the script's optimizer, or the learning rate that it sets, into the method each time that a worker joins."""
+    """Puts the script's optimizer into the method each time that a worker joins.
+
+    If the workers of the method step, the optimizer does it. If its server steps, that gets the optimizer's settings
+    with each gradient. Without an optimizer it gets the learning rate that the script sets.
+    """
 
     def __init__(self, optimizer: Any, flat: Parameters, monitor: StepMonitor) -> None:
         """``optimizer`` is None, an `OptionalOptimizer`, or as for `UserRule`."""
         self.optional = optimizer if isinstance(optimizer, OptionalOptimizer) else None
-        self.optimizer, self.flat, self.monitor = None if self.optional else optimizer, flat, monitor
+        self.given: Any = optimizer if self.optional is None else self.optional.optimizer
+        """The script's optimizer, used or not, which provides the replica's groups and state; or None."""
+        self.flat, self.monitor = flat, monitor
         self.rule: UserRule | None = None
-        """The optimizer as the rule of the current method."""
+        """The optimizer as the rule of the current method, if it takes the steps."""
+        self.served: Rule | None = None
+        """The optimizer as the rule of the current method, if the server steps by its settings."""
         self.lr = math.nan
         """The rate that the script has set, or else that of the method at its first step; nan if it has none."""
         self._dial: Dial | None = None  # None: the method has no rate, or a schedule
 
+    def as_text(self) -> str:
+        """See `Hello.optimizer`."""
+        with contextlib.suppress(ValueError):  # the method may not need its settings
+            return repr(rule_of(self.given, self.flat.tensors))
+        return ""
+
     def __call__(self, method: Method) -> Method:
-        if self.optional is not None:
+        self.rule = self.served = None
+        if self.given is not None:
             if takes_rule(method):
-                self.optimizer = self.optional.optimizer
-            elif math.isnan(self.lr):
-                WORKER.warning(self.optional.explain_unused(method))
-        if self.optimizer is not None:
-            method, self.rule = with_user_optimizer(method, self.optimizer, self.flat, self.monitor)
-            return method
+                method, self.rule = with_user_optimizer(method, self.given, self.flat, self.monitor)
+                return method
+            try:
+                self.served = self._served_by(method)
+                return method
+            except ValueError as error:
+                if self.optional is None:
+                    raise
+                if math.isnan(self.lr):
+                    WORKER.warning(self.optional.explain_unused(method, str(error)))
         if math.isnan(self.lr) and (lr := rate_of(method)) is not None:
             self.lr = float(lr(0)) if isinstance(lr, Schedule) else float(lr)
             self._dial = dial_of(method)
         return method if self._dial is None else with_rate(method, self._dial)
 
-    def set_rate(self, groups: list[dict[str, Any]], method: Method) -> bool:
+    def _served_by(self, method: Method) -> Rule:
+        """The rule by which the server of ``method`` steps. Raises ``ValueError`` unless it is the optimizer's."""
+        rule, runs = rule_of(self.given, self.flat.tensors), server_rule(method)
+        if runs is None or form_difference(rule, runs):
+            with_server_rule(method, rule)  # says why they do not fit, if they do not
+            raise ValueError("the run has begun without the settings of this optimizer: leave it out, or begin anew")
+        return runs
+
+    def pass_numbers(self, groups: list[dict[str, Any]], worker: Driver) -> None:
+        """Give ``worker`` the numbers that the script has set for the next gradient, unless its optimizer steps.
+
+        Raises ``ValueError`` if the method cannot use them.
+        """
+        if self.served is not None:
+            self.given._opt_called = True  # else a scheduler warns that the optimizer has not stepped
+            if (settings := [list(row) for row in settings_of(self.given)]) != worker.settings:
+                with_settings(self.served, settings)  # here an error reaches the script
+                worker.settings, worker.rate = settings, settings[0][0]
+        elif self.rule is None and self._set_rate(groups, worker.terms.method):
+            worker.rate = self.lr
+            worker.scheduled = self.given is None and "initial_lr" in groups[0]  # a scheduler adds this key
+
+    def _set_rate(self, groups: list[dict[str, Any]], method: Method) -> bool:
         """Use the rate of ``groups`` from the next gradient on; returns whether it has changed.
 
         Raises ``ValueError`` if ``method`` cannot use it.
@@ -109,9 +159,9 @@ class OptimizerBinding:
         return True
 
     @property
-    def given(self) -> Any:
-        """The script's optimizer, used or not, which provides the replica's groups and state; or None."""
-        return self.optimizer if self.optional is None else self.optional.optimizer
+    def optimizer(self) -> Any:
+        """The script's optimizer if it takes the steps; else None."""
+        return None if self.rule is None else self.given
 
     @property
     def optimizers(self) -> tuple[Any, ...]:

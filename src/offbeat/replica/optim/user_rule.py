@@ -7,20 +7,22 @@ import inspect
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from ...core.descent import Rule, count
-from ...core.method import GradientServer, Method, ServerMethod
+from ...core.method import Method, ServerMethod
 from ...core.periodic import OuterMethod, PeriodicMethod
+from ...core.rates import with_rule
 from ...core.server import ParameterServer
 from ...core.tree import finite, leaves, rebuild
 from ...kernels import heap
 from ...kernels.vector import dense, is_large
 from ...model.layout import local
+from ...model.optimizer import require_parameters
 from ...model.parameters import Parameters
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer
@@ -222,18 +224,6 @@ def rule_state(w: Any) -> UserRuleState:
     return next(filter(None, found), None)  # type: ignore[return-value]
 
 
-def with_rule(method: Method, rule: Rule) -> Method | None:
-    """``method`` with ``rule`` as the rule of its workers' local steps; None if they take none."""
-    for f in fields(method) if not isinstance(method, GradientServer) else ():  # its rule belongs to the server
-        part = getattr(method, f.name)
-        if isinstance(part, Rule):
-            return replace(method, **{f.name: rule})
-        if isinstance(part, Method):
-            inner = with_rule(part, rule)
-            return None if inner is None else replace(method, **{f.name: inner})
-    return None
-
-
 def takes_rule(method: Method) -> bool:
     """Whether the workers of ``method`` take local steps, by a rule that can be replaced."""
     return with_rule(method, UserRule()) is not None
@@ -244,23 +234,9 @@ def with_user_optimizer(
 ) -> tuple[Method, UserRule]:
     """``method`` with ``optimizer`` as the rule of its local steps, and that rule.
 
-    Raises ``ValueError`` if the method takes no local steps, or if the optimizer has other parameters than the model.
+    The method `takes_rule`. Raises ``ValueError`` if the optimizer has other parameters than the model.
     """
-    ours = set(flat.tensors)
-    given = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad or p in ours]
-    theirs = set(given)
-    if len(theirs) < len(given):
-        raise ValueError(f"{len(given) - len(theirs)} parameters are in several optimizers: put each into one")
-    if ours != theirs:
-        raise ValueError(
-            f"the optimizer has {len(theirs)} trainable parameters, of which {len(ours & theirs)} are the model's "
-            f"{len(ours)}: make it of model.parameters()"
-        )
-    if not takes_rule(method):
-        raise ValueError(
-            f"{type(method).__name__} has no local rule that an optimizer could replace: leave the optimizer out, "
-            "or take a method such as LocalSGD, DiLoCo, SlowMo or SGP"
-        )
+    require_parameters(optimizer, flat.tensors)
     rule = UserRule(
         optimizer=optimizer,
         flat=flat,

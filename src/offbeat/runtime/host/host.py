@@ -474,7 +474,7 @@ class Host(Actor):
         assert admission.method is not None
         return {
             "engine": "runtime",
-            "method": repr(admission.method),
+            "method": repr(admission.served),
             "problem": admission.problem,
             "gradients": config.gradients,
             "seed": config.seed,

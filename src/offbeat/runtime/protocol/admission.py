@@ -10,9 +10,12 @@ from typing import Any
 
 import torch
 
+from ...core.descent import Rule
 from ...core.fragments import Contiguous, Fragments, tensors_of
+from ...core.groups import form_difference, grouped
 from ...core.method import Method, ServerMethod
 from ...core.old_names import with_earlier_defaults
+from ...core.server_optimizer import served_with
 from ...model.layout import Layout, ParameterEntry
 from .config import RunConfig
 from .description import ModelDescription, difference
@@ -56,6 +59,7 @@ class Admission:
     def reset(self) -> None:
         """Reset to the launcher's settings. The next worker to join determines the rest."""
         self.method = self.config.method
+        self.optimizer: Rule | None = None  # the settings of the scripts' optimizer, if the server steps by them
         self.problem = ""
         self.resumed = False
         self.default = False  # whether the run began with the default method of its script
@@ -66,6 +70,12 @@ class Admission:
         self.whole = 0  # parameters of the model of which that part is a share (`core.fragments`); 0: it is none
         self.dtype = torch.float32
         self.description = ModelDescription()
+
+    @property
+    def served(self) -> Method:
+        """The method as the host runs it: with the settings of the scripts' optimizer."""
+        assert self.method is not None
+        return served_with(self.method, self.optimizer)
 
     def agree(self, hello: Hello) -> str:
         """Raise `Refusal` or `OtherKind` if a worker does not fit the run. The first worker determines what is still
@@ -106,6 +116,7 @@ class Admission:
         if self.parameters and hello.problem != self.problem:
             ours, theirs = (text[:300] or "a script of its own" for text in (self.problem, hello.problem))
             raise Refusal(f"the worker trains {theirs}, and the run {ours}: give the same task and settings everywhere")
+        self._agree_on_optimizer(hello)
         is_default = not hello.method and hello.default == repr(self.method)
         if not self.parameters:
             self.parameters, self.dtype, self.layout, self.problem = parameters, dtype, layout, hello.problem
@@ -157,6 +168,20 @@ class Admission:
             raise OtherKind(method, first=True)
         self.method = method
 
+    def _agree_on_optimizer(self, hello: Hello) -> None:
+        """The first worker determines whether the server steps by an optimizer's settings, and by which kind."""
+        assert self.method is not None
+        try:
+            rule = self.parse(hello.optimizer) if hello.optimizer and isinstance(self.method, ServerMethod) else None
+            if rule is not None:
+                grouped(rule).require_size(hello.parameters)
+        except ValueError as error:
+            raise Refusal(f"the worker's optimizer: {error}") from None
+        if not self.parameters:
+            self.optimizer = None if served_with(self.method, rule) is self.method else rule
+        elif self.optimizer is not None and (different := form_difference(rule, self.optimizer)):
+            raise Refusal(f"{different}: start the same script everywhere, and resume a run with its own optimizer")
+
     def choose_number(
         self, hello: Hello, alive: Mapping[int, tuple[str, bool]], joining: Mapping[int, str], finished: Collection[int]
     ) -> int:
@@ -190,6 +215,7 @@ class Admission:
         """What the workers have in common, as entries of a snapshot."""
         return {
             "method": repr(self.method),
+            "optimizer": "" if self.optimizer is None else repr(self.optimizer),
             "default": self.default,
             "problem": self.problem,
             "layout": None if self.layout_open else [tuple(entry) for entry in self.layout],
@@ -214,6 +240,7 @@ class Admission:
         if not isinstance(method, self.kind):
             raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
         self.method, self.problem, self.default, self.resumed = method, content["problem"], content["default"], True
+        self.optimizer = self.parse(rule) if (rule := content.get("optimizer")) else None
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]
         self.layout_open = content["layout"] is None
         self.parameters, self.whole = content["parameters"], content["whole"]

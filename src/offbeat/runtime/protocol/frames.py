@@ -69,6 +69,8 @@ class Hello(Frame, tag=1):
     """The ``repr`` of the method that the script names; empty: it names none."""
     default: str = ""
     """The ``repr`` of the method for a run whose method neither the launcher nor this script names; empty: none."""
+    optimizer: str = ""
+    """The ``repr`` of the rule with the settings of the script's optimizer; empty: it has none, or one that is code."""
     problem: str = ""
     """The ``repr`` of the task that the worker trains on; empty: it runs a script of its own."""
     layout: list[ParameterEntry] = []
@@ -199,6 +201,10 @@ class Progress(Frame, tag=10):
     """Seconds for which the worker had waited before it began each gradient."""
     rates: list[float | None] = []
     """The learning rate that the script had set for each gradient; None: it had set none."""
+    scheduled: bool = False
+    """Whether a scheduler has derived ``rates`` from the method's own, so that they follow the workers as that does."""
+    settings: list[list[float]] = []
+    """The `core.groups.Settings` of each group of the script's optimizer, if the server steps by them."""
     used: list[Lease] = []
     """Minibatches that were used."""
     failed: list[Lease] = []

@@ -347,7 +347,7 @@ class HostMachine(StateTransfers, ABC):
         welcome = f.Welcome(
             worker,
             self.incarnation,
-            repr(self.admission.method),
+            repr(self.admission.served),
             config.seed,
             config.workers,
             config.beat,
@@ -366,8 +366,7 @@ class HostMachine(StateTransfers, ABC):
         """Raise `Refusal` if the host has too little memory for so many ``workers``. If it ``begins`` to host the run,
         log how much it needs."""
         admission = self.admission
-        assert admission.method is not None
-        needs = Needs.of(admission.method, admission.parameters, admission.dtype, self.staging_bytes)
+        needs = Needs.of(admission.served, admission.parameters, admission.dtype, self.staging_bytes)
         if torch.device(self.config.device).type != "cpu":  # only snapshots bring the shared state into main memory
             needs = needs._replace(per_worker=0)
         shortage = needs.shortage(workers, self.memory_limit)

@@ -24,9 +24,11 @@ import torch
 from torch import Tensor
 
 from ...core.fragments import Fragments
+from ...core.groups import Grouped
 from ...core.method import GradientServer, Message, ServerMethod
 from ...core.server import Handler, NotFinite, ParameterServer
 from ...core.tree import finite, leaves, rebuild, require_tensors
+from ...core.values import replaced
 from ...kernels.vector import Vector, in_blocks, is_large, sample, vectors
 from ...kernels.visits import transaction
 from ...trace import Operations
@@ -139,10 +141,16 @@ class ServerMachine(HostMachine):
         return self.server.x().cpu()
 
     def _begin_run(self, x: Tensor) -> None:
-        method = self.admission.method
+        self.server = ParameterServer.start(self._for_part(), self._placed(x), self.handler)
+
+    def _for_part(self) -> ServerMethod:
+        """The method that serves this host's part of the model."""
+        admission, method = self.admission, self.admission.served
         assert isinstance(method, ServerMethod)
-        method = method.with_fragments(self.admission.fragments())
-        self.server = ParameterServer.start(method, self._placed(x), self.handler)
+        if admission.whole:
+            part = admission.model_fragments().slices(*self.config.shard)[0]
+            method = replaced(method, Grouped, lambda rule: rule.part(part.start, part.stop))
+        return method.with_fragments(admission.fragments())
 
     def _new_session(self, link: Link, is_local: bool) -> WorkerSession:
         return WorkerSession(link, is_local, self.now)
@@ -258,7 +266,7 @@ class ServerMachine(HostMachine):
     def _set_rate(self, session: WorkerSession, report: f.Progress) -> None:
         assert self.server is not None
         try:
-            self.server.set_rate(report.rates or None)
+            set_numbers(self.server, report)
         except ValueError as error:
             raise f.Corrupt(f"worker {session.worker} sends a gradient with {error}") from None
 
@@ -395,13 +403,26 @@ class ServerMachine(HostMachine):
         return content
 
     def restore(self, method: ServerMethod, content: dict[str, Any]) -> list[int]:
+        method = self._for_part()
         structure = method.for_probe(3).init_server(torch.zeros(3, dtype=self.admission.dtype))
         # the dtypes differ only if the snapshot has a state in half precision
         tensors = [t.to(like.dtype) for t, like in zip(content["state"], leaves(structure), strict=True)]
         state = self._placed(rebuild(structure, tensors))
-        method = method.with_fragments(self.admission.fragments())
         self.server = ParameterServer(method, state, content["version"], self.handler)
         return list(content["members"])
+
+
+def set_numbers(server: ParameterServer, report: f.Progress) -> None:
+    """Let ``server`` use the settings or the rate of a worker's script. The report then has the rates that take effect.
+
+    Raises ``ValueError`` if they do not fit the method.
+    """
+    if report.settings:
+        server.set_settings(report.settings)
+        return
+    if report.scheduled:
+        report.rates, report.scheduled = [lr and lr * server.rate_share for lr in report.rates], False
+    server.set_rate(report.rates or None)
 
 
 def needs_sums(method: ServerMethod) -> bool:

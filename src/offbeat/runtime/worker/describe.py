@@ -32,6 +32,7 @@ class Introduction(TypedDict, total=False):
     problem: str
     method: str
     default: str
+    optimizer: str
 
 
 def task_hello(problem: Problem) -> Introduction:

@@ -66,6 +66,8 @@ class Driver(ABC):
         self.examples: dict[Lease, list[Any]] = {}  # of the minibatches that were begun last, for messages
         self.drawn_order, self.may_get_more = "", False  # see `draw`
         self.rate: float | None = None  # the learning rate, if the script has set one; None: the method's own
+        self.scheduled = False  # see `Progress.scheduled`
+        self.settings: list[list[float]] = []  # see `Progress.settings`
         self.max_nonfinite = 0  # how many gradients in a row may be skipped because they are not finite
         self.hands_in = False  # see `ServerMethod.hands_in`; the run of a task ends as its simulation does
         self.nonfinite = 0  # how many gradients in a row were not finite
@@ -255,6 +257,7 @@ class Driver(ABC):
         report.compute.append(now - self._phase_start)
         report.waited.append(self._waited)
         report.rates.append(self.rate)
+        report.scheduled, report.settings = self.scheduled, self.settings
         self._waited, self._phase_start = 0.0, now
 
     def _begin_gradient(self) -> None:

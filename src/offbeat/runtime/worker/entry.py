@@ -7,13 +7,14 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor
 
 from ...core.gossip import GossipMethod
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
+from ...core.server_optimizer import served_with
 from ...core.shares import for_share, sends_shares
 from ...kernels.home import Home
 from ..io.network import ProcessNetwork
@@ -70,6 +71,10 @@ def enter(
             warn_once(f"OFFBEAT_BACKEND = {run.backend!r} has no effect: {method.name} takes no averages")
         return adapt(method).for_model(d, shapes)
 
+    def served(method: Method) -> Method:
+        """``method`` as its host would run it."""
+        return served_with(method, parse(hello["optimizer"]) if hello.get("optimizer") else None)
+
     def fitted_to_rank(method: Method) -> Method:
         method = fitted(method)
         assert isinstance(method, ServerMethod)
@@ -81,7 +86,7 @@ def enter(
             raise ValueError("method = None: give one, or start the script with `offbeat launch --method NAME`")
         if not isinstance(method, ServerMethod):
             return StandalonePeer(fitted(method), model.read(), log)
-        return Worker(StandaloneServer(method, model.read(), shapes), log, fitted)
+        return Worker(StandaloneServer(cast(ServerMethod, served(method)), model.read(), shapes), log, fitted)
     ranks = ranks or RankGroup()
     if ranks.size > 1:
         if len(run.servers) != ranks.size:
@@ -109,7 +114,7 @@ def enter(
     hello = hello | Introduction(method="" if method is None else repr(method))
     if method is None or isinstance(method, ServerMethod):
         if method is not None:
-            fitted(method)  # raises an error before any connection is made
+            fitted(served(method))  # raises an error before any connection is made
         if ranks.size > 1:
             assert method is not None
             shard, fragments = (ranks.rank, ranks.size), method.divide(d, shapes) if ranks.whole else None

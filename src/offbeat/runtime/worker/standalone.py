@@ -16,6 +16,7 @@ from ...kernels.vector import settle
 from ...kernels.visits import transaction
 from ..protocol.frames import Progress
 from ..protocol.leases import Grant, Lease, LeaseRequest, Leases, remedy
+from ..protocol.server import set_numbers
 from .driver import Driver, Terms
 from .exchange import Exchange
 
@@ -45,7 +46,7 @@ class StandaloneServer(Exchange):
 
     def push(self, msg: Message, report: Progress, request: LeaseRequest | None) -> None:
         version = self.server.version
-        self.server.set_rate(report.rates or None)
+        set_numbers(self.server, report)
         try:
             if request is None:
                 self.server.hand_in(0, msg)

@@ -35,7 +35,12 @@ class Worker(Driver):
         self.exchange, self.adapt = exchange, adapt
         self._unanswered = 0  # gradients in the message whose reply has not arrived yet
         self._early_reply: Message = None  # a reply that has arrived before the loop asked for it
-        self._begin_incarnation(exchange.join())
+        terms = exchange.join()
+        try:
+            self._begin_incarnation(terms)
+        except ValueError:  # the script's optimizer does not fit the run's method
+            exchange.leave(False, Progress())
+            raise
         self._phase_start = time.perf_counter()
 
     def _begin_incarnation(self, terms: Terms) -> None:

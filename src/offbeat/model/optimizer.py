@@ -1,0 +1,127 @@
+"""An optimizer of ``torch.optim`` as numbers: the descent rule that has its settings, for a model as one vector."""
+
+from __future__ import annotations
+
+import warnings
+from collections import defaultdict
+from collections.abc import Sequence
+from copy import deepcopy
+from dataclasses import replace
+from itertools import groupby
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..core.descent import SGD, Adam, AdamW, Rule
+from ..core.groups import Grouped, Settings
+from ..core.problem import Shapes
+from ..core.schedule import Table
+from .layout import local
+
+UNSUPPORTED = ("dampening", "amsgrad", "maximize")
+"""Options of a group that no rule has."""
+ANY = "a method whose workers step with any optimizer, such as LocalSGD or DiLoCo"
+
+
+def settings_of(optimizer: Any, rate: str = "lr") -> list[Settings]:
+    """The present numbers of each group of a ``torch.optim.SGD``, ``Adam`` or ``AdamW``. ``rate``: the key of the
+    learning rate, if the group has it."""
+    rows = []
+    for group in optimizer.param_groups:
+        moments = (*group["betas"], group["eps"]) if "betas" in group else (group["momentum"], 0.0, 0.0)
+        rows.append(Settings(*map(float, (group.get(rate, group["lr"]), *moments, group["weight_decay"]))))
+    return rows
+
+
+def rule_of(optimizer: Any, parameters: Sequence[Tensor]) -> Rule:
+    """The rule with the settings that ``optimizer`` had before any scheduler, for a vector of these ``parameters``.
+
+    Raises ``ValueError`` if no rule has its equations, or if it has other parameters.
+    """
+    if type(optimizer) not in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW):
+        name = type(optimizer).__name__
+        raise ValueError(f"{name} is code, and a server takes only the settings of SGD, Adam and AdamW: take {ANY}")
+    kinds = [_kind(optimizer, group) for group in optimizer.param_groups]
+    rules = tuple(row.put_into(kind) for row, kind in zip(settings_of(optimizer, "initial_lr"), kinds, strict=True))
+    require_parameters(optimizer, parameters)
+    if len(rules) == 1:
+        return rules[0]
+    group_of = {p: k for k, group in enumerate(optimizer.param_groups) for p in group["params"]}
+    runs = groupby(parameters, group_of.__getitem__)
+    return Grouped(groups=rules, spans=tuple((sum(local(p).numel() for p in run), k) for k, run in runs))
+
+
+def _kind(optimizer: Any, group: dict[str, Any]) -> SGD | Adam:
+    """A rule with the equations of a group, and any numbers."""
+    if key := next((key for key in UNSUPPORTED if group.get(key)), None):
+        raise ValueError(f"{key} = {group[key]!r}: a server has no such setting; leave it out, or take {ANY}")
+    if "betas" not in group:
+        return SGD(momentum=0.9, nesterov=group["nesterov"])
+    return AdamW() if group.get("decoupled_weight_decay", type(optimizer) is torch.optim.AdamW) else Adam()
+
+
+def require_parameters(optimizer: Any, parameters: Sequence[Tensor]) -> None:
+    """Raise ``ValueError`` unless the trainable parameters of ``optimizer`` are ``parameters``, each once."""
+    ours = set(parameters)
+    given = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad or p in ours]
+    theirs = set(given)
+    if len(theirs) < len(given):
+        raise ValueError(f"{len(given) - len(theirs)} parameters are in several optimizers: put each into one")
+    if ours != theirs:
+        raise ValueError(
+            f"the optimizer has {len(theirs)} trainable parameters, of which {len(ours & theirs)} are the model's "
+            f"{len(ours)}: make it of model.parameters()"
+        )
+
+
+def in_order(optimizer: Any, shapes: Shapes) -> list[Tensor]:
+    """The trainable parameters of ``optimizer``, in the order of another model that has tensors of these ``shapes``.
+
+    They are found by name if the optimizer has names, else by shape. Raises ``ValueError`` if a group stays in doubt.
+    """
+    found: defaultdict[object, list[tuple[Tensor, int]]] = defaultdict(list)
+    for k, group in enumerate(optimizer.param_groups):
+        for p, key in zip(group["params"], group.get("param_names") or [p.shape for p in group["params"]], strict=True):
+            found[key] += [(p, k)] * p.requires_grad
+    if not shapes:
+        return [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+    parameters = []
+    for name, shape in shapes.items():
+        candidates = found[name] or found[tuple(shape)]
+        if not candidates:
+            raise ValueError(
+                f"the optimizer has no parameter for {name} {tuple(shape)}: make it of the problem's model"
+            )
+        if len({k for _, k in candidates}) > 1:
+            raise ValueError(
+                f"several groups of the optimizer have a parameter with the shape of {name}: give it pairs of name and "
+                "parameter, as model.named_parameters() yields them"
+            )
+        parameters.append(candidates.pop()[0])
+    return parameters
+
+
+def scheduled(rule: Rule, scheduler: Any, steps: Sequence[int]) -> Rule:
+    """``rule`` with the rates that a scheduler of torch gives its groups after each of so many ``steps``, ascending.
+
+    The scheduler stays as it is. Raises ``ValueError`` if it changes other settings than the rates.
+    """
+    shared = {id(p): p for group in scheduler.optimizer.param_groups for p in group["params"]}
+    scheduler = deepcopy(scheduler, shared)
+    optimizer, taken, table = scheduler.optimizer, 0, []
+    for step in steps:
+        with warnings.catch_warnings(action="ignore", category=UserWarning):  # that the optimizer takes no steps
+            for _ in range(step - taken):
+                scheduler.step()
+        taken = step
+        table.append(settings_of(optimizer))
+    if any(now[1:] != first[1:] for row in table for now, first in zip(row, table[0], strict=True)):
+        raise ValueError(
+            f"{type(scheduler).__name__} changes more than the learning rate, and a simulation follows only that: "
+            "give it cycle_momentum=False"
+        )
+    rates = [Table(tuple(settings.lr for settings in column)) for column in zip(*table, strict=True)]
+    if not isinstance(rule, Grouped):
+        return replace(rule, lr=rates[0])
+    return replace(rule, groups=tuple(replace(group, lr=lr) for group, lr in zip(rule.groups, rates, strict=True)))
