@@ -50,7 +50,7 @@ class Incident(NamedTuple):
 
     seconds: float
     worker: int
-    what: str  # joined, left, crashed, diverged, lost message, set aside (minibatches without a finite gradient)
+    what: str  # joined, left, crashed, diverged, lost message, left out (of a round), set aside (minibatches)
     lost: int = 0  # gradients that it was computing or sending, and that others compute again; minibatches set aside
     undone: int = 0  # gradients that only its own model had, so that their effect is lost
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from .gossip import GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
 from .method import Local, Message, Method, ServerMethod
-from .periodic import OuterMethod, PeriodicMethod
+from .periodic import OuterMethod, PeriodicMethod, is_timed
 from .problem import Problem
 from .seeds import derive
 from .topology import Members
@@ -98,7 +98,18 @@ class Reduce(NamedTuple):
     round: int | None = None
 
 
-Request = Gradient | Begin | Ask | Post | Collect | Send | Recv | Inbox | Reduce
+class StepFits(NamedTuple):
+    """After each step of a round by the clock. Answer: whether another step fits into the round."""
+
+
+class EndRound(NamedTuple):
+    """Wait until all members have ended their steps of a round by the clock, or are late. Answer: those in time.
+
+    A worker that is late gets no answer. The engine ends its loop, and lets it begin a later round as a newcomer.
+    """
+
+
+Request = Gradient | Begin | Ask | Post | Collect | Send | Recv | Inbox | Reduce | StepFits | EndRound
 Loop = Generator[Request, Any, None]
 
 
@@ -110,7 +121,8 @@ class Node:
     method: Method
     state: Any = None
     step: int = 0
-    """The number of steps that the worker has completed, with their messages. It is the number of its present round."""
+    """The number of steps that the worker has completed, with their messages. It is the number of its present round.
+    A round by the clock counts as one step."""
     first_round: int = 0
     """The round with which the worker began."""
     seed: int = 0
@@ -119,6 +131,13 @@ class Node:
     """Returns the members of a round, in ascending order. The engine sets it, and gives all nodes the same answer."""
     due: tuple[int, Mapping[int, float]] | None = None
     """The round whose messages the node has yet to receive and merge, and their weights by sender; None: no round."""
+    surplus: int = 0
+    """What `gradient` exceeds `step` by. It is 0 unless rounds go by the clock."""
+
+    @property
+    def gradient(self) -> int:
+        """The number of the worker's next gradient."""
+        return self.step + self.surplus
 
     def count(self, tokens: float) -> bool:
         """Count the ``tokens`` of the gradient that the loop gets next. Returns whether the method uses the number."""
@@ -229,7 +248,7 @@ def _visit(method: PairGossipMethod, node: Node) -> Loop:
 @loop.register(PeriodicMethod)
 def _round_loop(method: RoundGossipMethod | PeriodicMethod, node: Node) -> Loop:
     while True:
-        yield from _step_or_block(method, node, node)
+        yield from _timed_round(method, node) if is_timed(method) else _step_or_block(method, node, node)
 
 
 class HasState(Protocol):
@@ -273,10 +292,27 @@ def _step_or_block(method: Method, holder: HasState, node: Node, free: bool = Tr
             yield from _exchange(method, holder, node)
         node.step += 1
     if isinstance(method, PeriodicMethod):
-        mean = method.contribute(holder.state)
-        if mean is not None:
-            mean = yield Reduce(mean, method.group(node.id, node.view(node.step - 1)), node.step)
-        holder.state = method.absorb(holder.state, mean)
+        yield from _average(method, holder, node, lambda: node.view(node.step - 1))
+
+
+def _timed_round(method: Method, node: Node) -> Loop:
+    """Run one round by the clock: the steps that fit, and the average of the peers that are in time."""
+    assert isinstance(method, OuterMethod)
+    inner_holder, free = _InnerState(node), True
+    while free or (yield StepFits()):
+        yield from _step(method.inner, inner_holder, free)
+        node.surplus, free = node.surplus + 1, False
+    members = yield EndRound()
+    node.step, node.surplus = node.step + 1, node.surplus - 1
+    yield from _average(method, node, node, lambda: members)
+
+
+def _average(method: PeriodicMethod, holder: HasState, node: Node, members: Callable[[], Members]) -> Loop:
+    """End a block. Its ``members`` are asked for only if there is something to average."""
+    mean = method.contribute(holder.state)
+    if mean is not None:
+        mean = yield Reduce(mean, method.group(node.id, members()), node.step)
+    holder.state = method.absorb(holder.state, mean)
 
 
 def _exchange(method: RoundGossipMethod, holder: HasState, node: Node) -> Loop:

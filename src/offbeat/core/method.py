@@ -153,6 +153,10 @@ class RuleMethod(Averageable):
     def pace(self, w: Any) -> tuple[Tensor, Tensor]:
         return w.rule.step, w.rule.rates
 
+    def with_pace(self, w: Any, steps: Tensor, rates: Tensor) -> Any:
+        """The state with ``steps`` and ``rates`` in place of the numbers that `pace` returns."""
+        return w._replace(rule=w.rule._replace(step=steps, rates=rates))
+
     def slots(self, w: Any) -> tuple[Tensor, ...]:
         return self.rule.slots(w.rule)
 

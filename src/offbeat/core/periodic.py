@@ -3,19 +3,22 @@
 Synchronous SGD (which averages each gradient), local SGD, SlowMo, BMUF and DiLoCo are of this kind, `PeriodicMethod`.
 An `OuterMethod` is composed of an inner method, which moves each peer between two averages, and a slow state, which
 changes at each average. The inner method may be a `Local`, a `RoundGossipMethod`, or again a `PeriodicMethod`.
+Its blocks have a number of steps, or are rounds by the clock, in which each peer takes the steps that fit.
 """
 
 from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, fields
+from numbers import Real
 from typing import Any, Literal, NamedTuple
 
 from torch import Tensor
 
 from .gossip import PairGossipMethod, PushGossipMethod, RoundGossipMethod
-from .method import Averageable, Local, Message
+from .method import Averageable, Local, Message, Method
+from .rounds import RoundClock
 from .topology import Members
 from .values import require, require_count
 
@@ -61,7 +64,10 @@ class PeriodicMethod(Averageable):
         return self.length_constant_from
 
     def span(self, done: int) -> int:
-        """The number of gradients of this peer in the block that begins after ``done`` of them."""
+        """The number of gradients of this peer in the block that begins after ``done`` of them.
+
+        A round by the clock counts as one, however many it has.
+        """
         return self.length(done)
 
     def group(self, node: int, members: Members) -> Members:
@@ -95,6 +101,11 @@ class OuterMethod(PeriodicMethod):
     """Blocks of ``period`` steps of ``inner``. After each, the peers are averaged exactly, and the slow state changes.
 
     A subclass defines `outer`, and if it keeps a slow state also `begin` and `rebase`.
+
+    With ``seconds``, a block is a round by the clock. Each peer takes the steps that fit, and at least one, so none waits
+    for a slow one, and all moves begin at the same point. The moves have equal weights, so that each gradient counts
+    alike. The peers also average their numbers of steps and their sums of rates. So all follow one schedule of the
+    inner rate, and a slow state that depends on these numbers stays the same everywhere.
     """
 
     inner: InnerMethod = Local()
@@ -104,6 +115,24 @@ class OuterMethod(PeriodicMethod):
     """Steps of ``inner`` between two averages (tau, H), at least 1."""
     buffering: Literal["maintain", "reset", "average"] = "maintain"
     """What an average does to the inner rule's slots (momentum): keep them, empty them, or average them too."""
+    seconds: float | None = None
+    """Seconds between two averages, above 0, in place of ``period``; None: blocks have ``period`` steps. A round lasts
+    longer if the usual step of a peer does."""
+    grace: float | None = None
+    """Seconds for which the others wait for a peer that is late for a round, at least 0; None: half a round. A peer is
+    not late within the time of two of its usual steps. After the grace its steps of the round are dropped, and it
+    continues from a later average, like a newcomer."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        if "__repr__" not in vars(cls):  # else `dataclass` would make another one
+            cls.__repr__ = cls.__repr__  # type: ignore[method-assign]
+
+    def __repr__(self) -> str:
+        """Without the settings of a clock that is not used: stored runs are recognised by this text."""
+        unused = ("seconds", "grace") if self.seconds is None else ()
+        shown = (f.name for f in fields(self) if f.repr and f.name not in unused)
+        return f"{type(self).__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
 
     def __post_init__(self) -> None:
         if isinstance(self.inner, PushGossipMethod | PairGossipMethod):
@@ -120,6 +149,26 @@ class OuterMethod(PeriodicMethod):
         require_count(self, "period")
         known = ("maintain", "reset", "average")
         require(self, "buffering", self.buffering in known, f"must be one of {', '.join(known)}")
+        require(
+            self, "inner", not is_timed(self.inner), "its rounds cannot be nested: give seconds to the outer method"
+        )
+        if self.grace is not None:
+            valid = _is_number(self.grace) and 0 <= self.grace < math.inf
+            require(self, "grace", valid, "must be a finite number of at least 0, or None")
+            require(self, "grace", self.seconds is not None, "only rounds by the clock have a grace: give seconds too")
+        if self.seconds is not None:
+            self._check_clock(self.seconds)
+
+    def _check_clock(self, seconds: float) -> None:
+        valid = _is_number(seconds) and 0 < seconds < math.inf
+        require(self, "seconds", valid, "must be a finite number above 0, or None")
+        cure = (
+            f"peers of {type(self.inner).__name__} must take equal numbers of steps: give period, or inner=Local(...)"
+        )
+        require(self, "seconds", isinstance(self.inner, Local), cure)
+        is_plain = all(getattr(type(self), name) is getattr(OuterMethod, name) for name in ("length", "contribute"))
+        cure = "this method has its own rule for when or what peers average: give period, or take LocalSGD or SlowMo"
+        require(self, "seconds", is_plain, cure)
 
     # what a subclass defines
 
@@ -148,6 +197,8 @@ class OuterMethod(PeriodicMethod):
         return self.period
 
     def span(self, done: int) -> int:
+        if self.seconds is not None:
+            return 1
         if not isinstance(self.inner, PeriodicMethod):
             return self.length(done)
         if done >= self.inner.span_constant_from:
@@ -177,10 +228,15 @@ class OuterMethod(PeriodicMethod):
 
     def contribute(self, w: Nested) -> Message | None:
         share = self.inner.share(w.inner)
-        return (share, *self.inner.slots(w.inner)) if self.buffering == "average" else (share,)
+        slots = self.inner.slots(w.inner) if self.buffering == "average" else ()
+        return share, *slots, *(() if self.seconds is None else self.inner.pace(w.inner))
 
     def absorb(self, w: Nested, mean: Message | None) -> Nested:
         share, *slots = (self.inner.share(w.inner),) if mean is None else mean
+        if self.seconds is not None and mean is not None:
+            assert isinstance(self.inner, Local)
+            *slots, steps, rates = slots
+            w = w._replace(inner=self.inner.with_pace(w.inner, steps, rates))
         slow, x = self.outer(w.slow, w.inner, self.inner.average(share))
         inner = self.inner.shift(w.inner, x) if mean is None else self.inner.load(w.inner, x)
         if slots:
@@ -224,3 +280,19 @@ class OuterMethod(PeriodicMethod):
 
     def shift(self, w: Nested, x: Tensor) -> Nested:
         return Nested(self.inner.shift(w.inner, x), self.rebase(w.slow, x))
+
+
+def is_timed(method: Method) -> bool:
+    """Whether ``method`` has rounds by the clock."""
+    return isinstance(method, OuterMethod) and method.seconds is not None
+
+
+def round_clock(method: Method) -> RoundClock | None:
+    """A clock for the rounds of a new run with ``method``; None unless it `is_timed`."""
+    if isinstance(method, OuterMethod) and method.seconds is not None:
+        return RoundClock(method.seconds, method.grace)
+    return None
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, Real) and not isinstance(value, bool)

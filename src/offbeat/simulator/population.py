@@ -166,13 +166,13 @@ class PeerPopulation(Population):
 
     def changed(self, node: Node) -> None:
         new = self.method.params(node.state)
-        if new is not self.models[node.id]:
+        if new is not self.models.get(node.id, new):  # a peer that is left out of its round has none
             self._count(node, new)
 
     def measure(self, node: Node, push: Message | None) -> dict[str, float]:
         """``consensus``: the RMSE of the peers' parameters to their mean."""
         mean = self._mean()
-        variance = self.squared / len(self.nodes) - float(mean.dot(mean))
+        variance = self.squared / max(1, len(self.nodes)) - float(mean.dot(mean))
         return {"consensus": max(0.0, variance / mean.numel()) ** 0.5}
 
     def mean(self) -> Tensor:
@@ -182,7 +182,7 @@ class PeerPopulation(Population):
     def _mean(self) -> Tensor:
         """`mean` in double precision. [d]"""
         if self.cached_mean is None:
-            self.cached_mean = self.total / len(self.nodes)
+            self.cached_mean = self.total / len(self.nodes) if self.nodes else self.x().double()
         return self.cached_mean
 
     def _count(self, node: Node, x: Tensor | None) -> None:

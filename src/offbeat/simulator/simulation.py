@@ -18,10 +18,27 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from .._base.provenance import versions
 from ..core.gossip import PairGossipMethod
-from ..core.loops import SERVER, Ask, Begin, Collect, Gradient, Node, Post, Recv, Reduce, Send, loop, messages
+from ..core.loops import (
+    SERVER,
+    Ask,
+    Begin,
+    Collect,
+    EndRound,
+    Gradient,
+    Node,
+    Post,
+    Recv,
+    Reduce,
+    Send,
+    StepFits,
+    loop,
+    messages,
+)
 from ..core.method import Local, Message, Method, ServerMethod
 from ..core.old_names import old_arguments
+from ..core.periodic import round_clock
 from ..core.problem import Point, Problem, is_batched, shapes_of, widened
+from ..core.rounds import StepTimes
 from ..core.tree import version
 from ..core.values import refuse
 from ..errors import Deadlock, Failure, WorkerLost
@@ -38,6 +55,7 @@ from .recorder import Recorder
 from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
+from .timed_rounds import TimedRounds
 from .timing_only import run_server, timing_only
 from .transport import Transport
 from .workers import Computed, SimulatedWorker
@@ -135,6 +153,7 @@ class Simulation:
         self.workers: dict[int, SimulatedWorker] = {}
         self.streams: dict[int, Iterator[float]] = {}
         self.steps: dict[int, int] = {}
+        self.step_times: dict[int, StepTimes] = {}  # of workers that were left out of a round, until they begin again
         self.last_sent: defaultdict[int, float] = defaultdict(float)  # bytes of gone workers after their last events
         self.newcomers: dict[int, Node] = {}
         self.blocked: SimulatedWorker | None = None  # the simulation cannot go on without its gradient
@@ -183,10 +202,17 @@ class Simulation:
             if isinstance(self.population, ServerPopulation)
             else None
         )
+        self.rounds = self._timed_rounds()
         undisturbed = self.transport.instant and not (cluster.events or cluster.faults or evaluate_every)
         direct = isinstance(self.method, ServerMethod) and self.method.period == 1 and not self.method.late
         fast = undisturbed and direct and self.method is not fitted
         self.finishing = self._finish_all if fast else self._finish  # bound only once, for speed
+
+    def _timed_rounds(self) -> TimedRounds | None:
+        if self.peers is None or (rounds := round_clock(self.method)) is None:
+            return None
+        latency, is_ending = self.cluster.network.latency, lambda: self.granted >= self.gradients
+        return TimedRounds(rounds, self.clock, self.workers, self.peers, self.trace, latency, self._advance, is_ending)
 
     def run(self) -> Run:
         """Run to the end. Raises a `Failure`."""
@@ -247,6 +273,7 @@ class Simulation:
             self.streams[node.id] = self.cluster.speed.stream(self.seed, node.id)
         times, steps = self.streams[node.id], self.steps.get(node.id, 0)
         worker = SimulatedWorker(node, loop(self.method, node), times, self.x0, self.clock.now, steps)
+        worker.step_times = self.step_times.pop(node.id, worker.step_times)
         self.workers[node.id] = worker
         if source == node.id:
             self._resume(worker, None)
@@ -260,12 +287,8 @@ class Simulation:
         if isinstance(event, Join) and event.worker in self.workers:  # it still computes its last gradient
             self.workers[event.worker].returning = True
         elif isinstance(event, Join):
-            node = Node(event.worker, self.method)
-            self.newcomers[event.worker] = node
             self.trace.note(Incident(self.clock.now, event.worker, "joined"))
-            source = self.population.enter(node)
-            if source is not None:
-                self._start(node, source)
+            self._enter(event.worker)
         elif event.worker not in self.workers:  # a newcomer that still waits for its round
             self.population.leave(self.newcomers[event.worker], orderly=isinstance(event, Leave))
             self.trace.note(Incident(self.clock.now, event.worker, "left" if isinstance(event, Leave) else "crashed"))
@@ -283,6 +306,13 @@ class Simulation:
                     if isinstance(other.waits, Gradient | Begin) and not other.pending:
                         self._grant(other, other.waits)
 
+    def _enter(self, number: int) -> None:
+        """Let a worker become a newcomer."""
+        node = self.newcomers[number] = Node(number, self.method)
+        source = self.population.enter(node)
+        if source is not None:
+            self._start(node, source)
+
     def _crash(self, worker: SimulatedWorker, downtime: float) -> None:
         """Let the worker crash by a fault, and join again after ``downtime`` seconds."""
         if not worker.gone:
@@ -293,11 +323,7 @@ class Simulation:
 
     def _remove(self, worker: SimulatedWorker, what: str, lost: int = 0, undone: int = 0) -> None:
         """Remove a worker that has ``left`` or ``crashed``, and answer the requests that waited for it."""
-        del self.workers[worker.node.id]
-        worker.gone = True
-        self.last_sent[worker.node.id] += worker.sent
-        self.steps[worker.node.id] = worker.steps
-        worker.loop.close()
+        self._end_loop(worker)
         self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
         orderly = what == "left"
         self.one_way.return_all(worker, orderly)
@@ -308,16 +334,38 @@ class Simulation:
             if isinstance(other.waits, Recv):
                 self.one_way.receive(other)
         self.reductions.leave(worker.node.id)
+        if self.rounds:
+            self.rounds.leave(worker.node.id)
         for newcomer in self.population.arrivals(None):
             self._start(newcomer, newcomer.id)
         if worker.returning:
             self._on_member(Join(worker.node.id, self.clock.now))
 
+    def _end_loop(self, worker: SimulatedWorker) -> None:
+        del self.workers[worker.node.id]
+        worker.gone = True
+        self.last_sent[worker.node.id] += worker.sent
+        self.steps[worker.node.id] = worker.steps
+        worker.loop.close()
+
+    def _end_round(self, worker: SimulatedWorker) -> None:
+        """Handle an `EndRound`. A worker that was left out of the round becomes a newcomer."""
+        assert self.peers is not None
+        assert self.rounds is not None
+        if worker.node.id in self.peers.nodes:
+            self.rounds.arrive(worker)
+        elif worker.leaving:
+            self._remove(worker, "left")
+        else:
+            self._end_loop(worker)
+            self.step_times[worker.node.id] = worker.step_times
+            self._enter(worker.node.id)
+
     # gradients
 
     def _grant(self, worker: SimulatedWorker, request: Gradient | Begin) -> None:
         """Start a gradient, unless the run has enough or the worker leaves."""
-        if self.peers:
+        if self.peers and worker.node.id in self.peers.nodes:
             for newcomer in self.peers.arrivals(worker.node):
                 self._start(newcomer, worker.node.id)
         if request.free and isinstance(request, Gradient):
@@ -328,6 +376,8 @@ class Simulation:
             self._remove(worker, "left")
         elif self.granted < self.gradients:
             now, number = self.clock.now, worker.node.id
+            if self.rounds and request.free:
+                self.rounds.begin(worker)
             self.granted += 1
             worker.steps += 1
             worker.x, worker.version = request.x, version(request.x)
@@ -460,9 +510,13 @@ class Simulation:
                 return self.visits.send(worker, request.msg, computed)
             if isinstance(request, Ask):
                 return self._ask(worker, request)
+            if isinstance(request, EndRound):
+                return self._end_round(worker)
             worker.waits = None
             if isinstance(request, Send):
                 answer = self.one_way.send(worker, request)
+            elif isinstance(request, StepFits) and self.rounds:
+                answer = self.rounds.step_fits(worker)
             else:
                 answer = [(source, message) for source, _, message in worker.inbox]
                 worker.inbox.clear()
@@ -523,6 +577,8 @@ class Simulation:
             return f"worker {number} waits for {', '.join(str(s) for s in request.sources if s not in here)}"
         if isinstance(request, Reduce):
             return f"worker {number} waits for {', '.join(map(str, self.reductions.missing(request)))} to reduce"
+        if isinstance(request, EndRound):
+            return f"worker {number} waits for the end of round {worker.node.step}"
         return f"worker {number} waits for the server's reply"
 
 
