@@ -11,12 +11,19 @@ export PYTHONDONTWRITEBYTECODE :=
 
 install: .venv/installed
 
-.venv/installed: pyproject.toml constraints.txt
+$(BIN)/python:
 	$(PYTHON) -m venv .venv
+
+.venv/installed: pyproject.toml constraints.txt | $(BIN)/python
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[dev]'
+	touch $@ .venv/demo
+
+# The demo needs the digits and pictures, and none of the packages of the tests.
+.venv/demo: pyproject.toml constraints.txt | $(BIN)/python
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt --editable '.[demo]'
 	touch $@
 
-demo: install
+demo: .venv/demo
 	rm -rf runs/demo
 	$(BIN)/python examples/demo.py --out runs/demo
 

@@ -36,26 +36,9 @@ OURS, THEIRS = "dana-zero", "DistributedDataParallel"
 def asynchronous(name: str, gradients: int, seconds: float, slow: float, out: Path, seed: int = 0) -> ob.Trace:
     """Train with `offbeat launch`, as a user would start it, and return the trace."""
     command = [sys.executable, "-m", "offbeat", "launch", "--task", name, "--method", OURS, "--lr", str(LR)]
-    command += [
-        "--momentum",
-        str(MOMENTUM),
-        "--warmup",
-        "0.05",
-        "--workers",
-        str(WORKERS),
-        "--gradients",
-        str(gradients),
-    ]
-    command += [
-        "--seed",
-        str(seed),
-        "--speed",
-        f"Fixed({seconds})",
-        "--faults",
-        f"Straggler(0, {slow})",
-        "--out",
-        str(out),
-    ]
+    command += ["--momentum", str(MOMENTUM), "--warmup", "0.05", "--gradients", str(gradients), "--seed", str(seed)]
+    command += ["--workers", str(WORKERS), "--speed", f"Fixed({seconds})", "--faults", f"Straggler(0, {slow})"]
+    command += ["--out", str(out)]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     return ob.Trace.read(out / "trace.jsonl")
 
@@ -166,6 +149,7 @@ def main() -> None:
     ]
     header = {
         "engine": "runtime",
+        "title": f"{WORKERS} processes on {name}, one of them {args.slow:g} times slower",
         "task": repr(task),
         "methods": {OURS: repr(ob.methods.DanaZero(LR, momentum=MOMENTUM)), THEIRS: f"SGD({LR}, {MOMENTUM}, nesterov)"},
         "workers": [WORKERS],

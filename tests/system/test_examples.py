@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import re
 import runpy
 import signal
 import subprocess
@@ -97,7 +98,9 @@ def test_the_demo_compares_dana_zero_with_lockstep(
     assert "DistributedDataParallel" in text
     comparison = ob.Comparison.read(tmp_path)
     assert [len(cell.trace) for cell in comparison.cells] == [40, 40]
-    assert (tmp_path / "index.html").stat().st_size > 10_000
+    assert re.search(r'</h1>\s*<figure>.*?alt="([^:]*)', (tmp_path / "index.html").read_text())[1] == (
+        "Accuracy of the model that would be shipped, over seconds"
+    )
 
 
 def test_a_rank_of_the_demo_frees_its_model_before_its_process_group(

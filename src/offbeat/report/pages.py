@@ -82,6 +82,8 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
     }
     if not comparison.figures:
         del pictures[f"{subject}-over-time"]
+    elif len(header["workers"]) == 1:  # each method would be a single dot
+        del pictures[f"{subject}-over-workers"]
     if not learnt:
         del pictures["loss"]
     facts = {
@@ -95,14 +97,17 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
         "seeds": ", ".join(map(str, header["seeds"])),
     }
     count = len(header["methods"])
-    title = f"{count} method{'s' if count > 1 else ''} on {header['task'].partition('(')[0]}"
+    title = header.get("title") or f"{count} method{'s' if count > 1 else ''} on {header['task'].partition('(')[0]}"
     failed = Counter(cell.message for cell in comparison.cells if cell.failure)
     missing = len(header["methods"]) * len(header["workers"]) * len(header["seeds"]) - len(comparison.cells)
     notes = [f"{missing} cells are missing: the comparison was interrupted."] if missing else []
+    first, *others = (picture(folder, name, caption, draw) for name, (caption, draw) in pictures.items())
     body = [
+        first,
+        "<h2>Setting</h2>",
         facts_list(facts),
         note_lines([*notes, *_provenance(header)]),
-        *(picture(folder, name, caption, draw) for name, (caption, draw) in pictures.items()),
+        *others,
         "<h2>All figures</h2>",
         table(comparison.table(), _best_rows(comparison.rows(), main_figure)),
         "<p>Means over the seeds that finished, ± the sample standard deviation. Speed-up: "
