@@ -31,7 +31,7 @@ plugins:
         python:
           paths: [src]
           options:
-            docstring_style: null # docstrings are prose
+            docstring_style: google
             heading_level: 3
             inherited_members: true
             members_order: source

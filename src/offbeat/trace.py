@@ -29,30 +29,62 @@ from ._base.json import dumps, numbers
 
 
 class Event(NamedTuple):
-    """One gradient at the moment it took effect."""
+    """One gradient at the moment it took effect.
 
-    seconds: float  # virtual (or real) seconds since the start
+    Examples:
+        >>> cluster = ob.Cluster(workers=3, speed=ob.Fixed(1.0))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=6)
+        >>> event = run.trace[-1]
+        >>> event.seconds, event.worker, event.step, event.lag
+        (2.0, 2, 1, 2)
+    """
+
+    seconds: float
+    """Virtual (or real) seconds since the start."""
     worker: int
-    step: int  # number of this worker's gradients before this one
-    lag: int  # updates of the master since the worker read it; between peers, visits by others
-    gap: float  # RMSE between the master's point and the point the gradient was taken at
-    normalised_gap: float  # mean over parameters of |master - point| / root-mean-square update of that parameter
-    loss: float  # minibatch loss at that point
-    compute: float = 0.0  # seconds that the gradient took
-    waited: float = 0.0  # seconds that the worker waited between its last gradient and this one
-    sent: float = 0.0  # bytes that the worker has sent since its last event
-    transit: float = 0.0  # mean seconds from sending to arrival, of the messages to the worker since its last event
-    extra: dict[str, float] = {}  # noqa: RUF012 - the method's own figures; never modified
+    """The worker's number."""
+    step: int
+    """Number of this worker's gradients before this one."""
+    lag: int
+    """Updates of the master since the worker read it; between peers, visits by others."""
+    gap: float
+    """RMSE between the master's point and the point the gradient was taken at."""
+    normalised_gap: float
+    """Mean over parameters of |master - point| / root-mean-square update of that parameter."""
+    loss: float
+    """Minibatch loss at that point."""
+    compute: float = 0.0
+    """Seconds that the gradient took."""
+    waited: float = 0.0
+    """Seconds that the worker waited between its last gradient and this one."""
+    sent: float = 0.0
+    """Bytes that the worker has sent since its last event."""
+    transit: float = 0.0
+    """Mean seconds from sending to arrival, of the messages to the worker since its last event."""
+    extra: dict[str, float] = {}  # noqa: RUF012
+    """The method's own figures; never modified."""
 
 
 class Incident(NamedTuple):
-    """An event in the life of a worker."""
+    """An event in the life of a worker.
+
+    Examples:
+        >>> cluster = ob.Cluster(2, ob.Fixed(1.0), events=(ob.Crash(1, at=2.5),))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.trace.incidents[0]
+        Incident(seconds=2.5, worker=1, what='crashed', lost=1, undone=0)
+    """
 
     seconds: float
+    """As in `Event`."""
     worker: int
-    what: str  # joined, left, crashed, diverged, lost message, left out (of a round), set aside (minibatches)
-    lost: int = 0  # gradients that it was computing or sending, and that others compute again; minibatches set aside
-    undone: int = 0  # gradients that only its own model had, so that their effect is lost
+    """The worker's number."""
+    what: str
+    """One of joined, left, crashed, diverged, lost message, left out (of a round), set aside (minibatches)."""
+    lost: int = 0
+    """Gradients that it was computing or sending, and that others compute again; minibatches set aside."""
+    undone: int = 0
+    """Gradients that only its own model had, so that their effect is lost."""
 
 
 class Evaluation(NamedTuple):
@@ -134,7 +166,17 @@ def line(what: Event | Note | dict[str, Any]) -> str:
 
 
 class Trace(Sequence[Event]):
-    """A sequence of events. ``trace.column("loss")`` is one quantity of all events as a tensor."""
+    """A sequence of events. ``trace.column("loss")`` is one quantity of all events as a tensor.
+
+    Args:
+        header: What describes the run, such as its method and seed.
+
+    Examples:
+        >>> cluster = ob.Cluster(workers=3, speed=ob.Fixed(1.0))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=6)
+        >>> run.trace.column("lag").tolist()
+        [0, 1, 2, 2, 2, 2]
+    """
 
     def __init__(self, header: dict[str, Any] | None = None) -> None:
         self.header: dict[str, Any] = header or {}

@@ -85,10 +85,19 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True)
 class Comparison:
-    """The results of a grid: its header, and a cell for each run that is done."""
+    """The results of a grid: its header, and a cell for each run that is done.
+
+    Examples:
+        >>> grid = ob.Grid(("asgd",), ob.tasks.Quadratic(), workers=(2,), seeds=(0, 1), gradients=40)
+        >>> (row,) = ob.compare(grid, jobs=1).rows()  # of both seeds
+        >>> row.workers, "loss" in row.mean
+        (2, True)
+    """
 
     header: dict[str, Any]
+    """The settings of the grid."""
     cells: Sequence[Cell]
+    """The runs that are done, in the order of the grid."""
 
     @property
     def figures(self) -> list[str]:

@@ -58,6 +58,11 @@ class Grid(OldNames):
     ``lr``, ``momentum`` and ``weight_decay`` apply to each method that has such a field, also in its rule or its inner
     method. An entry of ``methods`` overrides them: a text by naming the field, a value by differing from the default of
     its class.
+
+    Examples:
+        >>> grid = ob.Grid(("asgd", "dana-zero"), ob.tasks.Quadratic(), workers=(2, 4), seeds=(0,), gradients=40)
+        >>> len(grid.keys)
+        4
     """
 
     methods: tuple[str | Method | tuple[str, Method], ...] = (

@@ -53,19 +53,27 @@ def compare(
     done: Collection[Key] = (),
     executor: Executor | None = None,
 ) -> Comparison:
-    """Run every cell of ``grid`` in ``jobs`` processes (None: one for each CPU that this process may use).
+    """Run every cell of ``grid``. A cell that ends with a `Failure` is part of the result.
 
-    The same arguments give the same bits, as with `simulate`. The number of ``jobs`` has no effect on them. A cell that
-    ends with a `Failure` is part of the result. ``watch`` is called with each cell when it is finished. Cells in
-    ``done`` are left out.
+    The same arguments give the same bits, as with `simulate`. The number of ``jobs`` has no effect on them.
 
-    Up to ``batched`` gradients are computed in one call, for all seeds of a cell together. ``"auto"`` measures which
-    number is the fastest, once for each number of workers, and the headers of the traces contain it.
+    Args:
+        grid: The methods, numbers of workers and seeds.
+        jobs: Processes; None: one for each CPU that this process may use.
+        batched: The most gradients in one call, for all seeds of a cell together. ``"auto"`` measures which number is
+            the fastest, once for each number of workers, and the headers of the traces contain it.
+        watch: Called with each cell when it is finished.
+        done: Cells to leave out.
+        executor: Runs the cells elsewhere, such as on a cluster by `offbeat.ray`, submitit, Dask or MPI.
 
-    With an ``executor``, the cells run where it runs functions, such as on a cluster by `offbeat.ray`, submitit, Dask
-    or MPI.
+    Raises:
+        ValueError: For bad settings. A task raises its own errors about its data.
+        CellFailed: If a process dies.
 
-    Raises ``ValueError`` for bad settings, `CellFailed` if a process dies, and the task's own errors about its data.
+    Examples:
+        >>> grid = ob.Grid(("asgd", "dana-zero"), ob.tasks.Quadratic(), workers=(2, 4), seeds=(0,), gradients=40)
+        >>> [(cell.key.label, cell.key.workers) for cell in ob.compare(grid, jobs=1).cells]
+        [('asgd', 2), ('asgd', 4), ('dana-zero', 2), ('dana-zero', 4)]
     """
     header, cells = grid.header(), dict[Key, Cell]()
 

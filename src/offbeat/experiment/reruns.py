@@ -23,9 +23,19 @@ def rerun(trace: Trace, problem: Problem | None = None, watch: Callable[[Event],
     threads (that of the header, if it has one). Two results are equal to rounding only: the events of a comparison's
     cell with batched gradients, and the final parameters of a real run.
 
-    ``problem`` replaces that of the header. It is needed for a real run of a user's own script, because the header does
-    not define the gradients of a script. Raises ``ValueError`` if the header names a value that the library does not
-    have.
+    Args:
+        trace: The record of a simulated or real run.
+        problem: Replaces that of the header. A real run of a user's own script needs it, because the header does not
+            define the gradients of a script.
+        watch: Called with every event as it happens.
+
+    Raises:
+        ValueError: If the header names a value that the library does not have.
+
+    Examples:
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), ob.Cluster(workers=4), gradients=40)
+        >>> torch.equal(ob.rerun(run.trace).x, run.x)
+        True
     """
     header = trace.header
     engine = header.get("engine")

@@ -55,17 +55,11 @@ IN_PLACE = torch.empty(0)
 class Replica(Optimizer):
     """A model that trains together with those of other workers, each at its own pace.
 
-        replica = ob.Replica(model, ob.methods.DanaZero(lr=0.05))
-        for x, y in replica.shard(loader):
-            loss_fn(model(x), y).backward()
-            replica.step()
-
     Joins the run that ``offbeat launch`` (or ``OFFBEAT_SERVER``) describes. A script that is started by itself is a run
     of one worker. From then on ``model`` holds the parameters at which this worker takes its next gradient.
 
-    **Model.** ``model`` is a module, or a dictionary or list of modules that are trained as one, such as the two of a
-    GAN. Move and cast it first; each parameter keeps its dtype and device. Its frozen parameters and its
-    buffers are set to those of the first worker.
+    **Model.** Move and cast it first; each parameter keeps its dtype and device. Its frozen parameters and its buffers
+    are set to those of the first worker.
 
     **Optimizer.** A replica is a ``torch.optim.Optimizer``. Gradients are those of ``model.parameters()`` until `step`,
     so they can be clipped, accumulated and scaled as usual, also by ``scaler.step(replica)``. A step that
@@ -84,9 +78,39 @@ class Replica(Optimizer):
     step, leaves and exits; see `offbeat.replica.exit` if no step follows, and `leave` for the end of a script. If the
     script has set a handler for SIGTERM before, that one is used instead.
 
-    Raises ``ValueError`` if the model cannot be flattened, or if the run has another model or method; ``RuntimeError``
-    if this process has trained a model in the run before; `LinkLost` if the run cannot be reached; ``PermissionError``
-    for a wrong token.
+    Args:
+        model: A module, or a dictionary or list of modules that are trained as one, such as the two of a GAN.
+        method: Must be that of the launcher and of the run, if these have one; None takes theirs.
+        default: The method if neither the launcher nor the run has one.
+        optimizer: Takes the local steps instead of the method's own rule. It is an optimizer of ``torch.optim``, a
+            list of several that each have some of the parameters (the method uses the learning rate of the first), or
+            an object with ``param_groups``, ``state`` and ``step``. With an `OptionalOptimizer` any method can be used.
+        group: The process group of the ranks that form this worker, with the model in `DistributedDataParallel` or
+            after ``fully_shard``.
+        rendezvous: How to reach the run; None reads it from the environment.
+        buffers: What happens to the model's buffers, such as running statistics, after each pass of `shard`. During a
+            pass each worker changes its own.
+
+            - "fresh": the running statistics of batch norm are recomputed at the shipped parameters, on this worker's
+              last minibatches.
+            - "average": the mean over all workers, for buffers of floating point.
+            - "first": those of the worker with the lowest number.
+            - "own": unchanged, and not set to those of the first worker at the start either.
+
+    Raises:
+        ValueError: If the model cannot be flattened, or if the run has another model or method.
+        RuntimeError: If this process has trained a model in the run before.
+        LinkLost: If the run cannot be reached.
+        PermissionError: For a wrong token.
+
+    Examples:
+        >>> model, data = torch.nn.Linear(2, 1), [(torch.ones(4, 2), torch.zeros(4, 1))] * 50
+        >>> with ob.Replica(model, ob.DanaZero(lr=0.05, momentum=0.5)) as replica:
+        ...     for x, y in replica.shard(data):
+        ...         torch.nn.functional.mse_loss(model(x), y).backward()
+        ...         replica.step()
+        >>> abs(model(torch.ones(2)).item()) < 0.01
+        True
     """
 
     worker: Driver
@@ -109,25 +133,6 @@ class Replica(Optimizer):
         rendezvous: Rendezvous | None = None,
         buffers: Policy = "fresh",
     ) -> None:
-        """``method`` must be that of the launcher and of the run, if these have one; None takes theirs. ``default`` is
-        used only if they have none.
-
-        ``optimizer`` takes the local steps instead of the method's own rule. It is an optimizer of ``torch.optim``, a
-        list of several that each have some of the parameters (the method uses the learning rate of the first), or an
-        object with ``param_groups``, ``state`` and ``step``. With an `OptionalOptimizer` any method can be used.
-
-        ``group`` is the process group of the ranks that form this worker, with the model in `DistributedDataParallel`
-        or after ``fully_shard``. ``rendezvous`` describes how to reach the run; None reads it from the environment.
-
-        ``buffers`` selects what happens to the model's buffers, such as running statistics, after each pass of `shard`.
-        During a pass each worker changes its own.
-
-        - "fresh": the running statistics of batch norm are recomputed at the shipped parameters, on this worker's last
-          minibatches.
-        - "average": the mean over all workers, for buffers of floating point.
-        - "first": those of the worker with the lowest number.
-        - "own": unchanged, and not set to those of the first worker at the start either.
-        """
         module = one_module(model, ranks=group is not None)
         if buffers not in ("fresh", *RULES, "own"):
             raise ValueError(f'buffers = {buffers!r}: must be "fresh", "average", "first" or "own"')

@@ -28,6 +28,11 @@ class Chips(Speed):
     The interruptions of all chips are one Poisson process, so simulating a million chips costs no more than one. The
     defaults of the three times are assumed, because Douillard et al. (Decoupled DiLoCo, arXiv:2604.21428) were not
     found to give any. They are fitted to published figures for a single learner: see the study ``goodput``.
+
+    Examples:
+        >>> times = ob.Chips(chips=1000, seconds=2.0).stream(seed=0, worker=1)
+        >>> [round(next(times), 2) for _ in range(3)]
+        [2.0, 2.0, 2.0]
     """
 
     chips: int = 100_000

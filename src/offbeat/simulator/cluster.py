@@ -30,20 +30,48 @@ class MemberEvent:
 
 
 class Join(MemberEvent):
-    """A new worker joins, or one that has left or crashed joins again, without its earlier state."""
+    """A new worker joins, or one that has left or crashed joins again, without its earlier state.
+
+    Examples:
+        >>> cluster = ob.Cluster(2, ob.Fixed(1.0), events=(ob.Join(2, at=5.5),))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.trace.column("worker").long().bincount().tolist()
+        [9, 8, 3]
+    """
 
 
 class Leave(MemberEvent):
-    """A worker finishes its gradient, or the period until its next exchange, delivers the results and leaves."""
+    """A worker finishes its gradient, or the period until its next exchange, delivers the results and leaves.
+
+    Examples:
+        >>> cluster = ob.Cluster(2, ob.Fixed(1.0), events=(ob.Leave(1, at=2.5),))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.trace.column("worker").long().bincount().tolist()
+        [17, 3]
+    """
 
 
 class Crash(MemberEvent):
-    """A worker dies at once, and its present gradient is lost."""
+    """A worker dies at once, and its present gradient is lost.
+
+    Examples:
+        >>> cluster = ob.Cluster(2, ob.Fixed(1.0), events=(ob.Crash(1, at=2.5),))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.trace.column("worker").long().bincount().tolist()
+        [18, 2]
+    """
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """The cluster that runs a method: workers, their speed, the cost of their messages, and faults."""
+    """The cluster that runs a method: workers, their speed, the cost of their messages, and faults.
+
+    Examples:
+        >>> cluster = ob.Cluster(workers=2, speed=ob.Fixed((1.0, 3.0)))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.trace.column("worker").long().bincount().tolist()  # gradients of each worker
+        [15, 5]
+    """
 
     workers: int = 8
     """Number of workers at the start, at least 1. Their numbers are 0 to workers - 1."""

@@ -16,7 +16,17 @@ from .network import span
 
 @dataclass(frozen=True)
 class Fault:
-    """A fault of the cluster. Each method describes one possible effect. By default a fault has none."""
+    """A fault of the cluster. Each method describes one possible effect. By default a fault has none.
+
+    Examples:
+        >>> class Night(ob.Fault):
+        ...     def slowdown(self, worker, now):
+        ...         return 2.0 if now >= 5 else 1.0
+        >>> cluster = ob.Cluster(1, ob.Fixed(1.0), faults=(Night(),))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=10)
+        >>> run.seconds
+        15.0
+    """
 
     def check(self, nodes: Collection[int]) -> None:
         """Raise ``ValueError`` if the fault concerns a node that is not in ``nodes``."""
@@ -69,7 +79,14 @@ class _Window(Fault, OldNames):
 
 @dataclass(frozen=True)
 class Straggler(_Window):
-    """A slow worker: gradients that it begins between ``start`` and ``end`` take ``factor`` times as long."""
+    """A slow worker: gradients that it begins between ``start`` and ``end`` take ``factor`` times as long.
+
+    Examples:
+        >>> cluster = ob.Cluster(2, ob.Fixed(1.0), faults=(ob.Straggler(worker=0, factor=4),))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.trace.column("worker").long().bincount().tolist()
+        [4, 16]
+    """
 
     worker: int = 0
     """The number of the worker."""
@@ -90,7 +107,14 @@ class Straggler(_Window):
 @dataclass(frozen=True)
 class Partition(_Window):
     """Two groups of nodes that cannot communicate between ``start`` and ``end``. Messages between them wait until the
-    end, also those that were sent before."""
+    end, also those that were sent before.
+
+    Examples:
+        >>> cluster = ob.Cluster(2, ob.Fixed(1.0), faults=(ob.Partition(nodes=(0,), start=2.5, end=8.5),))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.trace.column("worker").long().bincount().tolist()
+        [7, 13]
+    """
 
     nodes: tuple[int, ...] = (0,)
     """One of the groups: numbers of workers, and -1 for the server. All other nodes are in the other group."""
@@ -115,7 +139,14 @@ class Partition(_Window):
 
 @dataclass(frozen=True)
 class Crashes(Fault):
-    """Workers that die at random during a gradient, and join again without their earlier state."""
+    """Workers that die at random during a gradient, and join again without their earlier state.
+
+    Examples:
+        >>> cluster = ob.Cluster(4, faults=(ob.Crashes(rate=0.1, downtime=2.0),))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=100)
+        >>> sorted({incident.what for incident in run.trace.incidents})
+        ['crashed', 'joined']
+    """
 
     rate: float = 1 / 200
     """Probability that a worker dies during a gradient, in [0, 1)."""
@@ -135,7 +166,14 @@ class Crashes(Fault):
 @dataclass(frozen=True)
 class Loss(Fault):
     """Loss of one-way messages, which are those of gossip. Requests to a server or peer, and all-reduces, lose nothing,
-    because they are repeated until they succeed."""
+    because they are repeated until they succeed.
+
+    Examples:
+        >>> cluster = ob.Cluster(4, faults=(ob.Loss(rate=0.5),))
+        >>> run = ob.simulate(ob.SGP(), ob.tasks.Quadratic(), cluster, gradients=100)
+        >>> run.summary()["lost_messages"] > 0
+        True
+    """
 
     rate: float = 0.01
     """Probability that a message is lost, in [0, 1)."""

@@ -23,7 +23,15 @@ from .clock import Clock
 
 @dataclass(frozen=True)
 class Link:
-    """The link between ``node`` and ``other``, in both directions, if it differs from the others of a `Network`."""
+    """The link between ``node`` and ``other``, in both directions, if it differs from the others of a `Network`.
+
+    Examples:
+        >>> network = ob.Network(links=(ob.Link(node=1, latency=1.0),))
+        >>> cluster = ob.Cluster(2, ob.Fixed(1.0), network=network)
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.trace.column("worker").long().bincount().tolist()
+        [15, 5]
+    """
 
     node: int
     """A worker 0, 1, 2, ..., or -1 for the server."""
@@ -48,6 +56,12 @@ class Network:
     A server that receives and sends messages of S bytes serves at most ``bandwidth / S`` visits a second with full
     duplex, which real cards have. With half duplex, a simpler model in which the two messages of a visit follow each
     other, it serves ``bandwidth / (2 S)``.
+
+    Examples:
+        >>> cluster = ob.Cluster(1, ob.Fixed(1.0), network=ob.Network(latency=0.25))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=3)
+        >>> [event.seconds for event in run.trace]
+        [1.25, 2.75, 4.25]
     """
 
     latency: float = 0.0

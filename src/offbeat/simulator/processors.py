@@ -20,7 +20,14 @@ from .clock import Clock
 
 @dataclass(frozen=True)
 class Machines:
-    """The machines on which workers and server run, with the processor time that messages cost them."""
+    """The machines on which workers and server run, with the processor time that messages cost them.
+
+    Examples:
+        >>> cluster = ob.Cluster(4, ob.Fixed(1.0), machines=ob.Machines(cores=2))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> round(run.seconds, 1)  # 5 with a core for each worker
+        10.0
+    """
 
     cores: float = 2
     """Cores of each machine, above 0."""

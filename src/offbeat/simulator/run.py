@@ -13,7 +13,14 @@ from ..trace import Trace
 
 @dataclass
 class Run:
-    """The result of a simulated or replayed run."""
+    """The result of a simulated or replayed run.
+
+    Examples:
+        >>> cluster = ob.Cluster(workers=4, speed=ob.Fixed(1.0))
+        >>> run = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=20)
+        >>> run.seconds, len(run.trace)
+        (5.0, 20)
+    """
 
     x: Tensor
     """The model that would be shipped: a server's master point, no look-ahead. [d]"""

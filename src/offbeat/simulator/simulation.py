@@ -76,12 +76,7 @@ def simulate(
     optimizer: Optimizer | None = None,
     scheduler: LRScheduler | None = None,
 ) -> Run:
-    """Train ``problem`` with ``method`` on a simulated ``cluster``, until its workers have computed ``gradients``
-    minibatch gradients in all.
-
-    ``seed`` is the random seed of the cluster. The problem has its own seed for its data and minibatches. Every
-    ``evaluate_every`` gradients, the shipped model is evaluated and the figures are added to the trace (None: only at
-    the end). ``watch`` is called with every event as it happens, for example for a progress bar.
+    """Train ``problem`` with ``method`` on a simulated ``cluster``.
 
     ``optimizer`` is a ``torch.optim.SGD``, ``Adam`` or ``AdamW`` over a model like the problem's. The method uses its
     settings as with a `Replica`. Its ``scheduler`` counts the gradients of all workers. Neither is changed.
@@ -89,14 +84,32 @@ def simulate(
     The same arguments give the same bits, on the same kind of processor with the same torch and number of torch's
     threads. The last bits of a long sum depend on this number, so the header of the trace has it.
 
-    The gradients of different workers do not depend on each other, so several can be computed at once: ``batched`` in
-    one call, or ``threaded`` by one thread each. Both are at least 1, and one of them is 1. The results are equal to
-    those of single gradients to rounding, and have the same bits only with the same number. ``batched="auto"`` measures
-    which way is the fastest, so repeated runs may choose different ones. The header of the trace has the numbers to
-    repeat a run bit for bit.
+    The gradients of different workers do not depend on each other, so several can be computed at once. The results are
+    equal to those of single gradients to rounding, and have the same bits only with the same number. The header of the
+    trace has the numbers to repeat a run bit for bit.
 
-    Raises ``ValueError`` for a bad argument, `Diverged` if a gradient or loss is not finite or has the wrong shape,
-    `Deadlock` if all nodes wait for each other, and `WorkerLost` if no worker is left. The last three have the trace.
+    Args:
+        method: How the workers train together.
+        problem: What they train. It has its own seed for its data and minibatches.
+        cluster: The workers, their speed and their network; None: ``Cluster()``.
+        gradients: Minibatch gradients that all workers together compute, at least 1.
+        seed: The random seed of the cluster.
+        evaluate_every: Gradients between two evaluations of the shipped model; None: only at the end.
+        batched: Gradients in one call, at least 1. ``"auto"`` measures which way is the fastest, so repeated runs may
+            choose different ones.
+        threaded: Gradients at once, by one thread each, at least 1. This or ``batched`` must be 1.
+        watch: Called with every event as it happens, for example for a progress bar.
+
+    Raises:
+        ValueError: For a bad argument.
+        Diverged: If a gradient or loss is not finite, or has the wrong shape.
+        Deadlock: If all nodes wait for each other.
+        WorkerLost: If no worker is left.
+
+    Examples:
+        >>> run = ob.simulate(ob.DanaZero(lr=0.05), ob.tasks.Quadratic(), ob.Cluster(workers=8), gradients=400)
+        >>> len(run.trace), run.figures["loss"] < run.trace[0].loss
+        (400, True)
     """
     cluster = cluster or Cluster()
     method = with_optimizer(method, optimizer, scheduler, problem, gradients, cluster.workers)

@@ -27,7 +27,13 @@ class Speed(ABC):
 
 @dataclass(frozen=True)
 class Fixed(Speed):
-    """Equal times for all gradients of a worker: one number for all workers, or one for each."""
+    """Equal times for all gradients of a worker: one number for all workers, or one for each.
+
+    Examples:
+        >>> times = ob.Fixed((1.0, 4.0)).stream(seed=0, worker=1)
+        >>> [round(next(times), 2) for _ in range(3)]
+        [4.0, 4.0, 4.0]
+    """
 
     seconds: float | tuple[float, ...] = 1.0
     """Seconds per gradient, above 0; of a tuple, worker i takes entry i modulo its length."""
@@ -73,6 +79,11 @@ class Gamma(_Spread):
 
     Ali, Siegel, Maheswaran, Hensgen, Ali. Task execution time modeling for heterogeneous computing systems. HCW 2000.
     ``Gamma(cv=0.1)`` is a homogeneous cluster, ``Gamma(cv=0.1, machine_cv=0.6)`` a heterogeneous one.
+
+    Examples:
+        >>> times = ob.Gamma(mean=1.0, cv=0.1).stream(seed=0, worker=1)
+        >>> [round(next(times), 2) for _ in range(3)]
+        [1.05, 0.89, 1.09]
     """
 
     @staticmethod
@@ -84,7 +95,13 @@ class Gamma(_Spread):
 
 @dataclass(frozen=True)
 class LogNormal(_Spread):
-    """Log-normal times around a log-normal mean for each machine: a heavier tail than `Gamma` at the same cv."""
+    """Log-normal times around a log-normal mean for each machine: a heavier tail than `Gamma` at the same cv.
+
+    Examples:
+        >>> times = ob.LogNormal(mean=1.0, cv=0.5).stream(seed=0, worker=1)
+        >>> [round(next(times), 2) for _ in range(3)]
+        [1.84, 0.61, 1.21]
+    """
 
     @staticmethod
     def draw(rng: Random, mean: float, cv: float) -> Iterator[float]:
@@ -99,6 +116,11 @@ class Recorded(Speed):
     """Measured times. When a worker has used all times of its record, it repeats them from the beginning.
 
     If there are more workers than records, worker i uses record i modulo their number, from another place on.
+
+    Examples:
+        >>> times = ob.Recorded(((1.0,), (2.0, 3.0))).stream(seed=0, worker=1)
+        >>> [round(next(times), 2) for _ in range(3)]
+        [2.0, 3.0, 2.0]
     """
 
     seconds: tuple[tuple[float, ...], ...]

@@ -41,13 +41,6 @@ _LOCK = threading.RLock()
 class Supervised(OldNames):
     """A problem made of any ``torch.nn.Module``, a loss and a data set.
 
-        problem = Supervised(
-            model=lambda: nn.Sequential(nn.Linear(2, 16), nn.ReLU(), nn.Linear(16, 3)),
-            loss=nn.functional.cross_entropy,
-            train=(inputs, labels),
-            test=(test_inputs, test_labels),
-        )
-
     Everything is a pure function of the seed, the worker and its step. Initial weights depend on ``seed``. In each
     pass, each worker goes through its own permutation of the training set, so that it sees no example twice; an
     incomplete batch at the end of a pass is dropped. Dropout and augmentation depend on ``(seed, worker, step)``,
@@ -68,6 +61,18 @@ class Supervised(OldNames):
     Only one call runs at a time in a process; concurrent calls wait for each other. A problem can be pickled if its
     parts can (a lambda cannot); what it builds on first use is not pickled. For a GPU, ``model`` draws the weights on
     the CPU and moves them, and the data follows. Raises ``ValueError`` for bad fields.
+
+    Examples:
+        >>> inputs, labels = torch.eye(3), torch.arange(3)
+        >>> problem = ob.Supervised(
+        ...     model=lambda: torch.nn.Linear(3, 3),
+        ...     loss=torch.nn.functional.cross_entropy,
+        ...     train=(inputs, labels),
+        ...     test=(inputs, labels),
+        ...     batch=3,
+        ... )
+        >>> ob.simulate(ob.ASGD(lr=0.5), problem, ob.Cluster(workers=2), gradients=40).figures["accuracy"]
+        1.0
     """
 
     model: Callable[[], nn.Module]
