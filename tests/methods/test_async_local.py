@@ -241,8 +241,9 @@ def test_dynamic_local_updates_follow_speed(period: int, wanted: tuple[int, ...]
     """With gradients of 1, 2 and 4 seconds, workers take H, H/2 and H/4 local steps, so all push equally often."""
     method = DyLU(ob.SGD(0.01), period=period)
     record = Record(method, ob.Fixed((1.0, 2.0, 4.0)), n=3, gradients=40 * period)
-    steps = [int(record.server.own[i].steps) for i in range(3)]
-    assert steps == pytest.approx(wanted, abs=1)
+    for worker, exact in enumerate(wanted):
+        ends = [event.step for event in record.run.trace if event.worker == worker and event.sent]
+        assert (ends[-1] - ends[-9]) / 8 == pytest.approx(exact, rel=0.07)  # the mean of its last 8 rounds
     pushes = record.server.clock
     assert max(pushes.values()) < 1.25 * min(pushes.values())
     fixed = Record(DelayedNesterov(ob.SGD(0.01), period=period), ob.Fixed((1.0, 2.0, 4.0)), n=3, gradients=600)

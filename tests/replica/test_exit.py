@@ -366,8 +366,10 @@ def test_a_process_trains_one_model_in_a_run(serve: Serve, number: int | None, l
 def test_a_script_that_runs_alone_can_train_several_models() -> None:
     for _ in range(2):
         model = nn.Linear(2, 1).double()
-        with ob.Replica(model, ob.methods.ASGD()) as replica:
+        before = model.weight.detach().clone()
+        with ob.Replica(model, ob.methods.ASGD(lr=0.5)) as replica:
             step(model, replica)
+        assert torch.equal(model.weight, before - 0.5 * 3)  # each weight has the gradient 1 for each of 3 examples
 
 
 @pytest.mark.parametrize("method", [ob.methods.ASGD(), ob.methods.LocalSGD(period=1)], ids=["server", "peers"])

@@ -329,6 +329,20 @@ def loader(rows: int = 24, batch: int = 4, **options: Any) -> DataLoader[Any]:
     return DataLoader(TensorDataset(random_inputs(0, rows)), batch, shuffle=True, **options)
 
 
+@pytest.mark.usefixtures("each_size")
+def test_model_state_in_the_middle_of_a_pass_changes_no_step(serve: Serve) -> None:
+    pair = Pair(serve, net())
+    for (x,) in pair.replica.shard(loader()):
+        pair.optimizer.zero_grad()
+        for model in (pair.model, pair.plain):
+            model(x).square().mean().backward()
+        torch.testing.assert_close(pair.replica.model_state(), pair.plain.state_dict())
+        pair.replica.step()
+        pair.optimizer.step()
+    assert pair.visits == 6
+    pair.finish()
+
+
 def test_a_restarted_worker_continues_where_the_run_is(serve: Serve) -> None:
     """For each pass that is over it gets one minibatch of the current pass, and then all that is left of that."""
     run = serve(config(SGD, None, workers=1))

@@ -316,7 +316,11 @@ def test_impossible_memberships_are_refused(events: tuple[Any, ...]) -> None:
 
 
 def test_membership_events_may_be_given_in_any_order() -> None:
-    ob.Cluster(2, PACE, (ob.Leave(2, 8.0), ob.Join(2, 5.0), ob.Join(1, 4.0), ob.Crash(1, 3.0)))
+    events = ob.Crash(1, 3.0), ob.Join(1, 4.0), ob.Join(2, 5.0), ob.Leave(2, 8.0)
+    forwards, backwards = (simulate(ob.Cluster(2, PACE, order)) for order in (events, events[::-1]))
+    assert [i.what for i in backwards.trace.incidents] == ["crashed", "joined", "joined", "left"]
+    assert backwards.trace.incidents == forwards.trace.incidents
+    assert torch.equal(backwards.x, forwards.x)
 
 
 # ---------------------------------------------------------------- failures

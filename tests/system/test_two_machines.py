@@ -117,7 +117,8 @@ class DistributedRun(Run):
         return [self.process, *self.started]
 
     def wait(self, status: int = 0, replays: bool = False) -> ob.Trace:
-        """All processes end well, and each minibatch was used once. The loss is like that of simulated runs."""
+        """All processes end well, and each minibatch was used once. The loss is that of the run's replay, or after a
+        crash like that of simulated runs."""
         self.gate.open()
         codes = [self.processes.wait(process) for process in self.all_processes]
         assert codes == [status] * len(codes), self.output()
@@ -131,6 +132,9 @@ class DistributedRun(Run):
         assert found
         (pass_,) = found[1]["leases"]["passes"]
         assert (found[1]["leases"]["done"], pass_["next"], pass_["returned"]) == (self.gradients, self.gradients, [])
+        if all(incident.what != "crashed" for incident in trace.incidents):
+            assert trace.evaluations[-1].figures["loss"] == pytest.approx(ob.rerun(trace).figures["loss"], rel=1e-3)
+            return trace
         simulated = [
             ob.simulate(self.method, PROBLEM, ob.Cluster(workers), gradients=self.gradients).figures["loss"]
             for workers in (1, 3)

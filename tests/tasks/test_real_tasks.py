@@ -958,7 +958,9 @@ def test_wikitext2_has_its_published_content():
     task = WikiText2()
     x = task.x0()
     assert x.numel() == 4_660_480
-    assert task.grad(x, 0, 0)[1].item() == pytest.approx(math.log(33_278), abs=0.3)
+    assert task.grad(0 * x, 0, 0)[1].item() == pytest.approx(
+        math.log(33_278), abs=1e-5
+    )  # all words have the same score
 
 
 def test_tiny_shakespeare_has_its_published_content():
@@ -986,7 +988,7 @@ def test_multi30k_has_its_published_content():
     task = Multi30k(eval_sentences=5)
     x = task.x0()
     assert x.numel() == 2_766_592
-    assert task.grad(x, 0, 0)[1].item() == pytest.approx(math.log(8018), abs=0.3)
+    assert task.grad(0 * x, 0, 0)[1].item() == pytest.approx(math.log(8018), abs=1e-5)  # all words have the same score
 
 
 def test_a_smaller_vocabulary_has_the_most_frequent_words() -> None:

@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -192,7 +191,7 @@ def test_the_phase_of_a_run_follows_from_its_files(tmp_path: Path) -> None:
     write(tmp_path, {"seconds": 3.0, "ending": "", "over": False, "total": 10})
     status = RunStatus.read(tmp_path)
     assert (status.phase, status.total) == ("running", 10)
-    assert status.seconds == pytest.approx(3.0, abs=5)
+    assert [RunStatus(status.content, age=age).seconds for age in (0.0, 2.0, 1e6)] == [3.0, 5.0, 3.0 + STALE]
     assert RunStatus(status.content | {"ending": "writing the model"}).phase == "ending: writing the model"
     assert RunStatus(status.content, age=STALE + 5).phase.startswith("silent: no status from the server for 15 s")
     assert RunStatus(status.content | {"over": True}, age=1e6).phase == "over"
@@ -420,10 +419,14 @@ def test_an_error_in_the_data_of_the_page_is_logged_once(
     assert caplog.text.count("the page has no data (KeyError('gap'))") == 1
 
 
-def test_many_viewers_share_the_same_data(watch: Callable[..., WatchThread], tmp_path: Path) -> None:
+def test_many_viewers_share_the_same_data(
+    watch: Callable[..., WatchThread], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = watch()
     (tmp_path / "trace.jsonl").write_text(line({"method": "ASGD()"}) + "\n" + json.dumps(gradient_entry(1.0)) + "\n")
     wait_until(lambda: json.loads(run.get()[1])["gradients"], "the gradient")
-    before = time.monotonic()
-    texts = [run.get()[1] for _ in range(20)]
-    assert len(set(texts)) <= 2 + 2 * (time.monotonic() - before)
+    made = list[object]()
+    monkeypatch.setattr("offbeat.watch.summary.page_data", lambda *args: made.append(args) or len(made))
+    for reused, texts in ((-1.0, ["1", "2", "3"]), (math.inf, ["3", "3", "3"])):
+        monkeypatch.setattr("offbeat.watch.watcher.REUSED", reused)
+        assert [run.get()[1] for _ in range(3)] == texts

@@ -31,6 +31,7 @@ from offbeat.runtime.io import network
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
 from offbeat.runtime.protocol.peer_models import PeerModels
+from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.worker import Worker
 from tests.support.peer_runs import PROBLEM as QUADRATIC
 from tests.support.peer_runs import Run, start_run  # noqa: F401
@@ -575,13 +576,21 @@ def test_a_watcher_that_fails_ends_the_run_with_a_snapshot(serve: Serve) -> None
 def test_a_host_continues_if_its_log_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class FullStream(io.StringIO):
         def write(self, text: str) -> int:
+            refused.append(text)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+    refused = list[str]()
     monkeypatch.setattr(sys, "stderr", FullStream())
-    with lines_to(Lines()):
-        run = Host(config(), TOKEN, tmp_path, ob.names.read, SERVER)
-        run.log.warning("anything")
-        run.close()
+    with lines_to(Lines()), ThreadPoolExecutor(1) as pool:
+        run = Host(config(5), TOKEN, tmp_path, ob.names.read, SERVER)
+        succeeded = pool.submit(run.run)
+        try:
+            train(connect_worker(Rendezvous((f"127.0.0.1:{run.port}",), TOKEN, 0), PROBLEM), PROBLEM)
+            assert succeeded.result(120)
+        finally:
+            run.stop()
+    assert any("worker 0 has joined" in text for text in refused)
+    assert len(ob.Trace.read(tmp_path / "trace.jsonl")) == 5
 
 
 # memory

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -143,8 +144,8 @@ def test_unpacking_returns_the_packed_message(dtype: torch.dtype) -> None:
                 form = Form.of(message)
                 data = form.pack(message)
                 assert data.numel() == form.bytes
-                assert data.numel() % 8 == 0
-                assert checksum(data) >= 0
+                assert all(part.begin % 8 == 0 for part in form.parts)
+                assert checksum(data) == zlib.crc32(bytes(data.tolist()))
                 unpacked = form.unpack(data.clone())
                 assert [t.tolist() for t in leaves(unpacked)] == [t.tolist() for t in leaves(message)]
                 assert type(unpacked) is type(message)
