@@ -452,6 +452,7 @@ def test_a_server_whose_scripts_have_ended_early_is_not_restarted() -> None:
     run.exit("server 0", INCOMPLETE)
     expect_end(run, Ending.FAILED)
     assert "because the scripts have ended early" in run.machine.why
+    assert run.machine.whole  # it has written its files, which the launcher must not deny
     assert run.start_count("server 0") == 1
 
 

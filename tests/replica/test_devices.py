@@ -233,7 +233,7 @@ def test_peers_on_the_device_may_join_leave_and_reconnect(
 
     def stay(driver: Driver) -> None:
         machine = run.host.machine
-        while not (run.errors or (machine.steps.get(3) and machine.joins.get(1) == 2)):
+        while not (run.errors or (machine.records.steps.get(3) and machine.joins.get(1) == 2)):
             take_steps(driver, 1)
         train_to_the_end(driver)
 

@@ -47,7 +47,7 @@ class Pair:
         self.replica.leave()
         wait_for_end(self.run)
         assert same(self.run.x(), vector(self.plain))
-        assert self.run.machine.refused == 0
+        assert self.run.machine.records.refused == 0
 
 
 @pytest.fixture
@@ -203,7 +203,7 @@ def test_a_gradient_scaler_accepts_a_replica(serve: Serve, clipped: bool) -> Non
     assert pair.visits == 10
     pair.replica.leave()
     wait_for_end(pair.run)
-    assert pair.run.machine.refused == 0
+    assert pair.run.machine.records.refused == 0
 
 
 def test_each_worker_keeps_its_own_buffers(serve: Serve) -> None:
@@ -313,7 +313,7 @@ def test_minibatches_loaded_by_an_earlier_incarnation_are_not_used(processes: Pr
     gate = Gate(str(processes.folder))
     gate.allow(4, [0])
     process = processes.start(str(script), "shuffle", "1", "2", "1", "0", **environment)
-    wait_until(lambda: run.machine.steps.get(0, 0) >= 4, "the first steps")
+    wait_until(lambda: run.machine.records.steps.get(0, 0) >= 4, "the first steps")
     run.cut(0)
     gate.open()
     assert processes.wait(process) == 0, processes.output(process)

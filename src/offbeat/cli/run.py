@@ -174,7 +174,7 @@ class Serve(Command):
         lock.close()
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
-        failed = INCOMPLETE if is_over and server.machine.miscounted else FAILED
+        failed = INCOMPLETE if is_over and server.is_written and server.machine.miscounted else FAILED
         return _exit_if_busy(server, failed if not complete else 0 if is_over else stopped)
 
 

@@ -95,8 +95,8 @@ class Supervisor:
 
     @property
     def whole(self) -> bool:
-        """Whether all servers have ended with status 0, and so have written the last snapshot and the model."""
-        return all(server.code == 0 for server in self.servers)
+        """Whether all servers have written the last snapshot and the model, as their exit statuses say."""
+        return all(server.code in (0, INCOMPLETE) for server in self.servers)
 
     def begin(self, now: float) -> list[Effect]:
         """Start the run. ``now`` is the monotonic time, here and below."""

@@ -16,7 +16,8 @@ SIGNAL_SKEW = 2.0
 LEAVING = 20.0
 """Seconds that workers have to finish a step and leave when their host is stopped."""
 INCOMPLETE = 4
-"""The exit status of a server whose scripts have ended before the run was complete. A restart would not cure that."""
+"""The exit status of a server whose scripts have ended before the run was complete. A restart would not cure that.
+It has written its files."""
 
 
 def grace() -> float:

@@ -275,7 +275,7 @@ def test_passes_that_differ_among_workers_are_refused(serve: Serve) -> None:
         assert list(a.shard(one))
         with pytest.raises(ValueError, match=message):
             list(b.shard(other))
-    assert run.server.machine.refused == len(cases)
+    assert run.server.machine.records.refused == len(cases)
     leave_run(run, a, b)
 
 

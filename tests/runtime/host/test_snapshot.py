@@ -96,14 +96,14 @@ def test_the_trace_of_a_resumed_run_replays_to_its_model(
     run = serve(config(cls(), None))
     with ThreadPoolExecutor(1) as pool:
         work = pool.submit(run_workers, [run.rendezvous(i) for i in range(3)], PROBLEM, SPEEDS, 24, False)
-        wait_until(lambda: sum(run.machine.steps.values()) >= 24, "the first gradients")
+        wait_until(lambda: sum(run.machine.records.steps.values()) >= 24, "the first gradients")
         assert run.server.save()
         saved = snapshot.newest(run.folder / "snapshots", make_logger())
-        wait_until(lambda: sum(run.machine.steps.values()) >= 40, "more gradients")
+        wait_until(lambda: sum(run.machine.records.steps.values()) >= 40, "more gradients")
         with run.server.archive.writing, run.server.lock:
             run.server.flush()
             copy_as_after_crash(run, tmp_path / "again")
-            done = sum(run.machine.steps.values())
+            done = sum(run.machine.records.steps.values())
         work.result(60)
     run.stop()
     resumed = serve(config(cls(), None), folder="again", resume=True)

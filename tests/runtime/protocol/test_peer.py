@@ -15,7 +15,7 @@ from offbeat.core.topology import Ring
 from offbeat.runtime.protocol import coordinator
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Closed, Received
-from offbeat.runtime.protocol.incoming import MAX_INBOX
+from offbeat.runtime.protocol.mailbox import MAX_INBOX
 from offbeat.runtime.protocol.peer import MAX_OPERATIONS, PeerMachine, PeerState
 from offbeat.trace import Operations
 from tests.support.cases import matrix_except, matrix_except_every
@@ -127,7 +127,9 @@ def test_a_part_that_is_lost_with_a_connection_does_not_block_the_run() -> None:
 
     def independent() -> bool:
         """Whether neither of the two needs a message of the other before the average."""
-        return awaits_average(second) and first.computes and 1 in [entry.key[0] for entry in first.machine.inbox]
+        return (
+            awaits_average(second) and first.computes and 1 in [entry.key[0] for entry in first.machine.mailbox.inbox]
+        )
 
     world.run_until(lambda: first.steps > 8 and independent())
     late, moment = ends_between(world, 0, 1), world.now
@@ -191,7 +193,7 @@ def test_newcomers_begin_with_their_states_even_if_their_donor_has_finished(
     )
     for peer in newcomers:
         peer.host.other.delayed = True  # their frames to the coordinator are late
-    world.run_until(lambda: all(peer.machine.first_state for peer in newcomers) and first.may_leave)
+    world.run_until(lambda: all(peer.machine.mailbox.first_state for peer in newcomers) and first.may_leave)
     first.leave(True)
     world.run_until(lambda: 0 in world.coordinator.finished)
     assert len(world.coordinator.founders) == (2 if founders > 1 else 0)
@@ -231,7 +233,7 @@ def test_a_newcomer_keeps_a_state_that_arrives_before_its_donor_is_named() -> No
     )
     newcomer.host.delayed = True
     world.run_until(lambda: not world.next_events())
-    assert f.FirstState in [type(received.frame) for received in newcomer.machine.early]
+    assert f.FirstState in [type(received.frame) for received in newcomer.machine.mailbox.early]
     newcomer.host.delayed = False
     world.run_until(lambda: newcomer.incarnation_steps)
 
@@ -241,8 +243,8 @@ def test_a_leaving_peer_does_not_wait_for_a_newcomer_without_a_state(method: ob.
     """The newcomer's donor is lost, and the last peer with a state leaves. The newcomer cannot take that state over."""
     world = founded(method, 2)
     newcomer = world.start(2)
-    world.run_until(lambda: newcomer.machine and newcomer.machine.donor)
-    donor = world.peers[newcomer.machine.donor[0]]
+    world.run_until(lambda: newcomer.machine and newcomer.machine.mailbox.donor)
+    donor = world.peers[newcomer.machine.mailbox.donor[0]]
     leaver = world.peers[1 - donor.worker]
     donor.stuck = True
     world.run_until(lambda: leaver.may_leave)
@@ -366,13 +368,15 @@ def test_a_peer_whose_script_pauses_for_five_minutes_keeps_few_messages(monkeypa
     world.run_until(lambda: paused.computes)
     paused.stuck, end = True, world.now + 300
     world.run_until(lambda: world.now > end)
-    assert len(paused.machine.inbox) == 2 * MAX_INBOX
+    assert len(paused.machine.mailbox.inbox) == 2 * MAX_INBOX
     assert world.sent[f.Declined] > 100
     paused.stuck = False
     finish(world, paused.steps + 2)
     assert [peer.incarnations for peer in world.ended] == [1, 1, 1]
     machines = [peer.machine for peer in world.ended]
-    weights = [m.node.state.weight for m in machines] + [entry.message[1] for m in machines for entry in m.inbox]
+    weights = [m.node.state.weight for m in machines] + [
+        entry.message[1] for m in machines for entry in m.mailbox.inbox
+    ]
     assert float(sum(weights)) == pytest.approx(3.0, rel=1e-9)
     check_replay(world)
 

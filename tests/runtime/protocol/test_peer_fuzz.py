@@ -14,7 +14,7 @@ from offbeat.core.topology import Ring
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Closed, Event, Received
 from offbeat.runtime.protocol.form import Form
-from offbeat.runtime.protocol.incoming import MAX_EARLY
+from offbeat.runtime.protocol.mailbox import MAX_EARLY
 from offbeat.runtime.protocol.wire import Decoder
 from tests.support.cases import matrix_pairs
 from tests.support.host_machine import HostHarness, constant_payload, decode_frames, refuse_shared_memory
@@ -240,7 +240,7 @@ def test_valid_messages_of_unknown_incarnations_are_not_accepted(kind: str, iden
         impostor = Impostor(world, peer, f.PeerHello(*identity))
         impostor.end.send(frame, constant_payload(form, 1e6))
         world.run_until(lambda impostor=impostor: not impostor.end.other.incoming)  # type: ignore[misc]
-    assert all(entry.key[0] == 1 for entry in peer.machine.inbox)
+    assert all(entry.key[0] == 1 for entry in peer.machine.mailbox.inbox)
     assert float(peer.machine.method.params(peer.machine.node.state).abs().max()) < 1e3
     finish(world)
 
@@ -284,6 +284,6 @@ def test_few_frames_wait_until_their_sender_is_listed() -> None:
     for number in range(MAX_EARLY + 1):
         impostor.end.send(f.PeerMessage(number, 1), constant_payload(peer.machine.forms.message, 1.0))
     world.run_until(lambda: impostor.end.closed, lambda peer: None)
-    assert not peer.machine.early
+    assert not peer.machine.mailbox.early
     assert any("worker 7 sends too much before" in line for line in world.log)
     finish(world)

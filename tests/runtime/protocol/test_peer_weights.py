@@ -30,8 +30,8 @@ class Ledger:
             return 0.0
         own = (
             0.0
-            if machine.first_state is None
-            else float((machine.node.state if machine.node else machine.first_state[0]).weight)
+            if machine.mailbox.first_state is None
+            else float((machine.node.state if machine.mailbox.has_begun else machine.mailbox.first_state[0]).weight)
         )
         for parcel, to, taken in self.sent(peer):
             match parcel.frame:
@@ -43,8 +43,8 @@ class Ledger:
                     weight = float(machine.forms.state.unpack(parcel.payload).weight)
                     lost = to is None and parcel.message is None
                     own, self.wasted = own + weight * (not lost), self.wasted + weight * lost
-        own = 0.0 if machine._inherited else own
-        return own + sum(float(entry.message[1]) for entry in machine.inbox)
+        own = 0.0 if machine.mailbox._inherited else own
+        return own + sum(float(entry.message[1]) for entry in machine.mailbox.inbox)
 
     def sent(self, peer: Peer) -> Iterator[tuple[Any, Any, bool]]:
         """The frames of a peer that are not acknowledged, each with its receiver and whether that has accepted it. The

@@ -196,7 +196,7 @@ class Server(HostHarness):
 
     def step(self) -> None:
         """Send the next gradient of the correct worker."""
-        step = self.machine.steps.get(0, 0)
+        step = self.machine.records.steps.get(0, 0)
         g, loss = PROBLEM.grad(X, 0, step)
         self.send("good", f.Progress([float(loss)]))
         self.send("good", f.Push(step, 1), FORM.pack(g))
@@ -204,7 +204,7 @@ class Server(HostHarness):
 
     def send_damaged_frame(self, rng: Random, k: int) -> bool:
         """Connect, send valid frames and then a damaged one. Returns whether a frame was refused."""
-        link, refused = f"call {k}", self.machine.refused
+        link, refused = f"call {k}", self.machine.records.refused
         hello = f.Hello(link, PROBLEM.d, 1, rng.choice([None, 7]), layout=[ParameterEntry("w", (PROBLEM.d,))])
         push = FORM.pack(torch.full((PROBLEM.d,), 1e-3, dtype=torch.float64))
         valid = [
@@ -223,7 +223,7 @@ class Server(HostHarness):
             )
         self.disconnect(link)
         del self.sent[link]
-        return bool(self.machine.refused > refused)
+        return bool(self.machine.records.refused > refused)
 
 
 def test_damaged_frames_do_not_change_the_state_of_a_server() -> None:
@@ -240,7 +240,7 @@ def test_damaged_frames_do_not_change_the_state_of_a_server() -> None:
         assert list(server.machine.links) == list(server.open_links) == ["good"]
     assert refused > ATTEMPTS / 3
     lines = [line for line in server.log if line.startswith("refused: ")]
-    assert len(lines) == refused == server.machine.refused
+    assert len(lines) == refused == server.machine.records.refused
     assert not [line for line in lines if "Traceback" in line]
     server.step()
 
@@ -305,7 +305,7 @@ def test_invalid_losses_and_times_do_not_invalidate_a_gradient() -> None:
         harness.send("it", f.Progress(odd(), odd(), odd(), used=leases, failed=leases[:1], load=load, operations=[[1]]))
         harness.send("it", f.Push(step, 1, LeaseRequest(returned=leases, minibatches=1)), FORM.pack(g))
     assert torch.equal(harness.machine.x(), x)
-    assert not harness.machine.refused
+    assert not harness.machine.records.refused
     assert [entry.step for entry in harness.trace if isinstance(entry, Event)] == list(range(300))
 
 

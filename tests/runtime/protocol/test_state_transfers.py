@@ -66,7 +66,7 @@ class Run(HostHarness):
     def __init__(self, folder: Path, **config: Any) -> None:
         super().__init__(SERVER, timeout=TIMEOUT, beat=1.0, **config)
         self.archive = Archive(folder, make_logger(self.log))
-        self.machine.vault = self.archive.vault
+        self.machine.transfers.vault = self.archive.vault
         self.workers: dict[str, FrozenState] = {}
         self.welcomes: dict[str, f.Welcome] = {}
 
@@ -318,7 +318,7 @@ def test_a_resumed_host_has_the_large_tensors_and_its_snapshots_do_not(run: Run,
     assert list(torch.load(tmp_path / "snapshots" / STATE)["data"]) == [SCALE]
     resumed = Run(tmp_path)
     resumed.join("first", torch.zeros(2))
-    resumed.machine.model_state = resumed.archive.read_state()
+    resumed.machine.transfers.model_state = resumed.archive.read_state()
     resumed.enter("c", late := Adapted(3))
     resumed.take("c")
     assert same_frozen(late, Adapted(1))
@@ -392,7 +392,7 @@ def test_a_damaged_loan_is_repeated(run: Run, tmp_path: Path) -> None:
             data = torch.empty(0, dtype=torch.uint8) if payload is None else payload
             run.send_bytes("damaged", corrupted_bytes(rng, frame, data) if k == damaged else frame_bytes(frame, data))
         run.disconnect("damaged")
-        run.wait(TIMEOUT + 1 if run.machine._loan and not run.machine._loan.connection else 1)
+        run.wait(TIMEOUT + 1 if run.machine.transfers._loan and not run.machine.transfers._loan.connection else 1)
         if len(run.frames("a", f.AskState)) > 1:
             run.lend("a")
         run.take("b")

@@ -51,7 +51,7 @@ def run_worker(network: Any, method: ob.Method) -> Driver:
     """Join, take some steps and leave."""
     shared = FrozenState(Net())
     driver = enter(
-        PLACE, torch.ones(5, dtype=torch.float64), method, {}, read, make_logger(), shared=shared, network=network
+        PLACE, torch.ones(5, dtype=torch.float64), method, {}, read, make_logger(), frozen=shared, network=network
     )
     shared.has_joined = True
     for _ in range(4):

@@ -50,7 +50,7 @@ def test_a_worker_of_another_run_is_refused(serve: Serve) -> None:
         lambda: connect_worker(replace(run.rendezvous(1), servers=(run.address, run.address)), PROBLEM)
     )
     assert "this server has shard (0, 1), and the worker requests (0, 2)" in text
-    assert run.machine.refused == 4
+    assert run.machine.records.refused == 4
     train(good, PROBLEM)
     wait_for_end(run)
     assert len(run.trace()) == 20
@@ -77,7 +77,7 @@ def test_a_first_model_that_is_not_finite_is_refused(serve: Serve) -> None:
     assert "the worker's model is not finite" in error_message(lambda: ob.Replica(model, rendezvous=run.rendezvous()))
     ob.Replica(net(), rendezvous=run.rendezvous()).leave()
     wait_for_end(run)
-    assert run.machine.refused == 1
+    assert run.machine.records.refused == 1
 
 
 class Counting(ob.methods.ASGD):
@@ -136,7 +136,7 @@ def test_a_worker_with_a_wrong_token_cannot_connect(serve: Serve, token: str) ->
     text = error_message(lambda: connect_worker(run.rendezvous(token=token), PROBLEM), PermissionError)
     assert f"{run.address} refuses the token: check OFFBEAT_TOKEN at both ends" in text
     assert not run.machine.sessions
-    wait_until(lambda: run.machine.refused == 1 and run.log_lines, "the log line of the server")
+    wait_until(lambda: run.machine.records.refused == 1 and run.log_lines, "the log line of the server")
     assert run.log_lines[0].endswith("does not know the token: the connection is closed")
 
 

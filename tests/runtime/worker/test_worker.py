@@ -55,7 +55,7 @@ def test_a_replay_of_the_trace_gives_the_model_of_the_run(
     assert replayed.trace.column("lag").tolist() == trace.column("lag").tolist()
     assert Counter(trace.column("worker").tolist()) == dict.fromkeys(range(3), 16)
     assert trace.column("lag").max() > 0
-    assert run.machine.refused == 0
+    assert run.machine.records.refused == 0
 
 
 @pytest.mark.parametrize(

@@ -13,11 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import torch
 
 from offbeat.core.tree import leaves
 from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.mailbox import Mailbox
 from offbeat.runtime.protocol.peer import PeerMachine
 from offbeat.runtime.protocol.reduce import Reducer
 
@@ -51,70 +53,66 @@ class Ledger:
         return "" if abs(total - expected) < 1e-9 else f"the sum of all weights is {total}, but {expected} is expected"
 
     def _final_weight(self, machine: PeerMachine) -> float:
-        weights = [entry.message[1] for entry in machine.inbox]
-        if machine.node is not None:
+        weights = [entry.message[1] for entry in machine.mailbox.inbox]
+        if machine.mailbox.has_begun:
             weights.append(machine.node.state.weight)
-        elif machine.first_state is not None:
-            weights.append(machine.first_state[0].weight)
+        elif machine.mailbox.first_state is not None:
+            weights.append(machine.mailbox.first_state[0].weight)
         return float(sum(weights))
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """While this is active, record what all peers send and take."""
-        cls: Any = PeerMachine
-        init, deliver, on_numbered_frame, take_back, send_first_state, log_operation = (
-            cls.__init__, cls._deliver, cls._on_numbered_frame, cls._take_back, cls._send_first_state, cls._log_operation,
-        )  # fmt: skip
+        init, log_operation = PeerMachine.__init__, PeerMachine._log_operation
+        deliver, on_numbered_frame = Mailbox._deliver, Mailbox._on_numbered_frame
+        take_back, send_first_state = Mailbox.take_back, Mailbox.send_first_state
 
         def new_init(machine: Any, *args: Any) -> None:
             init(machine, *args)
             self.machines.append(machine)
 
-        def new_deliver(machine: Any, to: int, frame: Any, form: Any, msg: Any, returnable: Any = None) -> None:
-            key = machine.worker, machine.incarnation, frame.number
+        def new_deliver(mailbox: Any, to: int, frame: Any, form: Any, msg: Any, returnable: Any = None) -> None:
+            key = mailbox.worker, mailbox.incarnation, frame.number
             if not isinstance(frame, f.Inherit) or key not in self.sent:
                 self.sent[key] = type(frame), float(msg[1])
-            deliver(machine, to, frame, form, msg, returnable)
+            deliver(mailbox, to, frame, form, msg, returnable)
 
         def new_on_numbered_frame(
-            machine: Any, link: Any, sender: tuple[int, int], remote: Any, frame: Any, payload: Any
+            mailbox: Any, link: Any, sender: tuple[int, int], remote: Any, frame: Any, payload: Any
         ) -> None:
             is_new = frame.number > remote.last_received
-            on_numbered_frame(machine, link, sender, remote, frame, payload)
+            on_numbered_frame(mailbox, link, sender, remote, frame, payload)
             if is_new and frame.number not in remote.declined:
                 key = (*sender, frame.number)
                 self.taken[key] = self.taken.get(key, 0) + 1
 
-        def new_take_back(machine: Any, pending: Any, declined: Any = None) -> None:
+        def new_take_back(mailbox: Any, pending: Any, declined: Any = None) -> None:
             if not isinstance(pending.frame, f.Inherit | f.AskMean) and pending.message is not None:
-                self.returned.add((machine.worker, machine.incarnation, pending.frame.number))
-            take_back(machine, pending, declined)
+                self.returned.add((mailbox.worker, mailbox.incarnation, pending.frame.number))
+            take_back(mailbox, pending, declined)
 
-        def new_send_first_state(machine: Any, worker: int, incarnation: int) -> None:
-            before, number = float(machine.node.state.weight), machine.delivery.number
-            send_first_state(machine, worker, incarnation)
-            if machine.delivery.number > number:
-                sent = self.sent[machine.worker, machine.incarnation, machine.delivery.number][1]
-                self.created += float(machine.node.state.weight) + sent - before
+        def new_send_first_state(mailbox: Any, worker: int, incarnation: int) -> None:
+            before, number = float(mailbox.node.state.weight), mailbox.delivery.number
+            send_first_state(mailbox, worker, incarnation)
+            if mailbox.delivery.number > number:
+                sent = self.sent[mailbox.worker, mailbox.incarnation, mailbox.delivery.number][1]
+                self.created += float(mailbox.node.state.weight) + sent - before
 
         def new_log_operation(machine: Any, *operation: Any) -> None:
             self.founders += operation[0] == "begin"
             log_operation(machine, *operation)
 
-        names = ("__init__", "_deliver", "_on_numbered_frame", "_take_back", "_send_first_state", "_log_operation")
-        for name, new in zip(
-            names,
-            (new_init, new_deliver, new_on_numbered_frame, new_take_back, new_send_first_state, new_log_operation),
-            strict=True,
+        of_mailbox = {
+            "_deliver": new_deliver,
+            "_on_numbered_frame": new_on_numbered_frame,
+            "take_back": new_take_back,
+            "send_first_state": new_send_first_state,
+        }
+        with (
+            patch.multiple(PeerMachine, __init__=new_init, _log_operation=new_log_operation),
+            patch.multiple(Mailbox, **of_mailbox),
         ):
-            setattr(cls, name, new)
-        try:
             yield
-        finally:
-            for name, old in zip(
-                names, (init, deliver, on_numbered_frame, take_back, send_first_state, log_operation), strict=True
-            ):
-                setattr(cls, name, old)
 
 
 class Averages:

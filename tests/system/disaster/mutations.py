@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from offbeat.core.loops import take_back
 from offbeat.core.membership import RoundMembership
 from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.peer import PeerMachine
+from offbeat.runtime.protocol.mailbox import Mailbox
 from offbeat.runtime.protocol.server import ServerMachine
 
 
@@ -60,9 +60,9 @@ class Planted(NamedTuple):
 
 
 PLANTED: dict[Callable[[Any], Any], Planted] = {
-    acknowledgement_dropped: Planted(PeerMachine, "_on_numbered_frame", 343),
+    acknowledgement_dropped: Planted(Mailbox, "_on_numbered_frame", 343),
     change_too_early: Planted(RoundMembership, "_change", 35),
-    returned_twice: Planted(PeerMachine, "_take_back", 13),
+    returned_twice: Planted(Mailbox, "take_back", 13),
     reply_to_old_incarnation: Planted(ServerMachine, "_send_reply", 18),
 }
 

@@ -25,30 +25,28 @@ from ...core.gossip import GossipMethod
 from ...core.loops import messages
 from ...core.method import Method
 from ...core.periodic import PeriodicMethod
-from ...core.problem import Problem
+from ...core.problem import Problem, widened
 from ...kernels import pages
 from ...kernels.vector import dense
 from ...trace import Evaluation, Incident
 from ..io.actor import Actor
 from ..io.network import ProcessNetwork
 from ..meter import Meter
+from ..protocol.admission import Parse
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
-from ..protocol.events import Effect, Event, Received, Record, Save, Transmit
+from ..protocol.events import Effect, Event, Link, Received, Record, Save, Transmit
 from ..protocol.frames import Hello, Model
-from ..protocol.host import HostMachine
 from ..protocol.needs import MIN_STAGING
 from ..protocol.server import ServerMachine
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
-from .evaluation import Evaluator
 from .model_file import model_content, write_model
 from .snapshot_format_1 import is_format_1, migrated
 from .trace_writer import WriteReporter
 from .traffic import TrafficCounter, carried
 
-Parse = Callable[[str], Any]
 RETRY_PAUSE = 5.0
 """Seconds before a failed snapshot is retried, or `RunConfig.every` if that is shorter."""
 PATIENCE, STOP_PATIENCE = 120.0, 60.0
@@ -63,10 +61,10 @@ MODEL_PATIENCE = 2.0
 """Seconds for which a coordinator that is asked to stop waits for the models of its peers, or its grace if longer."""
 
 
-class Host(Actor):
+class Host(Actor[ServerMachine | CoordinatorMachine]):
     """The host of one run, whose files are in ``folder``. ``parse`` makes a method or a task from its ``repr``."""
 
-    machine: HostMachine
+    machine: ServerMachine | CoordinatorMachine
 
     def __init__(
         self,
@@ -88,7 +86,7 @@ class Host(Actor):
         self.config, self.folder, self.parse = config, folder, parse
         self.archive = Archive(folder, log)
         self.traffic = TrafficCounter()
-        self._create_machine(config)
+        self.machine = self._new_machine(config)
         self.stopping = threading.Event()  # ends the thread that serves connections
         self.attention = threading.Event()  # wakes the thread that calls `run`
         self.snapshot_requested = False
@@ -97,19 +95,20 @@ class Host(Actor):
         self.grace = 0.0  # seconds that workers have to leave after `stop`
         self.launcher_died = False  # the host then ends after `RunConfig.linger` seconds without a worker
         self.failure = ""  # the error that ends the run in this process
+        self.is_written = False  # whether `close` has written the last snapshot and the model
         self.ending = ""  # what the host does after the end of the run, as text for users
         self.threads: list[threading.Thread] = []
         self.listener = self.network.listen(host, port, self, log.warning)
         self.port = self.listener.port
 
-    def _create_machine(self, config: RunConfig, resumed: bool = False) -> None:
-        """Create the `HostMachine` for ``config.method``: that of a server if the first worker is to name the
-        method. ``resumed``: see `HostMachine`."""
-        self.config = config
+    def _new_machine(self, config: RunConfig, resumed: bool = False) -> ServerMachine | CoordinatorMachine:
+        """The `HostMachine` for ``config.method``: that of a server if the first worker is to name the method.
+        ``resumed``: see `HostMachine`."""
         epoch = time.time_ns() // 1_000_000
-        self.machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch, resumed)
-        self.machine.vault = self.archive.vault
-        self.machine.memory_limit = memory() if config.memory is None else config.memory * 1e9
+        machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch, resumed)
+        machine.transfers.vault = self.archive.vault
+        machine.memory_limit = memory() if config.memory is None else config.memory * 1e9
+        return machine
 
     @property
     def lock(self) -> threading.RLock:
@@ -212,13 +211,14 @@ class Host(Actor):
         # the first worker's method needs the other kind of `HostMachine`; the worker will join again
         if self.machine.other_method is not None:
             self.perform(self.machine.disconnect_all())
-            self._create_machine(replace(self.config, method=self.machine.other_method), self.machine.resumed)
+            self.config = replace(self.config, method=self.machine.other_method)
+            self.machine = self._new_machine(self.config, self.machine.resumed)
         if self.machine.over:
             self.attention.set()
 
     def _handle_payload(self, event: Received) -> None:
         """Handle a frame, and count its payload unless it has become a part of a gradient's event."""
-        steps, worker, size = self.machine.steps, self._worker_at(event.link), carried(event.payload)
+        steps, worker, size = self.machine.records.steps, self._worker_at(event.link), carried(event.payload)
         before = steps.get(worker)
         super().handle(event)
         if steps.get(worker) == before:
@@ -234,7 +234,7 @@ class Host(Actor):
         link, frame = effect.link, effect.frame
         return Transmit(link, frame, self.traffic.sending(self._worker_at(link), frame, effect.payload))
 
-    def _worker_at(self, link: Any) -> int:
+    def _worker_at(self, link: Link) -> int:
         """The number of the worker at the other end of a connection; -1 if there is none."""
         session = self.machine.links.get(link)
         return -1 if session is None else session.worker
@@ -244,7 +244,7 @@ class Host(Actor):
         for note in self.traffic.take(self.seconds):
             self.archive.trace.add(note)
 
-    def perform_other(self, effect: Any) -> None:
+    def perform_other(self, effect: Effect) -> None:
         match effect:
             case Record(entry):
                 if self.archive.trace is None:
@@ -339,6 +339,7 @@ class Host(Actor):
         for thread in self.threads:
             thread.join(max(0.0, until - time.monotonic()))
         self.network.close()
+        self.is_written = complete
         return complete
 
     def _write_last(self, watch: Callable[[], None]) -> bool:
@@ -430,8 +431,11 @@ class Host(Actor):
             self.machine.resumed = (self.folder / "trace.jsonl").exists()  # then all its gradients are lost
             return False
         path, content = found
-        content = self._present(content)
-        self.machine.model_state = self.archive.read_state()
+        if is_format_1(content):
+            content = migrated(content, self.folder / "trace.jsonl", self.parse, self.config.method)
+        self.config = self._config_for(content)
+        self.machine = self._new_machine(self.config)
+        self.machine.transfers.model_state = self.archive.read_state()
         effects = self.machine.resume(content, str(path), self.network.now(), restarted)
         lost, seconds = self.archive.open(content["trace"], self._header())
         self.perform(effects)
@@ -442,16 +446,16 @@ class Host(Actor):
         return True
 
     def _require_fit(self, path: Path, outline: dict[str, Any]) -> None:
-        """Raise ``ValueError`` if a snapshot is of another run, or too large. Its ``outline`` has no numbers."""
-        outline = self._present(outline)
-        if self.config.method is None:  # the first worker had named it; it determines the kind of machine
-            self._create_machine(replace(self.config, method=self.parse(outline["method"])))
-        self.machine.require_fit(outline, str(path))
+        """Raise ``ValueError`` if a snapshot is of another run, or too large. Its ``outline`` has no numbers.
 
-    def _present(self, content: dict[str, Any]) -> dict[str, Any]:
-        """The ``content`` of a snapshot in the present format."""
-        trace = self.folder / "trace.jsonl"
-        return migrated(content, trace, self.parse, self.config.method) if is_format_1(content) else content
+        Format 1 needs its numbers to be migrated, so `HostMachine.resume` is the first to check it.
+        """
+        if not is_format_1(outline):
+            self._new_machine(self._config_for(outline)).require_fit(outline, str(path))
+
+    def _config_for(self, content: dict[str, Any]) -> RunConfig:
+        """The settings for resuming a snapshot: with its method, if the first worker had named that."""
+        return self.config if self.config.method else replace(self.config, method=self.parse(content["method"]))
 
     def flush(self) -> None:
         """Write the recorded entries to the trace file."""
@@ -463,7 +467,7 @@ class Host(Actor):
         """Evaluate the model that would be shipped now, and record the figures. Training goes on meanwhile."""
         with self.lock:
             x, gradients = self.machine.x(), self.machine.gradients
-            seconds = self.seconds if self.machine.sessions else self.machine.last_gradient_at
+            seconds = self.seconds if self.machine.sessions else self.machine.records.last_gradient_at
         figures = {name: float(value) for name, value in problem.evaluate(dense(x)).items()}
         with self.lock:
             self.archive.trace.add(Evaluation(seconds, gradients, figures))
@@ -493,7 +497,7 @@ class Host(Actor):
             workers = [
                 {
                     "worker": s.worker,
-                    "gradients": machine.steps.get(s.worker, 0),
+                    "gradients": machine.records.steps.get(s.worker, 0),
                     "rate": _rate(s.moments),
                     "lag": s.lag,
                     "gap": s.gap,
@@ -509,14 +513,66 @@ class Host(Actor):
                 "minibatches": machine.leases.used,
                 "total": machine.leases.expected,
                 "launched": self.config.workers,
-                "refused": machine.refused,
+                "refused": machine.records.refused,
                 "workers": workers,
                 "joins": dict(machine.joins),
-                "steps": dict(machine.steps),
+                "steps": dict(machine.records.steps),
                 "finished": sorted(machine.finished),
                 "ending": self.ending,
                 "shortage": machine.shortage,
             }
+
+
+class Evaluator:
+    """Evaluates the model of a run several times during training, evenly over its minibatches, and at the end.
+
+    Evaluations run in a thread, so that they delay neither snapshots nor signals, and one at a time: if one is due
+    while another runs, it begins afterwards. If an evaluation fails (the task's data are not on this machine, or its
+    name is unknown), that is logged, and no further one is tried.
+    """
+
+    def __init__(self, host: Host, evaluations: int) -> None:
+        """``evaluations``: how many during training. There are none if the run's number of minibatches is unknown."""
+        total = host.config.gradients
+        self.host, self.has_whole_model = host, host.config.shard == (0, 1)
+        self.every = max(1, total // evaluations) if total and evaluations else 0  # minibatches; 0: never
+        self.due = self.every  # number of minibatches at which the next evaluation begins
+        self.failed = False
+        self._due_since = math.inf  # while the evaluation waits for the models of peers
+        self._problem: Problem | None = None
+        self._thread: threading.Thread | None = None
+
+    @property
+    def busy(self) -> bool:
+        """Whether an evaluation is running."""
+        return self._thread is not None and self._thread.is_alive()
+
+    def begin_if_due(self) -> None:
+        """Begin an evaluation if one is due and none is running."""
+        done = self.host.machine.leases.used
+        if self.every and done >= self.due and not self.busy:
+            self._due_since = min(self._due_since, time.monotonic())
+            if self.host.has_model_since(self._due_since):
+                self.due, self._due_since = (done // self.every + 1) * self.every, math.inf
+                self.begin()
+
+    def begin(self) -> None:
+        """Begin an evaluation, if the run has a task and this host has the whole model."""
+        if self.host.machine.admission.problem and self.has_whole_model and not self.failed:
+            self._thread = self.host.spawn("an evaluation", self._evaluate)
+
+    def _evaluate(self) -> None:
+        try:
+            if self._problem is None:
+                task = self.host.parse(self.host.machine.admission.problem)
+                self._problem = widened(task) if isinstance(task, Problem) else task
+            self.host.evaluate(self._problem)
+        except Exception as error:  # a task may raise anything
+            self.failed = True
+            self.host.log.warning(
+                f"the model is not evaluated: {self.host.machine.admission.problem[:200]} fails on this machine "
+                f"({str(error) or repr(error)}); training goes on"
+            )
 
 
 def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachine]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from torch import Tensor
 from ...core.method import Method, ServerMethod
 from ...core.tree import leaves, rebuild
 from ...model.layout import WRAPPERS
+from ..protocol.admission import Parse
 from ..protocol.leases import Leases, Numbered
 from ..protocol.wire import DTYPES
 
@@ -22,7 +22,7 @@ def is_format_1(content: dict[str, Any]) -> bool:
     return "tickets" in content
 
 
-def migrated(content: dict[str, Any], trace: Path, parse: Callable[[str], Any], named: Method | None) -> dict[str, Any]:
+def migrated(content: dict[str, Any], trace: Path, parse: Parse, named: Method | None) -> dict[str, Any]:
     """``content`` in the present format. ``trace`` is the run's trace file, and ``named`` the method that the launcher
     names. ``parse`` makes a method or a task from its ``repr``, which may have more fields now."""
     method, problem, members = parse(content["method"]), content["problem"], list(content.get("own", ()))
@@ -54,8 +54,7 @@ def _state_without_workers(method: ServerMethod, content: dict[str, Any]) -> lis
     """The tensors of the shared state after all workers have left. Format 1 has the state of each."""
     start = method.init_server(torch.zeros(3, dtype=DTYPES[content["dtype"]]))
     state, like = rebuild(start, content["state"]), method.admit(start)[1]
-    outline = any(t.is_meta for t in content["state"])  # a handler may read a count, which an outline does not have
-    for tensors in () if outline else content["own"].values():
+    for tensors in content["own"].values():
         vectors, numbers = (iter([t for t in tensors if bool(t.dim()) == kind]) for kind in (True, False))
         # Gap penalties have since got a count for each worker.
         state = method.leave(state, rebuild(like, [next(vectors if t.dim() else numbers, t) for t in leaves(like)]))

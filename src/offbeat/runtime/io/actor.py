@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from typing import Any
+from typing import Generic, Protocol, TypeVar
 
 from ...kernels.vector import settle
 from ..protocol.events import (
@@ -23,15 +23,30 @@ from ..protocol.events import (
     Transmit,
 )
 from ..protocol.frames import Corrupt, Frame
+from .collectives import Collectives
 from .network import ProcessNetwork
 
 
-class Actor:
+class Machine(Protocol):
+    """A state machine of the protocol: see `HostMachine` and `PeerMachine`."""
+
+    @property
+    def deadline(self) -> float: ...
+
+    def handle(self, event: Event, now: float) -> list[Effect]: ...
+
+    def admit(self, link: Link, frame: Frame, length: int) -> None: ...
+
+
+M = TypeVar("M", bound=Machine)
+
+
+class Actor(Generic[M]):
     """Owns the connections of a machine. All methods are called under the network's lock."""
 
-    machine: Any = None
-    collectives: Any = None
-    """The `io.collectives.Collectives` of a peer that takes averages in process groups."""
+    machine: M | None = None
+    collectives: Collectives | None = None
+    """The process groups of a peer that takes its averages in them."""
 
     def __init__(self, network: ProcessNetwork, log: logging.Logger) -> None:
         self.network, self.log = network, log
@@ -39,7 +54,7 @@ class Actor:
 
     @property
     def deadline(self) -> float:
-        return float("inf") if self.machine is None else float(self.machine.deadline)
+        return float("inf") if self.machine is None else self.machine.deadline
 
     def handle(self, event: Event) -> None:
         """Pass an event to the machine, and carry out its effects."""
@@ -81,6 +96,6 @@ class Actor:
                 case _:
                     self.perform_other(effect)
 
-    def perform_other(self, effect: Any) -> None:
+    def perform_other(self, effect: Effect) -> None:
         """Carry out an effect that only some machines have."""
         raise TypeError(f"{type(self).__name__} cannot carry out {effect!r}")

@@ -22,6 +22,9 @@ from .description import ModelDescription, difference
 from .frames import Hello
 from .wire import DTYPES
 
+Parse = Callable[[str], Any]
+"""Makes a method or a task from its ``repr``."""
+
 
 class Refusal(ValueError):
     """A worker or one of its messages is not accepted. The run goes on unchanged."""
@@ -50,7 +53,7 @@ class OtherKind(ValueError):
 class Admission:
     """What all workers of a run have in common: method, problem and model."""
 
-    def __init__(self, config: RunConfig, parse: Callable[[str], Any], kind: type[Method]) -> None:
+    def __init__(self, config: RunConfig, parse: Parse, kind: type[Method]) -> None:
         """``parse`` makes an object from its ``repr``. ``kind`` is the base class of methods that the host can run."""
         self.config, self.parse, self.kind = config, parse, kind
         self.logged_refusals: set[tuple[int, str]] = set()  # (number, process) of each `NumberInUse` that is in the log

@@ -18,6 +18,7 @@ from __future__ import annotations
 import ipaddress
 import math
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -30,13 +31,14 @@ from ...core.tree import finite
 from ...kernels.vector import Vector, in_blocks, vectors
 from ...trace import Operations
 from . import frames as f
-from .admission import Refusal
-from .averages import Averages, Member
+from .admission import Parse, Refusal
+from .averages import Average, Averages, Member
+from .config import RunConfig
 from .events import Link, Save, Store
 from .host import HostMachine, NotFiniteRefusal
 from .parcel import Payload
 from .peer_models import PeerModels
-from .sessions import PeerSession, State
+from .sessions import Session, State
 
 MAX_ROUNDS_AHEAD = 10_000
 """The first round of a newcomer may be at most this many rounds after the first one that is open to it."""
@@ -45,15 +47,41 @@ SECONDS_AHEAD, MAX_ROUNDS = 0.05, 100
 and have at most `MAX_ROUNDS` rounds."""
 
 
-class CoordinatorMachine(HostMachine):
+@dataclass(eq=False, repr=False)
+class PeerSession(Session):
+    """A worker of a run without a server."""
+
+    member: Member = field(init=False)  # from its `Welcome` on
+    donor: tuple[int, int] | None = None  # the worker that sends it its first state, and that worker's incarnation
+    welcomed: bool = False  # whether it may have a donor's state
+    step: int | None = None  # the next step that it takes; None before its first `BeginRound`
+    end: int = 0  # the step at which its block ends
+    average: Average | None = None  # the one that it has asked for last
+    requested_round: int = 0  # the round from which on it has asked to take part
+    last_begin: tuple[float, int] = (-math.inf, 0)  # time and round of its last `BeginRound`
+    done: bool = False  # whether its loop has ended
+    may_leave_sent: bool = False
+    wait_times: tuple[float, float] = (0.0, math.inf)  # when it began to wait, and when that is logged next
+
+    @property
+    def undelivered(self) -> int:
+        return max(1, self.end - (self.step or 0))
+
+    def activity(self) -> str:
+        if self.state in (State.AVERAGING, State.DONE, State.GONE, State.CONNECTED, State.JOINING, State.LENDING):
+            return str(self.state.value)
+        return "has not begun" if self.step is None else f"step {self.step} of a block until {self.end}"
+
+
+class CoordinatorMachine(HostMachine[PeerSession]):
     """The host of a run without a server."""
 
     kind = Method
     membership: Membership[Member]
     averages: Averages
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
+    def __init__(self, config: RunConfig, parse: Parse, now: float, epoch: int = 0, resumed: bool = False) -> None:
+        super().__init__(config, parse, now, epoch, resumed)
         self.models: PeerModels | None = None  # None until the run has a model
         self.last_round = 0  # the highest round that a peer has begun; founders begin with it
         self.reached = 0  # the highest round that a peer may have reached without asking
@@ -100,7 +128,7 @@ class CoordinatorMachine(HostMachine):
 
     @property
     def deadline(self) -> float:
-        waits: list[float] = [peer.wait_times[1] for peer in self.sessions.values()]
+        waits = [peer.wait_times[1] for peer in self.sessions.values()]
         return min([super().deadline, self.founding_deadline, *waits])
 
     def _begin_run(self, x: Tensor) -> None:
@@ -131,7 +159,7 @@ class CoordinatorMachine(HostMachine):
         self._send_groups()
         self._log_long_waits()
         if self.models is not None and (due := [v for v in vectors(self.models.sums) if v.depth]):
-            self._effects.append(Store(due))
+            self._emit(Store(due))
 
     # joining and leaving
 
@@ -221,7 +249,7 @@ class CoordinatorMachine(HostMachine):
         self.leases.leave(peer.worker)
         self._remove(peer)
         self._send_peer_list()
-        self._effects.append(Save())  # a resumed coordinator must not wait for this worker
+        self._emit(Save())  # a resumed coordinator must not wait for this worker
 
     def _remove(self, peer: PeerSession) -> None:
         """Remove a peer from those that take part or are about to.
@@ -279,7 +307,7 @@ class CoordinatorMachine(HostMachine):
                 self._on_begin_round(peer, frame)
             case f.AskLeases(request):
                 peer.require(peer.step is not None, "requests minibatches")
-                self._send(peer, f.LeaseAnswer(self._grant_leases(peer, request)))
+                self._send(peer, f.LeaseAnswer(self.records.grant_leases(peer, request)))
             case f.AskAverage():
                 self._on_ask_average(peer, frame)
             case f.Averaged(round, index):
@@ -287,7 +315,7 @@ class CoordinatorMachine(HostMachine):
             case f.Model(step):
                 self._on_model(peer, step, self.model_form.unpack(payload, None))
             case f.Leaving(diverged=problem, step=step) if problem:
-                self._warn(self._record_divergence(peer, step, problem[:200], []))
+                self.records.warn(self.records.add_divergence(peer, step, problem[:200], []))
                 self._end_session(peer, False)
             case f.Leaving(done):
                 if peer.state == State.DONE or not done:
@@ -299,7 +327,7 @@ class CoordinatorMachine(HostMachine):
         """Handle a peer's model ``x`` [d], which was requested, or comes before its `Leaving`."""
         assert self.models is not None
         if not finite(x):
-            raise NotFiniteRefusal(self._record_divergence(peer, step, "its model is not finite", []))
+            raise NotFiniteRefusal(self.records.add_divergence(peer, step, "its model is not finite", []))
         if (asked_at := self._asked.pop(peer.worker, None)) is None:
             self._parting[peer.worker] = x
         else:
@@ -324,7 +352,7 @@ class CoordinatorMachine(HostMachine):
         seconds_ahead = SECONDS_AHEAD if begin.leases.minibatches == 0 and self.config.shard[1] == 1 else 0.0
         peer.step, peer.end = step, self._block_end(peer, step, seconds_ahead)
         self.last_round, self.reached = max(self.last_round, step), max(self.reached, peer.end)
-        leases = self._grant_leases(peer, begin.leases)
+        leases = self.records.grant_leases(peer, begin.leases)
         if peer in self.founders:
             # All peers that trained have left, but this one has the state of one of them: it trains on, and the other
             # founders become newcomers.
@@ -368,14 +396,14 @@ class CoordinatorMachine(HostMachine):
         if report.operations:
             valid = all(operation and isinstance(operation[0], str) for operation in report.operations)
             peer.require(valid, "reports an invalid operation")
-            self._trace(Operations(peer.worker, peer.incarnation, report.operations))
+            self.records.trace(Operations(peer.worker, peer.incarnation, report.operations))
         if count := len(report.losses):
             step = peer.end if peer.step is None else peer.step
             peer.require(step + count <= peer.end, f"reports {count} steps")
             peer.step = step + count
-            self._record_gradients(peer, self.steps.get(peer.worker, 0), count, report, {})
+            self.records.add_gradients(peer, self.records.steps.get(peer.worker, 0), count, report, {})
         else:
-            self._record_leases(peer, report)
+            self.records.add_leases(peer, report)
 
     # averages
 
@@ -415,7 +443,7 @@ class CoordinatorMachine(HostMachine):
             began, log_at = peer.wait_times
             if self.now >= log_at:
                 peer.wait_times = began, self.now + (self.now - began)
-                self._warn(
+                self.records.warn(
                     f"worker {peer.worker} {peer.state.value} for {self.now - began:.0f} s: {self._awaited(peer)}"
                 )
 

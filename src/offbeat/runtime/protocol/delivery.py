@@ -12,12 +12,16 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any
 
+from ...core.method import Message
 from . import frames as f
 from .events import Close, Connect, Effect, Link, Log, ShareMemory, Transmit
 from .parcel import Payload
 
+Identity = tuple[int, int]
+"""A worker's number and its incarnation."""
+NumberedFrame = f.PeerMessage | f.FirstState | f.Inherit | f.PeerVisit | f.AskMean
+"""The frames that have a number, and are sent again until they are answered."""
 RETRY_DELAY = 0.05
 """Seconds until a peer that could not be reached is dialled again."""
 
@@ -26,9 +30,9 @@ RETRY_DELAY = 0.05
 class PendingFrame:
     """A numbered frame that its receiver has not answered yet."""
 
-    frame: Any
+    frame: NumberedFrame
     payload: Payload
-    message: Any  # what returns to the sender's state if the frame is not taken; None: nothing
+    message: Message  # what returns to the sender's state if the frame is not taken; None: nothing
     was_sent: bool = False
 
 
@@ -48,7 +52,7 @@ class RemotePeer:
     answer: tuple[int, Payload] | None = None  # the number of its last visit, and the answer
 
     @property
-    def identity(self) -> tuple[int, int]:
+    def identity(self) -> Identity:
         """The worker's number and its incarnation."""
         return self.info.worker, self.info.incarnation
 
@@ -74,7 +78,7 @@ class Delivery:
         self.memory, self.places, self.timeout = memory, places, timeout
         self.now = 0.0
         self.alive: dict[int, RemotePeer] = {}  # the other peers that the coordinator lists, by worker
-        self.identities: dict[Link, tuple[int, int] | None] = {}  # the peer at the other end; None: not known yet
+        self.identities: dict[Link, Identity | None] = {}  # the peer at the other end; None: not known yet
         self.local_links: set[Link] = set()  # connections whose ends can share memory
         self.number = 0  # of the last numbered frame that was sent
         self.sent = 0  # bytes of payload since the last gradient that was reported
@@ -113,7 +117,7 @@ class Delivery:
         self._attach_incoming()  # some peers have connected before the coordinator listed them
         return [pending for left in known.values() for pending in left.pending.values()]
 
-    def find(self, identity: tuple[int, int] | None) -> RemotePeer | None:
+    def find(self, identity: Identity | None) -> RemotePeer | None:
         """The peer with this worker number and incarnation; None if it is not listed."""
         remote = None if identity is None else self.alive.get(identity[0])
         return remote if remote is not None and remote.identity == identity else None
@@ -130,7 +134,7 @@ class Delivery:
 
     # sending
 
-    def send(self, to: int, frame: Any, payload: Payload, message: Any = None) -> None:
+    def send(self, to: int, frame: NumberedFrame, payload: Payload, message: Message = None) -> None:
         """Send a frame with the number `number` to a listed peer. ``message``: see `PendingFrame`."""
         remote = self.alive[to]
         remote.pending[frame.number] = PendingFrame(frame, payload, message, remote.link is not None)
@@ -150,14 +154,14 @@ class Delivery:
             remote.unnumbered.append((frame, payload))
             self._dial(remote)
 
-    def pop_pending(self, sender: tuple[int, int], number: int) -> PendingFrame | None:
+    def pop_pending(self, sender: Identity, number: int) -> PendingFrame | None:
         """Remove the frame ``number`` that ``sender`` has answered, and return it. None if it was answered before."""
         remote = self.find(sender)
         return None if remote is None else remote.pending.pop(number, None)
 
     # connections
 
-    def on_opened(self, link: Link, key: Any, is_local: bool) -> None:
+    def on_opened(self, link: Link, key: Identity | None, is_local: bool) -> None:
         """Handle a new connection. ``key``: the identity of the dialled peer; None: the other end has dialled."""
         self.identities[link] = None
         if is_local:
@@ -171,7 +175,7 @@ class Delivery:
             remote.dialling = link
             self.emit(Transmit(link, f.PeerHello(self.worker, self.incarnation)))
 
-    def on_closed(self, link: Link, key: Any) -> tuple[int, int] | None:
+    def on_closed(self, link: Link, key: Identity | None) -> Identity | None:
         """Handle a connection that has ended or could not be made.
 
         Returns the identity of the peer at the other end if frames to that peer used this connection.

@@ -6,8 +6,8 @@ the same machine runs on sockets and in a simulation.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from typing import Any
+from collections.abc import Generator, Hashable
+from typing import Any, TypeVar
 
 from msgspec import Struct
 from torch import Tensor
@@ -21,6 +21,10 @@ INFO, WARNING = 20, 30
 """Levels of a `Log`, as in `logging`."""
 Link = Any
 """A connection: any hashable object that equals only itself."""
+
+T = TypeVar("T")
+Steps = Generator[None, None, T]
+"""A procedure of a machine that may have to wait: each ``yield`` waits for an event."""
 
 # events
 

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Generic
 
 import torch
 from torch import Tensor
@@ -22,7 +22,7 @@ from ...core.method import Method
 from ...core.tree import finite
 from ...trace import Incident
 from . import frames as f
-from .admission import Admission, NumberInUse, OtherKind, Refusal
+from .admission import Admission, NumberInUse, OtherKind, Parse, Refusal
 from .config import RunConfig
 from .events import (
     INFO,
@@ -40,14 +40,13 @@ from .events import (
     Transmit,
 )
 from .form import Form
-from .leases import COUNTED, LeaseRequest
+from .leases import COUNTED, LeaseRequest, Leases
 from .model_state import ModelState
 from .needs import Needs
 from .parcel import Payload
-from .sessions import DUE, Session, State
+from .records import Records
+from .sessions import DUE, S, State
 from .state_transfers import StateTransfers
-
-Parse = Callable[[str], Any]
 
 
 class NotFiniteRefusal(Refusal):
@@ -56,7 +55,7 @@ class NotFiniteRefusal(Refusal):
     code = "diverged"
 
 
-class HostMachine(StateTransfers, ABC):
+class HostMachine(ABC, Generic[S]):
     """The common part of all hosts. ``parse`` makes a method from its ``repr``.
 
     Incarnations are numbered from ``epoch`` + 1 on. Each new host process of a run needs an ``epoch`` above all earlier
@@ -68,10 +67,24 @@ class HostMachine(StateTransfers, ABC):
     """The base class of the methods that it can run."""
 
     def __init__(self, config: RunConfig, parse: Parse, now: float, epoch: int = 0, resumed: bool = False) -> None:
-        super().__init__(config, now)
+        self.config, self.now, self.began = config, now, now  # the times of the last event, and of the run's beginning
+        self._effects: list[Effect] = []
+        self.leases = Leases(config.gradients)
+        self.records = Records(config, self.leases, self._emit, lambda: self.seconds)
         self.admission = Admission(config, parse, self.kind)
-        self.links: dict[Link, Session] = {}  # all open connections
-        self.sessions: dict[int, Any] = {}  # workers that have joined
+        self.links: dict[Link, S] = {}  # all open connections
+        self.sessions: dict[int, S] = {}  # workers that have joined
+        self.transfers = StateTransfers(
+            config,
+            self.links,
+            self.sessions,
+            self.records,
+            self._emit,
+            lambda: self.now,
+            complete_joining=self._complete_joining,
+            end=partial(self._end_session, orderly=True),
+            refuse=partial(self._dismiss, code="refused"),
+        )
         self.joins: dict[int, int] = {}  # how many incarnations each worker has had, with the current one
         self.finished: set[int] = set()  # workers whose training loops have ended
         self._last_passes: dict[int, int] = {}  # the last `COUNTED` pass of each of them, if it is known
@@ -115,31 +128,31 @@ class HostMachine(StateTransfers, ABC):
         """Begin the run with the model ``x`` [d]."""
 
     @abstractmethod
-    def _new_session(self, link: Link, is_local: bool) -> Session:
+    def _new_session(self, link: Link, is_local: bool) -> S:
         """A session for a new connection. ``is_local``: whether both ends can share memory."""
 
     @abstractmethod
-    def _prepare_welcome(self, session: Any, hello: f.Hello) -> dict[str, Any]:
+    def _prepare_welcome(self, session: S, hello: f.Hello) -> dict[str, Any]:
         """Prepare for a new worker. Returns the `Welcome` fields of this kind of host. Raises `Refusal`."""
 
     @abstractmethod
-    def _on_join(self, session: Any) -> None:
+    def _on_join(self, session: S) -> None:
         """Handle a worker that has joined."""
 
     @abstractmethod
-    def _on_leave(self, session: Any, orderly: bool) -> None:
+    def _on_leave(self, session: S, orderly: bool) -> None:
         """Handle a worker that has left, or has crashed unless ``orderly``."""
 
     @abstractmethod
-    def _on_worker_frame(self, session: Any, frame: f.Frame, payload: Payload) -> None:
+    def _on_worker_frame(self, session: S, frame: f.Frame, payload: Payload) -> None:
         """Handle a frame of a worker that has joined. `admit` has accepted it."""
 
-    def _on_progress(self, session: Any, report: f.Progress) -> None:
+    def _on_progress(self, session: S, report: f.Progress) -> None:
         """Keep a worker's report until the frame arrives that it belongs to."""
         session.report = report
 
     @abstractmethod
-    def _payload_size(self, session: Any, frame: f.Frame) -> int:
+    def _payload_size(self, session: S, frame: f.Frame) -> int:
         """The number of bytes that the payload of this frame must have. The worker has joined."""
 
     @abstractmethod
@@ -147,7 +160,7 @@ class HostMachine(StateTransfers, ABC):
         """A function that returns the model's part of a snapshot as of now. It may be called while the run goes on."""
 
     @abstractmethod
-    def restore(self, method: Any, content: dict[str, Any]) -> list[int]:
+    def restore(self, method: Method, content: dict[str, Any]) -> list[int]:
         """Restore the model from a snapshot's content. Returns the workers that were joined when it was written."""
 
     # events
@@ -158,9 +171,19 @@ class HostMachine(StateTransfers, ABC):
         return self._next_beat
 
     @property
+    def seconds(self) -> float:
+        """Seconds from the beginning of the run to the last event."""
+        return self.now - self.began
+
+    @property
+    def model_state(self) -> ModelState:
+        """The frozen parameters and buffers of the run."""
+        return self.transfers.model_state
+
+    @property
     def gradients(self) -> int:
         """The number of gradients of all workers so far."""
-        return sum(self.steps.values())
+        return sum(self.records.steps.values())
 
     @property
     def over(self) -> bool:
@@ -205,11 +228,11 @@ class HostMachine(StateTransfers, ABC):
             case Closed(link, reason, _, error):
                 if (session := self.links.get(link)) is not None:
                     name = f"worker {session.worker}: " if session.worker >= 0 else ""
-                    self._warn(f"{name}{reason}" if error is None else f"refused: {error}")
-                    self.refused += error is not None
+                    self.records.warn(f"{name}{reason}" if error is None else f"refused: {error}")
+                    self.records.refused += error is not None
                     self._end_session(session, False)
                 elif error is not None:
-                    self._log_refusal(f"{error}: the connection is closed")
+                    self.records.log_refusal(f"{error}: the connection is closed")
             case DeadlinePassed() if now >= self._next_beat:
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()
@@ -227,7 +250,7 @@ class HostMachine(StateTransfers, ABC):
         session.require(type(frame) in DUE[session.state] and not begins_anew, f"sends {type(frame).__name__}")
         expected = 0
         if isinstance(frame, f.StateTensor):
-            expected = self._state_tensor_size(session, frame)
+            expected = self.transfers.payload_size(session, frame)
         elif isinstance(frame, f.Model):
             expected = self.model_form.bytes
         elif session.worker in self.sessions:
@@ -247,15 +270,15 @@ class HostMachine(StateTransfers, ABC):
                 session.last_received = self.now  # it sends no heartbeats before its `Welcome`
             silence = self.now - session.last_received
             if silence > self.config.timeout:
-                self._warn(f"{session.name} was silent for {silence:.0f} s; state: {session.activity()}")
+                self.records.warn(f"{session.name} was silent for {silence:.0f} s; state: {session.activity()}")
                 self._send_refusal(session.link, "this worker was silent for too long", "lost")
                 self._end_session(session, False)
             else:
                 self._send(session, f.Heartbeat())
-                self._log_quiet(session)
-        self._pass_on_state()
+                self.records.log_quiet(session)
+        self.transfers.pass_on()
 
-    def _guarded(self, session: Session, act: Callable[[], None]) -> None:
+    def _guarded(self, session: S, act: Callable[[], None]) -> None:
         """Call ``act``. An error in it ends this session only."""
         try:
             act()
@@ -267,34 +290,34 @@ class HostMachine(StateTransfers, ABC):
                 self._dismiss(session, repr(other.method), "kind")
         except Refusal as refusal:
             if not (isinstance(refusal, NumberInUse) and refusal.logged):
-                self._log_refusal(str(refusal))
+                self.records.log_refusal(str(refusal))
             self._dismiss(session, str(refusal), refusal.code)
         except f.Corrupt as corrupt:
-            self._log_refusal(str(corrupt))
+            self.records.log_refusal(str(corrupt))
             self._dismiss(session, str(corrupt), "lost")
         except Exception as error:
-            self._log_refusal(f"{session.name}: {error!r}\n{traceback.format_exc()}")
+            self.records.log_refusal(f"{session.name}: {error!r}\n{traceback.format_exc()}")
             self._dismiss(session, f"the host failed ({error!r}): see its log", "lost")
 
-    def _on_frame(self, session: Session, frame: f.Frame, payload: Payload) -> None:
+    def _on_frame(self, session: S, frame: f.Frame, payload: Payload) -> None:
         match frame:
             case f.Heartbeat():
                 session.computing = frame.computing
                 if session.state == State.CONNECTED:  # it waits until the host has written all files and disconnects
                     session.state = State.STAYING
             case f.Refused(reason):
-                self._warn(f"{session.name} has refused a frame of this host: {reason[:1000]}")
+                self.records.warn(f"{session.name} has refused a frame of this host: {reason[:1000]}")
                 self._end_session(session, False)
             case f.Hello():
                 session.hello = frame
                 self._on_hello(session, frame)
             case f.StateTensor():
                 assert isinstance(payload, Tensor)
-                self._on_state_tensor(session, frame, payload)
+                self.transfers.on_tensor(session, frame, payload)
             case f.StateTaken():
-                self._on_state_taken(session)
+                self.transfers.on_taken(session)
             case f.OfferState():
-                self._on_offer(session, frame)
+                self.transfers.on_offer(session, frame)
             case f.Model() if session.state == State.JOINING:
                 self._on_first_model(self.model_form.unpack(payload, None))
                 session.first = False
@@ -302,7 +325,7 @@ class HostMachine(StateTransfers, ABC):
             case f.Progress():
                 self._on_progress(session, frame)
             case f.AskBuffers():
-                self._on_ask_buffers(session, frame)
+                self.transfers.on_ask_buffers(session, frame, frame.worker in self.joins)
             case f.AwaitEnd(worker, stage):
                 session.require(self.running, "waits for the end of a run that has not begun")
                 session.state, session.ender, session.stage = State.ENDING, worker, stage
@@ -316,7 +339,7 @@ class HostMachine(StateTransfers, ABC):
 
     # joining
 
-    def _on_hello(self, session: Session, hello: f.Hello) -> None:
+    def _on_hello(self, session: S, hello: f.Hello) -> None:
         """Admit a process that asks to join. While the run has no model, processes join one at a time, and the first
         one sends the model. Raises `Refusal` or `OtherKind`."""
         if not self.running and any(other.state == State.JOINING for other in self.links.values()):
@@ -325,7 +348,7 @@ class HostMachine(StateTransfers, ABC):
         first = not self.running
         if first:
             self.admission.reset()
-            self.model_state = ModelState()
+            self.transfers.model_state = ModelState()
         session.warning = self.admission.agree(hello)
         if self.config.transport == "shared" and not session.is_local:
             raise Refusal("a process on another machine cannot share memory: take the transport tcp or auto")
@@ -333,7 +356,7 @@ class HostMachine(StateTransfers, ABC):
         alive = {w: (s.process, self.now - s.last_received < 3 * self.config.beat) for w, s in self.sessions.items()}
         worker = self.admission.choose_number(hello, alive, joining, self.finished)
         try:
-            requested, provided = self._agree_on_state(session, hello)
+            requested, provided = self.transfers.agree(session, hello)
         except ValueError as error:
             raise Refusal(str(error)) from None
         self.incarnation += 1
@@ -360,7 +383,7 @@ class HostMachine(StateTransfers, ABC):
         )
         self._send(session, welcome)
         self._complete_joining(session)
-        self._pass_on_state()
+        self.transfers.pass_on()
 
     def _require_memory(self, workers: int, begins: bool) -> None:
         """Raise `Refusal` if the host has too little memory for so many ``workers``. If it ``begins`` to host the run,
@@ -375,23 +398,23 @@ class HostMachine(StateTransfers, ABC):
         if shortage:
             raise Refusal(shortage)
         if begins:
-            self._log(needs.describe(workers), INFO)
+            self.records.log(needs.describe(workers), INFO)
 
-    def _complete_joining(self, session: Session) -> None:
+    def _complete_joining(self, session: S) -> None:
         """Let a worker take part once it has sent all that its `Welcome` requests, and taken all that it provides."""
         if session.missing_entries or session.first or session.unsent or session.untaken:
             return
         old = self.sessions.get(session.worker)
         if old is not None:
-            self._warn(f"{old.name} is back: its previous connection is closed")
+            self.records.warn(f"{old.name} is back: its previous connection is closed")
             self._end_session(old, False)
         worker = session.worker
         self.sessions[worker] = session
         session.joins = self.joins[worker] = self.joins.get(worker, 0) + 1
         self.leases.join(worker)
         self._on_join(session)
-        self._trace(Incident(self.seconds, worker, "joined"))
-        self._log(f"worker {worker} has joined", INFO)
+        self.records.trace(Incident(self.seconds, worker, "joined"))
+        self.records.log(f"worker {worker} has joined", INFO)
         self._admit_queued()
 
     def _admit_queued(self) -> None:
@@ -415,7 +438,7 @@ class HostMachine(StateTransfers, ABC):
 
     # leaving
 
-    def _on_loop_end(self, session: Any) -> None:
+    def _on_loop_end(self, session: S) -> None:
         """Record that a worker's training loop has ended.
 
         A worker that joins a resumed run only to report this does not count while minibatches are left: it may have
@@ -440,7 +463,7 @@ class HostMachine(StateTransfers, ABC):
             f"{min(missed)}. A script that resumes at its own epoch must name it: replica.shard(loader, epoch=epoch)"
         )
 
-    def _enders(self) -> list[Session]:
+    def _enders(self) -> list[S]:
         """The separate connections of workers that have sent `AwaitEnd`."""
         return [session for session in self.links.values() if session.state == State.ENDING]
 
@@ -455,7 +478,7 @@ class HostMachine(StateTransfers, ABC):
                 if absent := self._absent(session.stage):
                     if self.idle() < self.config.timeout:
                         continue
-                    self._warn(
+                    self.records.warn(
                         f"{session.name} goes on without workers {', '.join(map(str, absent))}, which have not come "
                         f"within {self.config.timeout:g} s: it saves nothing of what they may still do"
                     )
@@ -470,7 +493,7 @@ class HostMachine(StateTransfers, ABC):
             return []
         return sorted(set(range(self.config.workers)) - self.finished)
 
-    def _end_session(self, session: Session, orderly: bool) -> None:
+    def _end_session(self, session: S, orderly: bool) -> None:
         """End a session and close its connection, unless that has happened already.
 
         A worker that has joined counts as left if ``orderly``, else as crashed.
@@ -478,7 +501,7 @@ class HostMachine(StateTransfers, ABC):
         if self.links.pop(session.link, None) is None:
             return
         joining, session.state = session.state == State.JOINING, State.GONE
-        self._effects.append(Close(session.link))
+        self._emit(Close(session.link))
         if joining and not self.running:
             self._admit_queued()  # one of them becomes the first worker
         if self.sessions.get(session.worker) is not session:
@@ -487,18 +510,18 @@ class HostMachine(StateTransfers, ABC):
         self.idle_since = self.now
         returned = self.leases.leave(session.worker)
         lost = 0 if orderly else min(returned, session.undelivered)
-        self._trace(Incident(self.seconds, session.worker, "left" if orderly else "crashed", lost))
+        self.records.trace(Incident(self.seconds, session.worker, "left" if orderly else "crashed", lost))
         self._on_leave(session, orderly)
         if not orderly:
             self.model_state.buffers.pop(session.worker, None)
-        self._log(
+        self.records.log(
             f"worker {session.worker} {'has left' if orderly else 'is lost'}",
             INFO if orderly else WARNING,
         )
         if orderly and session.worker in self.finished and not self._complete:
-            self._effects.append(Save())  # a resumed host must not wait for this worker
+            self._emit(Save())  # a resumed host must not wait for this worker
 
-    def _dismiss(self, session: Session, reason: str, code: str) -> None:
+    def _dismiss(self, session: S, reason: str, code: str) -> None:
         """Refuse a process, and end its session. ``reason`` and ``code`` are those of `Refused`."""
         self._send_refusal(session.link, reason, code)
         self._end_session(session, False)
@@ -510,16 +533,19 @@ class HostMachine(StateTransfers, ABC):
             if session.state != State.STAYING:
                 self._end_session(session, False)
         if self.over:
-            self._log_unused()
+            self.records.log_unused()
         return self._effects
 
     # effects
 
-    def _send(self, session: Session, frame: f.Frame, payload: Payload | None = None) -> None:
-        self._effects.append(Transmit(session.link, frame, payload))
+    def _emit(self, effect: Effect) -> None:
+        self._effects.append(effect)
+
+    def _send(self, session: S, frame: f.Frame, payload: Payload | None = None) -> None:
+        self._emit(Transmit(session.link, frame, payload))
 
     def _send_refusal(self, link: Link, reason: str, code: str) -> None:
-        self._effects.append(Transmit(link, f.Refused(reason, code, self.config.timeout)))
+        self._emit(Transmit(link, f.Refused(reason, code, self.config.timeout)))
 
     # snapshots
 
@@ -531,7 +557,7 @@ class HostMachine(StateTransfers, ABC):
             "buffers": dict(self.model_state.changed),
             "seconds": self.seconds,
             "incarnation": self.incarnation,
-            "steps": dict(self.steps),
+            "steps": dict(self.records.steps),
             "joins": dict(self.joins),
             "finished": sorted(self.finished),
             "leases": self.leases.state(),
@@ -555,10 +581,10 @@ class HostMachine(StateTransfers, ABC):
         self.config = replace(self.config, seed=content["seed"])  # the order of the data follows from it
         self.model_state.changed = dict(content["buffers"])
         joined = self.restore(method, content)
-        self.incarnation, self.steps = max(self.incarnation, content["incarnation"]), dict(content["steps"])
+        self.incarnation, self.records.steps = max(self.incarnation, content["incarnation"]), dict(content["steps"])
         self.joins, self.finished = dict(content["joins"]), set() if restarted else set(content["finished"])
         self.leases.load(content["leases"])
         self.began = now - content["seconds"]
         for worker in joined:
-            self._trace(Incident(self.seconds, worker, "crashed"))
+            self.records.trace(Incident(self.seconds, worker, "crashed"))
         return self._effects

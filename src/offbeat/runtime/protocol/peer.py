@@ -19,16 +19,18 @@ import math
 import weakref
 from collections.abc import Callable
 from enum import Enum
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from torch import Tensor
 
-from ...core.gossip import GossipMethod
-from ...core.loops import Begin, Gradient, Node, Request, loop, take_back
+from ...core.loops import Ask, Begin, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, Send, loop
 from ...core.method import Message, Method
+from ...core.tree import finite
+from ...kernels import blocks
 from ...kernels.vector import Vector
 from . import frames as f
+from .delivery import Delivery, Identity
 from .events import (
     Close,
     Closed,
@@ -41,17 +43,29 @@ from .events import (
     Opened,
     PartReceived,
     Received,
+    Steps,
     Store,
     Transmit,
 )
 from .form import Form
 from .leases import Grant, Lease, LeaseRequest
-from .outgoing import OutgoingMessages, PeerDiverged, Steps
-from .parcel import Payload
+from .mailbox import Forms, Mailbox
+from .parcel import Payload, max_whole
 from .reduce import IncarnationLost, Reducer
 
 MAX_OPERATIONS = 10_000
 """The most operations in one `Progress` frame. A peer that is visited while it computes may have more to report."""
+
+
+class PeerDiverged(Exception):
+    """This peer has values that are not finite. It leaves without sending them."""
+
+
+class Exit(Enum):
+    """Why a peer leaves."""
+
+    DONE = "its loop has ended"
+    HANDS_OVER = "another peer takes its state"
 
 
 class PeerState(Enum):
@@ -65,7 +79,7 @@ class PeerState(Enum):
     GONE = "is gone"
 
 
-class PeerMachine(OutgoingMessages):
+class PeerMachine:
     """One incarnation of a peer. ``link`` is its connection to the coordinator, which has sent ``welcome``.
 
     ``method`` is the run's method with this worker's own optimizer. ``x0`` [d] is the model that it has joined with.
@@ -83,15 +97,32 @@ class PeerMachine(OutgoingMessages):
         now: float,
         cut: Callable[[Message], Message] | None = None,
     ) -> None:
-        super().__init__(welcome, method, x0, cut)
+        self.worker, self.incarnation, self.method, self.cut = welcome.worker, welcome.incarnation, method, cut
+        self.device = None if isinstance(x0, Vector) else x0.device  # of the state; None: it is in blocks
+        self.forms = Forms.of(method, x0)
+        self._effects: list[Effect] = []
+        emit, (memory, places) = self._effects.append, _shared_memory(self.forms, x0, welcome.transport)
+        self.delivery = Delivery(self.worker, self.incarnation, emit, memory, welcome.timeout, places)
+        self.reducer = Reducer(self.delivery, self.device, self._send_report)
+        self.mailbox = Mailbox(
+            welcome, method, self.forms, self.device, self.delivery, self.reducer, emit, self._log_operation
+        )
+        self.has_rounds = self.mailbox.has_rounds
         self.link, self.welcome, self.now = link, welcome, now
         self.model_form = Form.of(x0)
         self._own_model: Tensor | None = x0  # has the blocks that the coordinator leaves out of the first model
         self.state = PeerState.ENTERING
         self.end_reason, self.diverged = "", ""  # why it has ended early; which of its values are not finite
         self.failure: BaseException | None = None  # raised by the method
-        self.reducer = Reducer(self.delivery, self.device, self._send_report)
+        self.node: Node  # these three exist once it has its first state
+        self.loop: Loop
         self.request: Gradient | Begin
+        self.report = f.Progress()
+        self.operations: list[list[Any]] = []  # for the next report
+        self.members: tuple[int, ...] = ()  # the workers that take part in the current block
+        self.average_part: Message | None = None  # this rank's part of an average, until the whole is known
+        self._joined_average: Message | None = None  # the whole average, once the driver has joined the parts
+        self._known_finite: Callable[[], Tensor | None] = lambda: None  # the last gradient, as long as it exists
         self.lease_request = LeaseRequest()  # for the next `BeginRound`
         self.new_leases: list[Lease] = []  # minibatches that have arrived and that the driver has not taken yet
         self.grant: Grant | None = None  # the answer to `request_leases`
@@ -104,8 +135,8 @@ class PeerMachine(OutgoingMessages):
         self._begin_due = self._proceed_awaited = False  # whether a `BeginRound` is to be sent, or is not answered yet
         self._proceed: f.Proceed | None = None  # that answer, until the block begins
         self._next_report: tuple[f.Progress, LeaseRequest] | None = None  # see `set_report`
-        self._gradient: Any = None
-        self._leaving: Any = None  # None: it stays; else whether its loop has ended
+        self._gradient: Tensor | None = None
+        self._exit: Exit | None = None  # None: it stays
         self.may_leave = False  # whether the coordinator knows that its loop has ended, and all others have, too
         self._last_received, self._next_heartbeat = now, now + welcome.beat
         self._steps = self._run()
@@ -146,7 +177,8 @@ class PeerMachine(OutgoingMessages):
         """
 
         def act() -> None:
-            self._leaving, self.state, self.closing = done, PeerState.LEAVING, True
+            self._exit = Exit.DONE if done else Exit.HANDS_OVER
+            self.state, self.mailbox.closing = PeerState.LEAVING, True
 
         return self._perform(now, act)
 
@@ -259,12 +291,12 @@ class PeerMachine(OutgoingMessages):
 
     # the peer's own work
 
-    def _run(self) -> Steps:
+    def _run(self) -> Steps[None]:
         """Take part from the first round until the peer leaves. Each ``yield`` waits for an event."""
         while self.first_round is None:
             yield
         self.state = PeerState.STARTING
-        while self.first_state is None:
+        while self.mailbox.first_state is None:
             yield
         self.request = yield from self._run_to_gradient(self._start_loop())
         while True:
@@ -274,8 +306,8 @@ class PeerMachine(OutgoingMessages):
             if isinstance(self.request, Begin):
                 yield from self._overlap()
             yield from self._await_driver()
-            if self._leaving is not None:
-                yield from self._leave(self._leaving)
+            if self._exit is not None:
+                yield from self._leave(self._exit is Exit.DONE)
                 return
             yield from self._begin_block()
             self._log_operation("step", self.node.step)
@@ -283,41 +315,39 @@ class PeerMachine(OutgoingMessages):
 
     def _start_loop(self) -> Request:
         """Start the method's loop at the first state. Returns its first request."""
-        assert self.first_state is not None
-        (state, step), self._own_model = self.first_state, None
-        self.first_state = None, step  # the state is the node's from now on
+        assert self.mailbox.first_state is not None
+        (state, step), self._own_model = self.mailbox.first_state, None
         self.node = Node(self.worker, self.method, state, step, step, self.welcome.seed, self._view)
-        early = [entry for entry in self.inbox if entry.round is not None and entry.round < step]
-        if early:  # messages of rounds in which it does not take part
-            self._absorb(early)
+        self.mailbox.begin(self.node)
         self.loop = loop(self.method, self.node)
         request = next(self.loop)
-        self._retry_early()
+        self.mailbox.retry_early()
         return request
 
     def _pass_gradient(self) -> Request:
         """Give the loop its gradient. Returns its next request."""
         g, self._gradient = self._gradient, None
-        self.known_finite = weakref.ref(g)
+        assert g is not None
+        self._known_finite = weakref.ref(g)
         return self.loop.send(g)
 
-    def _await_driver(self) -> Steps:
+    def _await_driver(self) -> Steps[None]:
         """Wait for `step` or `leave`."""
-        while self._gradient is None and self._leaving is None:
+        while self._gradient is None and self._exit is None:
             yield
 
-    def _overlap(self) -> Steps:
+    def _overlap(self) -> Steps[None]:
         """Answer the requests between a `Begin` and its `Gradient`, while the driver computes that gradient."""
         if self.node.step == self.node.first_round:  # the script may still load its initial weights
             yield from self._await_driver()
         yield from self._begin_block()
-        if self._leaving is None:
+        if self._exit is None:
             self._log_operation("went")
             yield from self._run_to_gradient(self.loop.send(None))
             if self.forms.answer.is_large and self._gradient is None:  # the state takes the memory of the answer
                 self._effects.append(Store(self.node.state))
 
-    def _begin_block(self) -> Steps:
+    def _begin_block(self) -> Steps[None]:
         """Wait for a `Proceed` that is due, and send newcomers their first state."""
         while not self.may_proceed:
             yield
@@ -330,26 +360,10 @@ class PeerMachine(OutgoingMessages):
             self.newcomers += proceed.newcomers
         newcomers, self.newcomers = self.newcomers, []
         for worker, incarnation in newcomers:
-            self._send_first_state(worker, incarnation)
+            self.mailbox.send_first_state(worker, incarnation)
         self._add_report()
 
-    def _send_first_state(self, worker: int, incarnation: int) -> None:
-        """Send a newcomer its first state.
-
-        If the newcomer has left or has another state already, what this peer gave away returns to its own state.
-        """
-        if self.delivery.find((worker, incarnation)) is None:
-            return  # it has left, and nothing was given away yet
-        before = self.node.state
-        self.node.state, state = self.method.welcome(before)
-        gave_away = not self.has_rounds and self.node.state is not before  # else nothing has to return
-        number = self._next_number()
-        self._log_operation("welcomed", number)
-        self._deliver(
-            worker, f.FirstState(number, self.node.step), self.forms.state, state, state if gave_away else None
-        )
-
-    def _leave(self, done: bool) -> Steps:
+    def _leave(self, done: bool) -> Steps[None]:
         """Leave in good order. ``done``: see `leave`."""
         self.state = PeerState.LEAVING
         yield from self._begin_block()
@@ -357,7 +371,7 @@ class PeerMachine(OutgoingMessages):
             yield
         self.reducer.groups = {}
         if not done:
-            yield from self._hand_over()
+            yield from self.mailbox.hand_over()
         self._send_model()  # it declines all that would change its state
         if done:
             self._send_report(f.Leaving(True))
@@ -365,34 +379,62 @@ class PeerMachine(OutgoingMessages):
                 yield
         self._send_report(f.Leaving(done))
 
-    def _hand_over(self) -> Steps:
-        """Merge unused messages into the state, and hand it over to the first peer that accepts it.
+    # requests of the loop
 
-        A method that does not override `GossipMethod.inherit` has nothing to hand over.
-        """
-        rest, self.inbox = self.inbox, []
-        for entry in rest:
-            take_back(self.node, entry.message)
-        self._log_operation("left", [entry.key for entry in rest], self.delivery.number + 1)
-        if not isinstance(self.method, GossipMethod) or type(self.method).inherit is GossipMethod.inherit:
-            return
-        asked, number = set[int](), self._next_number()
-        while heirs := self.delivery.participants - asked:
-            heir = min(heirs)
-            asked.add(heir)
-            self._inherited = None
-            self._deliver(heir, f.Inherit(number), self.forms.state, self.node.state, self.node.state)
-            while self._inherited is None:
-                yield
-            if self._inherited:
-                return
+    def _run_to_gradient(self, request: Request) -> Steps[Gradient | Begin]:
+        """Answer ``request`` and the following ones. Returns the first that is a `Gradient` or a `Begin`."""
+        while not isinstance(request, Gradient | Begin):
+            request = self.loop.send((yield from self._answer_request(request)))
+        return request
+
+    def _answer_request(self, request: Request) -> Steps[Any]:
+        """Carry out a request of the method's loop. Returns the answer."""
+        match request:
+            case Send(to, msg, round):
+                self._check_finite(msg, f"its message to worker {to}")
+                return self.mailbox.send(to, msg, round)
+            case Ask(to, msg):
+                self._check_finite(msg, f"its message to worker {to}")
+                return (yield from self.mailbox.visit(to, msg))
+            case Recv(sources, round):
+                return (yield from self.mailbox.receive(sources, round))
+            case Inbox():
+                return self.mailbox.take_all()
+            case Reduce(msg, members, round):
+                part = msg if self.cut is None else self.cut(msg)
+                self._check_finite(part, "its contribution to an average")
+                mean = yield from self.reducer.mean(part, members, round or 0)
+                self._log_operation("averaged", mean.group, mean.workers)
+                if self.cut is None:
+                    return mean.message
+                self.average_part = mean.message
+                while self._joined_average is None:
+                    yield
+                whole, self._joined_average, self.average_part = self._joined_average, None, None
+                return whole
+        raise TypeError(f"{request!r} cannot be answered")
+
+    def _check_finite(self, msg: Message, name: str) -> None:
+        if msg is not self._known_finite() and not finite(msg):
+            raise PeerDiverged(f"{name} is not finite")
+
+    def _view(self, step: int) -> tuple[int, ...]:
+        """The members that take part in round ``step`` of the current block."""
+        if not self.has_rounds:
+            self._set_members(tuple(sorted({*self.delivery.participants, self.worker})))
+        return self.members
+
+    def _set_members(self, members: tuple[int, ...]) -> None:
+        if members != self.members:
+            self.members = members
+            self._log_operation("view", -1, list(members))
 
     # events and frames
 
     def _on_event(self, event: Event) -> None:
         match event:
             case Opened(link, key, is_local):
-                self.delivery.on_opened(link, key, is_local)
+                self.delivery.on_opened(link, cast(Identity | None, key), is_local)
             case DeadlinePassed() if self.now >= self._last_received + self.welcome.timeout:
                 # frames that arrived during a pause of this process are handled before this event
                 raise IncarnationLost(f"the coordinator was silent for {self.now - self._last_received:.0f} s")
@@ -406,11 +448,11 @@ class PeerMachine(OutgoingMessages):
                     raise IncarnationLost(reason)
                 if error is not None:
                     self._effects.append(Log(f"refused: {reason}"))
-                identity = self.delivery.on_closed(link, key)
-                self.early = [received for received in self.early if received.link is not link]
+                identity = self.delivery.on_closed(link, cast(Identity | None, key))
+                self.mailbox.early = [received for received in self.mailbox.early if received.link is not link]
                 if identity is not None:
                     self.reducer.dissolve(identity[0])
-                    if self.forms.average and not self.closing and self.delivery.status(identity[0]) == "in":
+                    if self.forms.average and not self.mailbox.closing and self.delivery.status(identity[0]) == "in":
                         self.delivery.send_unnumbered(identity[0], f.PartsLost())
             case Received(link, frame, payload):
                 if link is self.link:
@@ -424,7 +466,7 @@ class PeerMachine(OutgoingMessages):
                     self.delivery.on_greeting(link, frame)
                 elif self.delivery.identities.get(link) is not None:
                     try:
-                        self._on_peer_frame(event)
+                        self.mailbox.on_frame(event)
                     except f.Corrupt as corrupt:  # only this connection ends, and the sender may dial again
                         self._effects += [
                             Log(f"refused: {corrupt}"),
@@ -447,7 +489,7 @@ class PeerMachine(OutgoingMessages):
             allowed, due = max(frame.sizes) <= most and frame.places == self.delivery.places, 0
         else:
             allowed = self.delivery.identities.get(link) is not None
-            due = self._payload_size(frame, length)
+            due = self.mailbox.payload_size(frame, length)
         if not allowed or length != due:
             name = getattr(link, "name", "a peer")
             raise f.Corrupt(
@@ -462,20 +504,20 @@ class PeerMachine(OutgoingMessages):
             case f.PeerList(peers):
                 self.reducer.info = next((info for info in peers if info.worker == self.worker), None)
                 for pending in self.delivery.update(peers):
-                    self._take_back(pending)
+                    self.mailbox.take_back(pending)
                 self._check_donor()
-                self._retry_early()
+                self.mailbox.retry_early()
             case f.Donor(worker, incarnation):
-                self.donor, self.donor_lost = (worker, incarnation), False
+                self.mailbox.donor, self.mailbox.donor_lost = (worker, incarnation), False
                 self._check_donor()
-                self._retry_early()
+                self.mailbox.retry_early()
             case f.Model(step):
-                if self.first_state is None:
+                if self.mailbox.first_state is None:
                     try:
                         x = self.model_form.unpack(payload, self.device, self._own_model)
                     except f.Corrupt as corrupt:
                         raise IncarnationLost(f"the coordinator has sent {corrupt}") from None
-                    self.first_state = self.method.init(x), step
+                    self.mailbox.first_state = self.method.init(x), step
                     self._log_operation("begin", step)
             case f.Newcomers(newcomers):
                 self.newcomers += newcomers
@@ -499,10 +541,10 @@ class PeerMachine(OutgoingMessages):
 
     def _check_donor(self) -> None:
         """Report a donor that has left before its state arrived."""
-        if self.first_state is None and self.donor is not None:
-            remote = self.delivery.find(self.donor)
+        if self.mailbox.first_state is None and self.mailbox.donor is not None:
+            remote = self.delivery.find(self.mailbox.donor)
             if remote is None or remote.info.status != "in":
-                donor, self.donor, self.donor_lost = self.donor, None, True
+                donor, self.mailbox.donor, self.mailbox.donor_lost = self.mailbox.donor, None, True
                 self._send_report(f.DonorLost(*donor))
 
     # to the coordinator
@@ -531,8 +573,20 @@ class PeerMachine(OutgoingMessages):
         if frame is not None:
             self._transmit(frame)
 
+    def _log_operation(self, *operation: object) -> None:
+        """Record an operation for a replay: see `simulator.replay`."""
+        self.operations.append(list(operation))
+
     def _transmit(self, frame: f.Frame, payload: Payload | None = None) -> None:
         self._effects.append(Transmit(self.link, frame, payload))
+
+
+def _shared_memory(forms: Forms, x0: Tensor, transport: str) -> tuple[int, int]:
+    """The bytes of each place in the memory that two peers of one machine share, and the number of places."""
+    size, places = max(forms.message.bytes, forms.answer.bytes, forms.state.bytes, 8), 2
+    if size > max_whole():  # then only the parts of averages use it: single blocks, several at a time
+        size, places = blocks.BLOCK * x0.element_size(), 8
+    return 0 if transport == "tcp" else size, places
 
 
 def spent(request: Gradient | Begin) -> Gradient | Begin:

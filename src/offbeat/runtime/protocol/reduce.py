@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -28,7 +28,7 @@ from ...kernels import blocks, pages
 from ...kernels.vector import Vector, dense, is_large
 from . import frames as f
 from .delivery import Delivery
-from .events import INFO, GroupSum, GroupSummed, KeepGroups, Log
+from .events import INFO, GroupSum, GroupSummed, KeepGroups, Log, Steps
 from .form import Form
 from .parcel import Payload, aligned_bytes
 from .progress import Transfer
@@ -92,15 +92,15 @@ class Reducer:
         self.groups: dict[tuple[tuple[int, ...], int], CachedGroup] = {}  # by the average's members and bytes
         self.parts: dict[Key, dict[int, Tensor]] = {}  # received, by turn and sender
         self.turn, self.members = (-1, 0), tuple[int, ...]()  # of the current average; for `turn` see `AverageResult`
-        self.coordinator_answer: Any = None  # to `AskAverage`: a `frames.Group`
-        self.holder_answer: Any = None  # to `AskMean`: a `frames.Mean` and the average, or `frames.Declined`
+        self.coordinator_answer: f.Group | None = None  # to `AskAverage`
+        self.holder_answer: tuple[f.Mean, Message] | f.Declined | None = None  # to `AskMean`, with the average
         self.dropouts: set[int] = set()  # workers that left or were disconnected during the current average
         self.last: AverageResult | None = None  # kept for members that could not take this average
         self.info: f.PeerInfo | None = None  # this peer's own entry in the `PeerList`
         self.summed: GroupSummed | None = None  # the end of the current `GroupSum`
         self.warnings: set[str] = set()  # that are in the log
 
-    def mean(self, message: Message, members: tuple[int, ...], round: int) -> Generator[None, None, AverageResult]:
+    def mean(self, message: Message, members: tuple[int, ...], round: int) -> Steps[AverageResult]:
         """Take the mean of ``message`` over the living members, all of which get the same bits.
 
         Each ``yield`` waits for an event.
@@ -114,8 +114,7 @@ class Reducer:
             group = self.groups.get(key)
             if group is None or group.living != living:
                 self.groups.pop(key, None)
-                self.coordinator_answer = None
-                self.ask_coordinator(f.AskAverage(round, self.turn[1], list(members)))
+                self._ask_for_group(f.AskAverage(round, self.turn[1], list(members)))
                 while self.coordinator_answer is None:
                     yield
                 self.dropouts.clear()
@@ -149,7 +148,15 @@ class Reducer:
                     yield from self._release(result, group)
                 return result
 
-    def _release(self, result: AverageResult, group: CachedGroup) -> Generator[None, None, None]:
+    def _ask_for_group(self, ask: f.AskAverage) -> None:
+        self.coordinator_answer = None
+        self.ask_coordinator(ask)
+
+    def _ask_for_mean(self, holder: int) -> None:
+        self.holder_answer = None
+        self.delivery.send(holder, f.AskMean(self.delivery.number, *self.turn), torch.empty(0, dtype=torch.uint8))
+
+    def _release(self, result: AverageResult, group: CachedGroup) -> Steps[None]:
         """Wait until all members have an average, so that it need not be kept for any of them."""
         nothing = {worker: torch.empty(0, dtype=torch.uint8) for worker in group.workers if worker != self.worker}
         with contextlib.suppress(GroupBroken):
@@ -168,7 +175,7 @@ class Reducer:
                 living.append(remote.identity)
         return tuple(living)
 
-    def _group_mean(self, message: Message, group: CachedGroup) -> Generator[None, None, Message]:
+    def _group_mean(self, message: Message, group: CachedGroup) -> Steps[Message]:
         """Take the mean of ``message`` over the members of a group."""
         if isinstance(message, Tensor) and message.dim() == 1:  # the usual message needs no packing
             return (yield from self._vector_mean(message, group, True))
@@ -189,7 +196,7 @@ class Reducer:
         )
         return rebuild(message, results)
 
-    def _vector_mean(self, data: Tensor, group: CachedGroup, by_backend: bool) -> Generator[None, None, Tensor]:
+    def _vector_mean(self, data: Tensor, group: CachedGroup, by_backend: bool) -> Steps[Tensor]:
         """Take the mean of ``data`` [d] over the members; ``by_backend``: in their process group, if they have one."""
         if (size := len(group.workers)) > 1:
             total = (yield from self._backend_sum(data, group)) if by_backend else None
@@ -203,7 +210,7 @@ class Reducer:
             return dense(data, self.device)
         return data if data.is_cpu else Vector.of(data)
 
-    def _mean_by_blocks(self, data: Vector, group: CachedGroup) -> Generator[None, None, Vector]:
+    def _mean_by_blocks(self, data: Vector, group: CachedGroup) -> Steps[Vector]:
         """Take the mean of ``data`` [d] in rows of one block for each member, who sums it and sends the mean to all.
 
         Two members send each other all blocks instead, which takes the same bytes and half the turns.
@@ -241,7 +248,7 @@ class Reducer:
                 self.delivery.emit(Log(line, INFO))
         return Vector.stored(means, means[0].dtype)
 
-    def _all_reduce(self, data: Tensor, group: CachedGroup) -> Generator[None, None, Tensor]:
+    def _all_reduce(self, data: Tensor, group: CachedGroup) -> Steps[Tensor]:
         """Take the sum of all members' ``data`` [d]. All get the same bits."""
         others = [worker for worker in group.workers if worker != self.worker]
         if len(others) == 1 or data.nbytes <= WHOLE_VECTOR_BYTES:
@@ -257,7 +264,7 @@ class Reducer:
 
     def _exchange(
         self, group: CachedGroup, outgoing: dict[int, Tensor], like: Tensor | None
-    ) -> Generator[None, None, dict[int, Tensor]]:
+    ) -> Steps[dict[int, Tensor]]:
         """Send each other member its part, and wait for theirs. If ``like`` is given, they must have its length."""
         received = yield from self._collect(group, self._post(group, outgoing))
         dtype = next(iter(outgoing.values())).dtype
@@ -274,7 +281,7 @@ class Reducer:
             self.delivery.send_unnumbered(worker, f.AveragePart(*key), aligned_bytes(part))
         return key
 
-    def _collect(self, group: CachedGroup, key: Key) -> Generator[None, None, dict[int, Tensor]]:
+    def _collect(self, group: CachedGroup, key: Key) -> Steps[dict[int, Tensor]]:
         """Wait for the parts of all other members in a turn. Returns their bytes by worker."""
         while len(self.parts.get(key, ())) < len(group.workers) - 1:
             self._require_whole(group)
@@ -297,18 +304,17 @@ class Reducer:
             total += part
         return total
 
-    def _fetch(self, holder: int, message: Message) -> Generator[None, None, AverageResult | None]:
+    def _fetch(self, holder: int, message: Message) -> Steps[AverageResult | None]:
         """Get the current average from a member that has it. It has the form of ``message``.
 
         Returns None if that member has left. Raises `IncarnationLost` if it no longer has the average.
         """
-        self.form, self.holder_answer = Form.of(message), None
+        self.form = Form.of(message)
         self.delivery.number += 1
         if self.delivery.status(holder) not in ("in", "done"):
             return None
         identity = self.delivery.alive[holder].identity
-        empty = torch.empty(0, dtype=torch.uint8)
-        self.delivery.send(holder, f.AskMean(self.delivery.number, *self.turn), empty)
+        self._ask_for_mean(holder)
         while self.holder_answer is None:
             if self.delivery.find(identity) is None:
                 return None
@@ -336,7 +342,7 @@ class Reducer:
             return infos[0].address.rpartition(":")[0].strip("[]"), endpoints[workers[0]].port
         return None
 
-    def _backend_sum(self, data: Tensor, group: CachedGroup) -> Generator[None, None, Tensor | None]:
+    def _backend_sum(self, data: Tensor, group: CachedGroup) -> Steps[Tensor | None]:
         """The sum of all members' ``data`` [d] by their process group. None, at all members, if there is none, or if it
         has failed although all are alive. The group then has none any longer."""
         if group.store is None:
@@ -364,7 +370,7 @@ class Reducer:
         votes = self.parts.get((group.name, group.turn), {})
         return None if all(vote.all() for vote in votes.values()) else ELSEWHERE
 
-    def _vote(self, group: CachedGroup, yes: bool) -> Generator[None, None, bool]:
+    def _vote(self, group: CachedGroup, yes: bool) -> Steps[bool]:
         """Wait until all members have voted. Returns whether all have said yes."""
         vote = torch.tensor([yes], dtype=torch.uint8)
         votes = yield from self._exchange(group, {w: vote for w in group.workers if w != self.worker}, vote)

@@ -17,6 +17,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from copy import copy
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -25,7 +26,7 @@ from torch import Tensor
 
 from ...core.fragments import Fragments
 from ...core.groups import Grouped
-from ...core.method import GradientServer, Message, ServerMethod
+from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...core.server import Handler, NotFinite, ParameterServer
 from ...core.tree import finite, leaves, rebuild, require_tensors
 from ...core.values import replaced
@@ -33,13 +34,14 @@ from ...kernels.vector import Vector, in_blocks, is_large, sample, vectors
 from ...kernels.visits import transaction
 from ...trace import Operations
 from . import frames as f
-from .admission import Refusal
+from .admission import Parse, Refusal
+from .config import RunConfig
 from .events import INFO, Link, ShareMemory, Store
 from .form import Form
 from .host import HostMachine, NotFiniteRefusal
 from .leases import Grant
 from .parcel import Payload, max_whole
-from .sessions import State, WorkerSession
+from .sessions import Session, State
 
 GAP_SAMPLE = 1 << 16
 """Parameters of a large model at which the gap is measured."""
@@ -71,6 +73,25 @@ class Visit(NamedTuple):
     sums: tuple[Tensor, ...] = ()  # over this host's part, once its worker has got them
 
 
+@dataclass(eq=False, repr=False)
+class WorkerSession(Session):
+    """A worker of a server."""
+
+    forms: VisitForms = field(init=False)  # from its `Welcome` on
+    reply_form: Form = field(init=False)  # the form of the next reply
+    grant: Grant | None = None  # minibatches that are sent with the next reply
+    point: Tensor | None = None  # the point [d] of its next gradient, if the server knows it
+    length: int | None = None  # the number of gradients that its next message must have, if the server knows it
+    needs_sums: bool = False  # whether its messages are served with sums over the parts of several servers
+    held: Visit | None = None  # the message that waits for these
+    visits: int = 0
+    stamp: int = -1  # `Push.stamp` of its last message; -1: it has sent none
+
+    @property
+    def undelivered(self) -> int:
+        return self.length or 1
+
+
 def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype, weights: Sequence[str] = ()) -> VisitForms:
     """The forms of the messages of ``method`` for a model of these ``fragments``, whose vector has ``dtype``.
 
@@ -95,13 +116,13 @@ def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype, weight
     return VisitForms(pushes, [scaled(reply, size) for size in sizes], scaled(reply, sum(sizes)))
 
 
-class ServerMachine(HostMachine):
+class ServerMachine(HostMachine[WorkerSession]):
     """The host of a method with a server."""
 
     kind = ServerMethod
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
+    def __init__(self, config: RunConfig, parse: Parse, now: float, epoch: int = 0, resumed: bool = False) -> None:
+        super().__init__(config, parse, now, epoch, resumed)
         self.device = torch.device(self.config.device)
         self.server: ParameterServer | None = None
         self.handler: Callable[[ServerMethod], Handler] = transaction
@@ -167,7 +188,7 @@ class ServerMachine(HostMachine):
             model = self.model_form.bytes
             down, up = session.forms.bytes
             sizes = min(max(down, model), max_whole()), min(max(up, model), max_whole())
-            self._effects.append(ShareMemory(session.link, sizes, 1))
+            self._emit(ShareMemory(session.link, sizes, 1))
         return {}
 
     def _on_join(self, session: WorkerSession) -> None:
@@ -187,7 +208,7 @@ class ServerMachine(HostMachine):
     def _payload_size(self, session: WorkerSession, frame: f.Frame) -> int:
         if not isinstance(frame, f.Push):
             return 0
-        pushes: list[Form] = session.forms.push
+        pushes = session.forms.push
         if frame.fragment >= len(pushes):
             raise f.Corrupt(f"worker {session.worker} sends fragment {frame.fragment} of a model of {len(pushes)}")
         return pushes[frame.fragment].bytes
@@ -201,17 +222,18 @@ class ServerMachine(HostMachine):
                 self._askers.append(session)
             case f.Sums(values):
                 visit, session.held = session.held, None
+                assert visit is not None
                 session.require(len(values) == len(visit.sums), f"sends {len(values)} sums for {len(visit.sums)}")
                 self._serve(session, visit, [t.new_tensor(total) for t, total in zip(visit.sums, values, strict=True)])
             case f.AskLeases(request):
-                self._send(session, f.LeaseAnswer(self._grant_leases(session, request)))
+                self._send(session, f.LeaseAnswer(self.records.grant_leases(session, request)))
             case f.Model():
                 self._on_loaded_weights(session, self.model_form.unpack(payload, self._vector_device))
             case f.Leaving(done):
                 if done:
                     self._on_loop_end(session)
                     self._send(session, f.MayLeave())
-                self._record_leases(session, session.take_report())
+                self.records.add_leases(session, session.take_report())
                 self._end_session(session, True)
 
     def _on_loaded_weights(self, session: WorkerSession, x: Tensor) -> None:
@@ -222,10 +244,10 @@ class ServerMachine(HostMachine):
         """
         server, worker = self.server, session.worker
         assert server is not None
-        if self.steps.get(worker, 0) == server.version == 0 and not torch.equal(x, server.x()):
+        if self.records.steps.get(worker, 0) == server.version == 0 and not torch.equal(x, server.x()):
             if not finite(x):
                 raise Refusal("the weights that the worker's script has set are not finite: look at what it loads")
-            self._log(
+            self.records.log(
                 f"worker {worker} has loaded weights before the run's first gradient: the run begins with them",
                 INFO,
             )
@@ -241,7 +263,7 @@ class ServerMachine(HostMachine):
         """Check a worker's message, and serve it or hold it until its sums are known."""
         server, worker, report = self.server, session.worker, session.take_report()
         assert server is not None
-        step, length = self.steps.get(worker, 0), session.length
+        step, length = self.records.steps.get(worker, 0), session.length
         fewest = 1 if push.leases is None else length or 1  # the last message of a worker that leaves may be shorter
         most = math.inf if length is None else length + server.method.overtime
         report.handed_in &= push.leases is None and server.method.hands_in
@@ -282,7 +304,7 @@ class ServerMachine(HostMachine):
                 other, since = self._summing
                 if self.now - since <= self.config.timeout:
                     return
-                self._warn(
+                self.records.warn(
                     f"{other.name} has not sent the totals of its sums for {self.now - since:.0f} s: other workers are "
                     "served meanwhile; see the logs of its ranks and of the other servers"
                 )
@@ -291,6 +313,7 @@ class ServerMachine(HostMachine):
                 self._guarded(session, partial(self._send_sums, session))
 
     def _send_sums(self, session: WorkerSession) -> None:
+        assert session.held is not None
         session.held = session.held._replace(sums=self._sums(session, session.held))
         session.state, self._summing = State.SUMMING, (session, self.now)
         self._send(session, f.Sums([float(t) for t in session.held.sums]))
@@ -306,21 +329,21 @@ class ServerMachine(HostMachine):
         try:
             replies = (server.hand_in if push.leases is None else server.visit)(worker, message, *totals)
         except NotFinite as error:
-            self._record_failures(session, report.used)
-            raise NotFiniteRefusal(self._record_divergence(session, push.step, str(error), report.used)) from None
+            self.records.add_failures(session, report.used)
+            raise NotFiniteRefusal(self.records.add_divergence(session, push.step, str(error), report.used)) from None
         session.visits += 1
         session.lag, session.gap, session.stamp = lag, gap, push.stamp
         first = next(iter(leaves(message)), None)
         first = sample(first, 64) if isinstance(first, Vector) else first
         if push.gradients:
             report.sent = [0] * (push.gradients - (not report.handed_in)) + [size]  # else a replay would `push` there
-            self._record_gradients(session, push.step, push.gradients, report, extra, first)
+            self.records.add_gradients(session, push.step, push.gradients, report, extra, first)
         else:
-            self._record_leases(session, report)
+            self.records.add_leases(session, report)
         if report.handed_in:
-            self._trace(Operations(worker, session.incarnation, [["handed in", self.seconds]]))
+            self.records.trace(Operations(worker, session.incarnation, [["handed in", self.seconds]]))
         if push.leases is not None:
-            session.grant, session.state = self._grant_leases(session, push.leases), State.WAITING
+            session.grant, session.state = self.records.grant_leases(session, push.leases), State.WAITING
         self._send_replies(replies)
         if server.method.elementwise:  # until it is computed, a reply refers to several vectors of the state
             self._replies += replies.values()
@@ -347,7 +370,7 @@ class ServerMachine(HostMachine):
         if is_large(self.admission.parameters):
             waiting = [reply for _, reply in server.waiting.values()]
             if due := [v for v in vectors((server.state, server.own, waiting, replies)) if v.depth]:
-                self._effects.append(Store(due))
+                self._emit(Store(due))
 
     def _send_replies(self, replies: dict[int, Message]) -> None:
         """Send replies, by worker. Those for workers that have just left are dropped."""
@@ -386,7 +409,7 @@ class ServerMachine(HostMachine):
             session.length = method.length(method.init(_one_parameter(reply)))
         session.state = State.COMPUTING
         grant, session.grant = session.grant, None
-        step = self.steps.get(session.worker, 0)
+        step = self.records.steps.get(session.worker, 0)
         self._send(session, f.Reply(step, server.version, grant or Grant()), payload)
 
     def content(self) -> Callable[[], dict[str, Any]]:
@@ -402,7 +425,8 @@ class ServerMachine(HostMachine):
 
         return content
 
-    def restore(self, method: ServerMethod, content: dict[str, Any]) -> list[int]:
+    def restore(self, method: Method, content: dict[str, Any]) -> list[int]:
+        assert isinstance(method, ServerMethod)
         method = self._for_part()
         structure = method.for_probe(3).init_server(torch.zeros(3, dtype=self.admission.dtype))
         # the dtypes differ only if the snapshot has a state in half precision

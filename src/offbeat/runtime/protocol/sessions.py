@@ -6,7 +6,7 @@ import math
 from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any
+from typing import TypeVar
 
 from torch import Tensor
 
@@ -105,7 +105,7 @@ class Session:
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=20))  # its last ones
     moments: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=50))  # (seconds, gradients so far)
     computing: bool = False  # `Heartbeat.computing`
-    quiet: float = 0.0  # seconds without a gradient that were logged last: see `Recording._log_quiet`
+    quiet: float = 0.0  # seconds without a gradient that were logged last: see `Records.log_quiet`
     joins: int = 1  # how many incarnations the worker has had, with this one
     report: f.Progress | None = None  # belongs to the next frame
     warning: str = ""  # for the worker's log, sent when it next opens a pass
@@ -137,46 +137,4 @@ class Session:
         return report or f.Progress()
 
 
-@dataclass(eq=False)
-class WorkerSession(Session):
-    """A worker of a server."""
-
-    forms: Any = None  # `server.VisitForms`
-    reply_form: Any = None  # the form of the next reply
-    grant: Any = None  # minibatches that are sent with the next reply
-    point: Tensor | None = None  # the point [d] of its next gradient, if the server knows it
-    length: int | None = None  # the number of gradients that its next message must have, if the server knows it
-    needs_sums: bool = False  # whether its messages are served with sums over the parts of several servers
-    held: Any = None  # the `server.Visit` that waits for these
-    visits: int = 0
-    stamp: int = -1  # `Push.stamp` of its last message; -1: it has sent none
-
-    @property
-    def undelivered(self) -> int:
-        return self.length or 1
-
-
-@dataclass(eq=False)
-class PeerSession(Session):
-    """A worker of a run without a server."""
-
-    member: Any = None  # `averages.Member`
-    donor: tuple[int, int] | None = None  # the worker that sends it its first state, and that worker's incarnation
-    welcomed: bool = False  # whether it may have a donor's state
-    step: int | None = None  # the next step that it takes; None before its first `BeginRound`
-    end: int = 0  # the step at which its block ends
-    average: Any = None  # the `averages.Average` that it has asked for last
-    requested_round: int = 0  # the round from which on it has asked to take part
-    last_begin: tuple[float, int] = (-math.inf, 0)  # time and round of its last `BeginRound`
-    done: bool = False  # whether its loop has ended
-    may_leave_sent: bool = False
-    wait_times: tuple[float, float] = (0.0, math.inf)  # when it began to wait, and when that is logged next
-
-    @property
-    def undelivered(self) -> int:
-        return max(1, self.end - (self.step or 0))
-
-    def activity(self) -> str:
-        if self.state in (State.AVERAGING, State.DONE, State.GONE, State.CONNECTED, State.JOINING, State.LENDING):
-            return str(self.state.value)
-        return "has not begun" if self.step is None else f"step {self.step} of a block until {self.end}"
+S = TypeVar("S", bound=Session)

@@ -1,4 +1,4 @@
-"""The part of a host that receives frozen parameters and buffers, and passes them on to workers whose own differ.
+"""How a host receives frozen parameters and buffers, and passes them on to workers whose own differ.
 
 The host has the small ones, and those that a worker on its own machine has sent. If a newcomer needs another one, the
 host asks a worker that has joined, the *lender*. It sends them over a separate connection while it trains. The host
@@ -8,10 +8,10 @@ keeps them, because they have proven to differ between processes: no script coul
 from __future__ import annotations
 
 import math
-from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Generic
 
 import torch
 from torch import Tensor
@@ -20,12 +20,12 @@ from . import frames as f
 from .config import RunConfig
 from .description import StateAccount
 from .digests import Digest, offsets, part_size, parts
-from .events import INFO, Link, Save
+from .events import INFO, Effect, Link, Save, Transmit
 from .model_state import ModelState, Vault
 from .parcel import Payload
 from .progress import Transfer
-from .recording import Recording
-from .sessions import Arrival, Session, State
+from .records import Records
+from .sessions import Arrival, S, Session, State
 
 WINDOW = 8
 """The most parts that are sent to a newcomer and that it has not taken yet."""
@@ -43,15 +43,30 @@ class Loan:
     connection: Session | None = None  # over which it sends them
 
 
-class StateTransfers(Recording, ABC):
-    """The transfers of frozen parameters and buffers between a host and its workers."""
+class StateTransfers(Generic[S]):
+    """The transfers of frozen parameters and buffers between a host and its workers.
 
-    links: dict[Link, Session]
-    sessions: dict[int, Any]
-    joins: dict[int, int]
+    It reads the host's open ``links`` and joined ``sessions``, and its time by ``clock``. ``emit`` takes effects. The
+    last three arguments let a worker take part unless something is still to be sent, end a session in good order, and
+    refuse a process with a reason.
+    """
 
-    def __init__(self, config: RunConfig, now: float) -> None:
-        super().__init__(config, now)
+    def __init__(
+        self,
+        config: RunConfig,
+        links: Mapping[Link, S],
+        sessions: Mapping[int, S],
+        records: Records,
+        emit: Callable[[Effect], None],
+        clock: Callable[[], float],
+        *,
+        complete_joining: Callable[[S], None],
+        end: Callable[[S], None],
+        refuse: Callable[[S, str], None],
+    ) -> None:
+        self.config, self.links, self.sessions, self.records = config, links, sessions, records
+        self._emit, self._clock = emit, clock
+        self._complete_joining, self._end, self._refuse = complete_joining, end, refuse
         self.model_state = ModelState()
         self.vault: Vault | None = None
         """Where large entries are kept. A driver sets it; without one they stay in memory."""
@@ -59,25 +74,12 @@ class StateTransfers(Recording, ABC):
         self._loan: Loan | None = None
         self._hopeless_at = math.inf  # when newcomers are refused, unless a lender has joined by then
 
-    @abstractmethod
-    def _send(self, session: Session, frame: f.Frame, payload: Payload | None = None) -> None:
-        """Send a frame."""
-
-    @abstractmethod
-    def _complete_joining(self, session: Session) -> None:
-        """Let a worker take part, unless something is still to be sent."""
-
-    @abstractmethod
-    def _end_session(self, session: Session, orderly: bool) -> None:
-        """End a session and close its connection."""
-
-    @abstractmethod
-    def _dismiss(self, session: Session, reason: str, code: str) -> None:
-        """Refuse a process, and end its session."""
+    def _send(self, session: S, frame: f.Frame, payload: Payload | None = None) -> None:
+        self._emit(Transmit(session.link, frame, payload))
 
     # joining
 
-    def _agree_on_state(self, session: Session, hello: f.Hello) -> tuple[list[int], list[int]]:
+    def agree(self, session: S, hello: f.Hello) -> tuple[list[int], list[int]]:
         """Returns the entries that a worker that joins must send, and those that it receives. Raises ``ValueError`` if
         it has another model."""
         state, account = self.model_state, hello.state if hello.state.valid else StateAccount()
@@ -103,7 +105,7 @@ class StateTransfers(Recording, ABC):
             return True
         size, free = self.model_state.size(entries), self.vault.free()
         if free < 2 * size:
-            self._warn(
+            self.records.warn(
                 f"the host keeps no copy of the frozen parameters: that and the model's file need {2 * size / 1e6:,.0f}"
                 f" MB, and its disk has {free / 1e6:,.0f} MB free"
             )
@@ -111,7 +113,7 @@ class StateTransfers(Recording, ABC):
 
     # from workers
 
-    def _state_tensor_size(self, session: Session, frame: f.StateTensor) -> int:
+    def payload_size(self, session: S, frame: f.StateTensor) -> int:
         """The number of bytes that the payload of ``frame`` must have. Raises `Corrupt` if it is not due."""
         entries, k, arrival = self.model_state.entries, frame.number, session.arrival
         due = (
@@ -131,7 +133,7 @@ class StateTransfers(Recording, ABC):
         )
         return part_size(entries[k].bytes, offset)
 
-    def _on_state_tensor(self, session: Session, frame: f.StateTensor, payload: Tensor) -> None:
+    def on_tensor(self, session: S, frame: f.StateTensor, payload: Tensor) -> None:
         state, k = self.model_state, frame.number
         arrival = session.arrival = session.arrival or Arrival(k, Digest())
         requested = k in session.missing_entries
@@ -158,13 +160,15 @@ class StateTransfers(Recording, ABC):
         else:
             state.changed[k] = torch.cat(arrival.parts)
 
-    def _keep(self, session: Session, arrival: Arrival, vault: Vault | None) -> None:
+    def _keep(self, session: S, arrival: Arrival, vault: Vault | None) -> None:
         """Keep a requested entry that is complete. Raises `Corrupt` if it contradicts the worker's account."""
         state, k, actual = self.model_state, arrival.number, arrival.digest.value
         if session.hello is not None and session.hello.state.digests[k] not in (None, actual):
             raise f.Corrupt(f"{session.name} sent {state.entries[k]}, which does not match its digest")
         if session.state == State.LENDING and state.digests[k] not in (None, actual):
-            self._warn(f"{state.entries[k]} has changed in training: newcomers get it as {session.name} has it now")
+            self.records.warn(
+                f"{state.entries[k]} has changed in training: newcomers get it as {session.name} has it now"
+            )
         try:
             if not arrival.lost:
                 data = torch.cat(arrival.parts) if vault is None else vault.finish(k, arrival.size)
@@ -175,34 +179,34 @@ class StateTransfers(Recording, ABC):
         if session.state == State.JOINING:
             self._complete_joining(session)
         elif not session.missing_entries:
-            self._effects.append(Save())  # from now on the run survives the loss of all workers
-            self._end_session(session, True)
-        self._pass_on_state()
+            self._emit(Save())  # from now on the run survives the loss of all workers
+            self._end(session)
+        self.pass_on()
 
     def _lose(self, arrival: Arrival, error: OSError) -> None:
         """Give up an entry that the vault cannot take. Its other parts are dropped."""
         if not self._vault_error:
-            self._warn(f"{self.model_state.entries[arrival.number]} cannot be written to the disk ({error})")
+            self.records.warn(f"{self.model_state.entries[arrival.number]} cannot be written to the disk ({error})")
         arrival.lost, self._vault_error = True, str(error)
 
-    def _log_transfer(self, session: Session, size: int) -> None:
+    def _log_transfer(self, session: S, size: int) -> None:
         """Count ``size`` bytes that a process has sent on request, and log how far a long transfer has come."""
         if session.transfer is None:
             total = self.model_state.size(session.missing_entries)
-            session.transfer = Transfer(f"receiving frozen parameters from {session.name}", total, self.now)
+            session.transfer = Transfer(f"receiving frozen parameters from {session.name}", total, self._clock())
         session.transferred += size
-        if line := session.transfer.line(session.transferred, self.now):
-            self._log(line, INFO)
+        if line := session.transfer.line(session.transferred, self._clock()):
+            self.records.log(line, INFO)
 
     # to newcomers
 
-    def _on_state_taken(self, session: Session) -> None:
+    def on_taken(self, session: S) -> None:
         session.require(session.untaken > 0, "sends StateTaken without a StateTensor")
         session.untaken -= 1
         self._send_parts(session)
         self._complete_joining(session)
 
-    def _send_parts(self, session: Session) -> None:
+    def _send_parts(self, session: S) -> None:
         """Send a newcomer the next parts that the host has, as far as `WINDOW` allows."""
         state = self.model_state
         while session.unsent and session.untaken < WINDOW and session.unsent[0][0] in state.data:
@@ -213,16 +217,18 @@ class StateTransfers(Recording, ABC):
                 vault = self.vault if k in state.in_vault else None
                 part = state.data[k][offset : offset + size] if vault is None else vault.read(k, offset, size)
             except OSError as error:
-                self._warn(f"{state.entries[k]} cannot be read from the disk ({error}): a worker must send it again")
+                self.records.warn(
+                    f"{state.entries[k]} cannot be read from the disk ({error}): a worker must send it again"
+                )
                 state.forget(k)
                 return
             session.unsent.popleft()
             session.untaken += 1
             self._send(session, f.StateTensor(k, offset=offset), part)
 
-    def _pass_on_state(self) -> None:
+    def pass_on(self) -> None:
         """Send newcomers what the host has. Ask a lender for the rest, or refuse them if there is no hope for one."""
-        state, waiting = self.model_state, dict[Session, set[int]]()
+        state, waiting = self.model_state, dict[S, set[int]]()
         for session in self.links.values():
             self._send_parts(session)
             if lacking := {k for k, _ in session.unsent if k not in state.data}:
@@ -237,16 +243,18 @@ class StateTransfers(Recording, ABC):
         if self._vault_error:
             self._refuse_waiting(waiting, f"the host cannot write it to its disk ({self._vault_error}): make room, or")
         elif (lender := self._next_lender()) is not None and (entries := sorted(wanted - state.small)):
-            self._warn(f"{need} differ from the run's, and {lender.name} is asked for them; a seed avoids this")
-            self._loan, self._hopeless_at = Loan(lender, entries, self.now + self.config.timeout), math.inf
+            self.records.warn(f"{need} differ from the run's, and {lender.name} is asked for them; a seed avoids this")
+            self._loan, self._hopeless_at = Loan(lender, entries, self._clock() + self.config.timeout), math.inf
             self._send(lender, f.AskState(entries))
         elif self._hopeless_at == math.inf:  # workers that have lost their connection may be about to join again
-            self._warn(f"{need} differ from the run's; waiting {self.config.timeout:g} s for a worker that has them")
-            self._hopeless_at = self.now + self.config.timeout
-        elif self.now >= self._hopeless_at:
+            self.records.warn(
+                f"{need} differ from the run's; waiting {self.config.timeout:g} s for a worker that has them"
+            )
+            self._hopeless_at = self._clock() + self.config.timeout
+        elif self._clock() >= self._hopeless_at:
             self._refuse_waiting(waiting, "no worker that has the run's is left to send it:")
 
-    def _next_lender(self) -> Session | None:
+    def _next_lender(self) -> S | None:
         """The worker to ask next. All that have joined have the run's entries."""
         able = [session for session in self.sessions.values() if session.failed_loans < ATTEMPTS]
         return min(able, key=lambda s: (s.failed_loans, not s.is_local, s.worker), default=None)
@@ -259,7 +267,7 @@ class StateTransfers(Recording, ABC):
             if loan.connection.state != State.GONE:
                 return
             failure = "has not sent all of them" if loan.connection.missing_entries else ""
-        elif self.now >= loan.deadline:
+        elif self._clock() >= loan.deadline:
             failure = f"has not connected within {self.config.timeout:g} s"
         elif loan.lender.state == State.GONE and self._next_lender() is not None:  # else it may still connect
             failure = "has left"
@@ -268,9 +276,9 @@ class StateTransfers(Recording, ABC):
         self._loan = None
         if failure:
             loan.lender.failed_loans += 1
-            self._warn(f"{loan.lender.name} was asked for frozen parameters, and {failure}")
+            self.records.warn(f"{loan.lender.name} was asked for frozen parameters, and {failure}")
 
-    def _on_offer(self, session: Session, offer: f.OfferState) -> None:
+    def on_offer(self, session: S, offer: f.OfferState) -> None:
         loan = self._loan
         due = loan is not None and loan.connection is None and loan.lender.incarnation == offer.incarnation
         session.require(due, "sends an OfferState that is not awaited")
@@ -278,7 +286,7 @@ class StateTransfers(Recording, ABC):
         loan.connection, session.state, session.missing_entries = session, State.LENDING, set(loan.entries)
         session.lender = loan.lender.worker
 
-    def _refuse_waiting(self, waiting: dict[Session, set[int]], why: str) -> None:
+    def _refuse_waiting(self, waiting: dict[S, set[int]], why: str) -> None:
         """Refuse the newcomers that are ``waiting`` for entries. The next ones get a new attempt."""
         entries, self._hopeless_at = self.model_state.entries, math.inf
         for session in self.sessions.values():
@@ -288,19 +296,19 @@ class StateTransfers(Recording, ABC):
                 f"{entries[min(lacking)]} differs from the first worker's ({len(lacking)} of {len(entries)} do), and "
                 f"{why} let the script load it from the same file, or create it with the same seed, at all workers"
             )
-            self._log_refusal(f"{session.name}: {reason}")
-            self._dismiss(session, reason, "refused")
+            self.records.log_refusal(f"{session.name}: {reason}")
+            self._refuse(session, reason)
 
     # buffers after a pass
 
-    def _on_ask_buffers(self, session: Session, ask: f.AskBuffers) -> None:
-        entries, known = self.model_state.entries, ask.worker in self.joins and ask.rule in ("average", "first")
+    def on_ask_buffers(self, session: S, ask: f.AskBuffers, has_joined: bool) -> None:
+        entries, known = self.model_state.entries, has_joined and ask.rule in ("average", "first")
         valid = known and session.arrival is None and all(k < len(entries) and entries[k].buffer for k in ask.entries)
         session.require(valid, "sends an invalid AskBuffers")
         session.buffers = ask, {}
         self._answer_buffers(session)
 
-    def _answer_buffers(self, session: Session) -> None:
+    def _answer_buffers(self, session: S) -> None:
         """Answer an `AskBuffers` once all its buffers have arrived, and end the session."""
         assert session.buffers is not None
         ask, arrived = session.buffers
@@ -311,4 +319,4 @@ class StateTransfers(Recording, ABC):
         for k, data in merged.items():
             for offset, part in parts(data):
                 self._send(session, f.StateTensor(k, offset=offset), part)
-        self._end_session(session, True)
+        self._end(session)

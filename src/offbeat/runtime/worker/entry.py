@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
-from typing import Any, cast
+from typing import cast
 
 from torch import Tensor
 
@@ -18,7 +18,7 @@ from ...core.server_optimizer import served_with
 from ...core.shares import for_share, sends_shares
 from ...kernels.home import Home
 from ..io.network import ProcessNetwork
-from ..protocol.admission import OtherKind
+from ..protocol.admission import OtherKind, Parse
 from ..rendezvous import Rendezvous
 from .describe import Introduction
 from .driver import Driver
@@ -36,7 +36,7 @@ def enter(
     x0: Tensor | Home,
     method: Method | None,
     hello: Introduction,
-    parse: Callable[[str], Any],
+    parse: Parse,
     log: logging.Logger,
     stopped: Callable[[], bool] = lambda: False,
     adapt: Callable[[Method], Method] = lambda method: method,

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -25,6 +25,7 @@ from ...kernels.home import Home
 from ...kernels.vector import Vector
 from ..io.network import ProcessNetwork
 from ..protocol import frames as f
+from ..protocol.admission import Parse
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest
 from ..protocol.parcel import digests
@@ -115,7 +116,7 @@ class RemoteServer(Exchange):
         run: Rendezvous,
         x0: Tensor | Home | OwnModel,
         hello: Introduction,
-        parse: Callable[[str], Any],
+        parse: Parse,
         rank: tuple[int, int] | None = None,
         frozen: FrozenState | None = None,
         stopped: Callable[[], bool] = lambda: False,

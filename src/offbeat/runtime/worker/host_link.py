@@ -52,8 +52,8 @@ class HostLink:
         address = resolve(server)
         self.network, self.name = network, f"{name} at {address}"
         self.address, self.title = address, name
-        self.link: Any = None
-        self.frames: deque[tuple[f.Frame, Any]] = deque()
+        self.link: Link = None
+        self.frames: deque[tuple[f.Frame, Payload]] = deque()
         self.lost: Closed | None = None
         self.beat, self.timeout = math.inf, network.timeout
         self.deadline, self.last_received = math.inf, network.now()
@@ -157,7 +157,7 @@ class HostLink:
         """Whether `receive` would return or raise at once."""
         return bool(self.frames) or self.lost is not None
 
-    def receive(self, kind: type[F], what: str, length: int = 0) -> tuple[F, Any]:
+    def receive(self, kind: type[F], what: str, length: int = 0) -> tuple[F, Payload]:
         """Wait for the next frame, which must be a ``kind`` with ``length`` bytes of payload. Returns the frame and the
         payload.
 
@@ -299,6 +299,7 @@ def receive_entries(host: HostLink, frozen: FrozenState, entries: Sequence[int],
                     f"{host.name} sends StateTensor {frame.number} from byte {frame.offset:,} on instead of {k} from "
                     f"byte {offset:,} on"
                 )
+            assert isinstance(part, Tensor)
             if confirm:
                 host.send(f.StateTaken())
             done += len(part)

@@ -6,21 +6,19 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ...errors import LinkLost, NumberTaken
 from ..io.network import TLS, ProcessNetwork
 from ..protocol import frames as f
-from ..protocol.admission import OtherKind
+from ..protocol.admission import OtherKind, Parse
 from .frozen import FrozenState
 from .host_link import HostLink, receive_entries, send_entries
 
 T = TypeVar("T")
 
 
-def agree_on_terms(
-    host: HostLink, hello: f.Hello, parse: Callable[[str], Any], frozen: FrozenState | None
-) -> f.Welcome:
+def agree_on_terms(host: HostLink, hello: f.Hello, parse: Parse, frozen: FrozenState | None) -> f.Welcome:
     """Send ``hello`` to a host, and exchange frozen parameters and buffers. Returns the terms of the run.
 
     ``parse`` reads the ``repr`` of a method. Raises the exceptions of `HostLink.receive`, and `OtherKind` if the run's

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -24,8 +23,10 @@ from ...kernels.home import Home
 from ...kernels.vector import Vector
 from ...trace import Trace
 from ..io.actor import Actor
-from ..io.network import TLS, ProcessNetwork
+from ..io.network import TLS, Listener, ProcessNetwork
 from ..protocol import frames as f
+from ..protocol.admission import Parse
+from ..protocol.events import Effect
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest, remedy
 from ..protocol.parcel import digests
@@ -53,7 +54,7 @@ class Peer(Driver):
         run: Rendezvous,
         x0: Tensor | Home | OwnModel,
         hello: Introduction,
-        parse: Callable[[str], Any],
+        parse: Parse,
         log: logging.Logger,
         adapt: Callable[[Method], Method] = lambda method: method,
         stopped: Callable[[], bool] = lambda: False,
@@ -73,9 +74,9 @@ class Peer(Driver):
         self.switch_interval = sys.getswitchinterval()
         self.scheme = TLS if resolve(run.servers[0]).startswith(TLS) else ""  # of the addresses of all peers
         self.network = network or ProcessNetwork(run.token, run.timeout, encrypted=bool(self.scheme))
-        self.actor = Actor(self.network, log)
+        self.actor = Actor[PeerMachine](self.network, log)
         self.network.owners.append(self.actor)
-        self.listener: Any = None
+        self.listener: Listener | None = None
         self._join()
         self.network.background()
 
@@ -84,8 +85,8 @@ class Peer(Driver):
     @property
     def machine(self) -> PeerMachine:
         """The machine of the current incarnation."""
-        machine: PeerMachine = self.actor.machine
-        return machine
+        assert self.actor.machine is not None
+        return self.actor.machine
 
     def _join(self) -> None:
         """Begin an incarnation. Its first state comes from the coordinator or from another peer."""
@@ -95,7 +96,6 @@ class Peer(Driver):
 
     def _enter(self) -> None:
         """Join with all ranks of this worker, which begin in the same round: the first that is open to all of them."""
-        welcome: Any = None
         for rank in range(self.ranks.size):  # in turn: the first rank's coordinator assigns the number
             with self.ranks:
                 if rank == self.ranks.rank:
@@ -172,7 +172,7 @@ class Peer(Driver):
 
     # the machine
 
-    def _perform(self, act: Callable[[float], Any]) -> None:
+    def _perform(self, act: Callable[[float], list[Effect]]) -> None:
         """Carry out the effects that ``act`` returns for the present time."""
         with self.network.locked():
             self.actor.perform(act(self.network.now()))
