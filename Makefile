@@ -7,7 +7,7 @@ PARALLEL := --numprocesses auto --dist loadfile --no-loadscope-reorder
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: install demo test test-all test-engines test-gpu lint check bench performance docs dist clean
+.PHONY: install demo test test-all test-clusters test-gpu lint check bench performance docs dist clean
 
 install: .venv/installed
 
@@ -42,8 +42,8 @@ test-all: install
 		tests/integrations/test_huggingface.py tests/integrations/test_lightning.py -k "not another_library"
 
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.
-test-engines: install
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[engines]'
+test-clusters: install
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[clusters]'
 	$(BIN)/python -m pytest $(PARALLEL) tests/system/clusters
 
 # On a machine with a GPU: see docs/gpus.md.

@@ -97,7 +97,7 @@ def test_the_first_difference_of_two_layouts_is_described() -> None:
 def worker_with_layout(run: ServerThread, worker: int, layout: Layout) -> Worker:
     """A worker whose model has this layout."""
     exchange = remote_server(run.rendezvous(worker), PROBLEM)
-    exchange.hello["layout"] = layout
+    exchange.applicant.introduction["layout"] = layout
     return Worker(exchange, make_logger())
 
 

@@ -1,11 +1,12 @@
-"""The structure of the package: which part may import which (methods -> core <- simulator, tasks -> core, and only the
-outermost modules import all others)."""
+"""The structure of the package: which part may import which, and that no imports form a circle."""
 
 from __future__ import annotations
 
 import ast
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "_base": ({"_base", "__version__"}, {"torch"}),
     "errors": ({"trace"}, set()),
     "trace": ({"_base"}, {"msgspec", "torch"}),
-    "model": ({"_base", "core", "kernels", "model", "runtime"}, {"torch"}),
+    "model": ({"core", "kernels", "model"}, {"torch"}),
     "tasks": ({"core", "model", "tasks"}, ANY_PACKAGE),
     "watch": ({"_base", "tracking", "watch"}, set()),
     "integrations": (
@@ -38,7 +39,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "kernels": ({"core", "kernels"}, {"torch"}),
     "simulator": ({"_base", "auto", "core", "errors", "kernels", "model", "simulator", "trace"}, {"torch"}),
     "runtime": (
-        {"_base", "auto", "core", "errors", "kernels", "model", "runtime", "simulator", "trace"},
+        {"_base", "auto", "core", "errors", "kernels", "model", "runtime", "trace"},
         {"msgspec", "torch"},
     ),
     "launcher": ({"_base", "errors", "launcher", "runtime", "watch"}, {"fsspec"}),
@@ -81,6 +82,25 @@ def test_each_part_imports_only_what_it_may(path: Path) -> None:
             assert packages is None or top in packages, f"{relative} must not import {top}"
 
 
+def module_name(path: Path) -> tuple[str, ...]:
+    parts = path.relative_to(ROOT.parent).with_suffix("").parts
+    return parts[:-1] if parts[-1] == "__init__" else parts
+
+
+@pytest.mark.parametrize("depth", [2, 3, None], ids=["packages", "their folders", "modules"])
+def test_no_imports_form_a_circle(depth: int | None) -> None:
+    """Imports in functions and for annotations count. ``offbeat`` itself does not: it loads its names on first use."""
+    modules = {module_name(path): path for path in FILES}
+    imported: dict[str, set[str]] = defaultdict(set)
+    for name, path in modules.items():
+        for target in imports(ast.parse(path.read_text("utf-8")), path.parent.relative_to(ROOT.parent).parts):
+            target = target if target in modules else target[:-1]
+            if target in modules and len(target) > 1 and target[:depth] != name[:depth]:
+                imported[".".join(name[:depth])].add(".".join(target[:depth]))
+    assert len(imported) > 10
+    TopologicalSorter(imported).prepare()  # its CycleError names the circle
+
+
 FORBIDDEN_MODULES = {
     "socket",
     "selectors",
@@ -102,7 +122,7 @@ def test_the_protocol_has_no_socket_thread_or_clock(path: Path) -> None:
     for module in imports(ast.parse(path.read_text("utf-8")), package):
         assert module[0] not in FORBIDDEN_MODULES, f"{path.name} must not import {module[0]}"
         allowed = module[:2] != (ROOT.name, "runtime") or module[:3] == (ROOT.name, "runtime", "protocol")
-        assert allowed or module[2:3] == ("leases",), f"{path.name} must not import {'.'.join(module)}"
+        assert allowed, f"{path.name} must not import {'.'.join(module)}"
 
 
 def test_every_form_of_import_is_found() -> None:

@@ -35,6 +35,8 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.describe import task_hello
 from offbeat.runtime.worker.exchange import RemoteServer
+from offbeat.runtime.worker.joining import Applicant
+from offbeat.runtime.worker.own_model import OwnModel
 from offbeat.runtime.worker.worker import Worker
 from tests.support.gate import Gate
 
@@ -177,7 +179,7 @@ class ServerThread:
 
 def remote_server(rendezvous: Rendezvous, problem: ob.Problem, method: str = "") -> RemoteServer:
     """A worker's connections to its servers."""
-    return RemoteServer(rendezvous, problem.x0(), {"method": method, **task_hello(problem)}, read)
+    return RemoteServer(Applicant(rendezvous, OwnModel(problem.x0()), {"method": method, **task_hello(problem)}, read))
 
 
 def connect_worker(rendezvous: Rendezvous, problem: ob.Problem, log: logging.Logger | None = None) -> Worker:

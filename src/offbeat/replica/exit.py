@@ -33,7 +33,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
-from .data.loader_signals import DeferredSigterm
+from .loader_signals import DeferredSigterm
 
 if TYPE_CHECKING:
     from ..runtime.worker.driver import Driver

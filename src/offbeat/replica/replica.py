@@ -37,9 +37,9 @@ from .model_sync import ModelSync
 from .models import Model, one_module
 from .optim.combined import CombinedOptimizer
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
-from .optim.warm_up import WarmUp
 from .result import Result
 from .seeds import seed_streams
+from .warm_up import WarmUp
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed

@@ -24,7 +24,6 @@ from offbeat.runtime.protocol.handshake import GREETING, NONCE
 from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.entry import enter
-from offbeat.runtime.worker.exchange import RemoteServer
 from offbeat.runtime.worker.host_link import HostLink
 from offbeat.runtime.worker.worker import Worker
 from tests.support.runs import TOKEN, connect_worker, make_logger, remote_server, wait_until
@@ -289,5 +288,5 @@ def test_more_servers_than_parameters_are_refused() -> None:
 
 def test_a_model_of_integers_is_refused() -> None:
     rendezvous = Rendezvous(("127.0.0.1:1",))
-    text = error_message(lambda: RemoteServer(rendezvous, torch.zeros(3, dtype=torch.int64), {}, make_logger()))
+    text = error_message(lambda: enter(rendezvous, torch.zeros(3, dtype=torch.int64), None, {}, read, make_logger()))
     assert text.startswith("the model has the dtype torch.int64: a real run takes torch.float32, ")

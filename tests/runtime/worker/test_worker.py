@@ -268,7 +268,7 @@ def test_workers_without_a_number_get_different_ones(serve: Serve) -> None:
     assert successor.terms.worker == 3
     lost._begin_incarnation(lost.exchange.join())
     assert lost.terms.worker == 8
-    assert run.machine.sessions[3].process == successor.exchange.process  # type: ignore[attr-defined]
+    assert run.machine.sessions[3].process == successor.exchange.applicant.process  # type: ignore[attr-defined]
     for worker in (*workers, successor):
         worker.leave(done=True)
     wait_for_end(run)

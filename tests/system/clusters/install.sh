@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs the programs that `make test-engines` needs, on Debian or Ubuntu. Needs root.
+# Installs the programs that `make test-clusters` needs, on Debian or Ubuntu. Needs root.
 set -eu
 export DEBIAN_FRONTEND=noninteractive
 apt-get update -qq

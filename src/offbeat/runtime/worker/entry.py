@@ -24,6 +24,7 @@ from .describe import Introduction
 from .driver import Driver
 from .exchange import RankExchange, RemoteServer
 from .frozen import FrozenState
+from .joining import Applicant
 from .own_model import OwnModel
 from .peer import Peer
 from .ranks import RankGroup
@@ -57,7 +58,7 @@ def enter(
     - ``network``: used for all connections; None: a new one.
 
     Raises ``ValueError`` if the method, the ranks and the servers do not fit together, and the exceptions of
-    `joining.join_with_retries`.
+    `Applicant.join_with_retries`.
     """
     model = OwnModel(x0)
     shapes, d = dict(hello.get("layout", ())), model.size
@@ -110,17 +111,18 @@ def enter(
             )
         run = replace(run, servers=(run.servers[ranks.rank],))
     # the first rank exchanges it with the host, and `FrozenState.joined` copies it to the others
-    rank_frozen = None if ranks.rank and ranks.whole else frozen
+    frozen = None if ranks.rank and ranks.whole else frozen
     hello = hello | Introduction(method="" if method is None else repr(method))
+    applicant = Applicant(run, model, hello, parse, log, stopped, frozen)
     if method is None or isinstance(method, ServerMethod):
         if method is not None:
             fitted(served(method))  # raises an error before any connection is made
         if ranks.size > 1:
             assert method is not None
-            shard, fragments = (ranks.rank, ranks.size), method.divide(d, shapes) if ranks.whole else None
-            remote = RemoteServer(run, model, hello, parse, shard, rank_frozen, stopped, log, network, fragments)
+            rank, fragments = (ranks.rank, ranks.size), method.divide(d, shapes) if ranks.whole else None
+            remote = RemoteServer(applicant, network, rank, fragments)
             return Worker(RankExchange(remote, ranks), log, fitted_to_rank if ranks.whole else fitted)
-        remote = RemoteServer(run, model, hello, parse, None, frozen, stopped, log, network)
+        remote = RemoteServer(replace(applicant), network)  # a peer would begin afresh
         with contextlib.suppress(OtherKind):  # the host has named a method without a server
             return Worker(remote, log, fitted)
-    return Peer(run, model, hello, parse, log, fitted, stopped, ranks, rank_frozen, network)
+    return Peer(applicant, fitted, ranks, network)

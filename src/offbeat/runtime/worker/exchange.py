@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
-import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -14,7 +12,6 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from ..._base.log import WORKER
 from ...core.fragments import Fragments
 from ...core.method import Message, ServerMethod, only_sends_gradients
 from ...core.shares import slice_of
@@ -25,19 +22,13 @@ from ...kernels.home import Home
 from ...kernels.vector import Vector
 from ..io.network import ProcessNetwork
 from ..protocol import frames as f
-from ..protocol.admission import Parse
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest
 from ..protocol.parcel import digests
 from ..protocol.server import VisitForms, forms, needs_sums
-from ..protocol.wire import DTYPES
-from ..rendezvous import Rendezvous
-from .describe import Introduction
 from .driver import Terms
-from .frozen import FrozenState
 from .host_link import HostLink
-from .joining import agree_on_terms, join_with_retries
-from .own_model import OwnModel
+from .joining import Applicant, agree_on_terms
 from .ranks import RankGroup
 
 
@@ -113,42 +104,33 @@ class RemoteServer(Exchange):
 
     def __init__(
         self,
-        run: Rendezvous,
-        x0: Tensor | Home | OwnModel,
-        hello: Introduction,
-        parse: Parse,
-        rank: tuple[int, int] | None = None,
-        frozen: FrozenState | None = None,
-        stopped: Callable[[], bool] = lambda: False,
-        log: logging.Logger = WORKER,
+        applicant: Applicant,
         network: ProcessNetwork | None = None,
+        rank: tuple[int, int] | None = None,
         fragments: Fragments | None = None,
     ) -> None:
         """``rank`` = (k, n): this is rank k of n, and there is one server. None: the worker has one rank.
 
-        ``x0`` is the rank's shard of the model, unless ``fragments`` are given. It is then the whole model, and these
+        The applicant's model is the rank's shard, unless ``fragments`` are given. It is then the whole model, and these
         are its fragments. The server has share k of it, and replies and `master` are those of this share.
 
-        The other arguments are those of `entry.enter`. Only the first server compares ``frozen``.
+        Only the first server compares frozen parameters and buffers.
         """
-        self.run, self.hello, self.parse, self.rank, self.frozen = run, hello, parse, rank, frozen
-        self.model = OwnModel.of(x0)
-        self.stopped, self.log = stopped, log
-        self.divided = fragments is not None or len(run.servers) > 1  # whether a server has a share of ``x0``
+        run = self.run = applicant.run
+        self.applicant, self.model, self.rank = applicant, applicant.model, rank
+        self.divided = fragments is not None or len(run.servers) > 1  # whether a server has a share of the model
         if fragments is not None:
             self.fragments = fragments
         self.needs_sums = False  # whether the servers need the totals of their sums for each message
         self.stamp = 0  # for the next `Push`
-        self.worker, self.named = run.worker, run.worker is not None
-        self.process = secrets.token_hex(8)
         self.network = network or ProcessNetwork(run.token, run.timeout)
         self.servers: list[_ServerLink] = []
         self.pushed, self.fragment = 0, 0  # the number of gradients in the last message, and its fragment
-        self.network.show_progress = log.info
+        self.network.show_progress = applicant.log.info
 
     def join(self) -> Terms:
         """Connect to all servers, agree on the terms with each, and receive its first reply."""
-        terms = join_with_retries(self._join, self._disconnect, self.run.patience, self.network, self.log, self.stopped)
+        terms = self.applicant.join_with_retries(self._join, self._disconnect, self.network)
         self.network.background()
         return terms
 
@@ -164,12 +146,19 @@ class RemoteServer(Exchange):
             share = x0 if not self.divided else self.fragments.share(x0, *place) if is_known else None
             welcome, method = self._agree_on_terms(host, i, k, [] if share is None else digests(share))
             if i == 0:
-                terms, self.worker = welcome, welcome.worker  # the first server assigns the number
-                self.method, self.fragments = method, method.divide(len(x0), dict(self.hello.get("layout", ())))
+                terms, self.applicant.worker = welcome, welcome.worker  # the first server assigns the number
+                self.method, self.fragments = (
+                    method,
+                    method.divide(len(x0), dict(self.applicant.introduction.get("layout", ()))),
+                )
                 self.needs_sums = (k > 1 or self.rank is not None) and needs_sums(method)
                 self.network.urgent = method.late > 0  # replies arrive during the script's own computation
             share = self.fragments.share(x0, *place) if share is None else share
-            weights = self.hello["description"].dtypes if "description" in self.hello else ()
+            weights = (
+                self.applicant.introduction["description"].dtypes
+                if "description" in self.applicant.introduction
+                else ()
+            )
             visit = forms(method, self.fragments.of_share(*place), x0.dtype, weights)
             server = _ServerLink(host, place, Form.of(share), visit)
             self.servers.append(server)
@@ -183,14 +172,11 @@ class RemoteServer(Exchange):
 
     def _agree_on_terms(self, host: HostLink, i: int, k: int, known: list[int]) -> tuple[f.Welcome, ServerMethod]:
         """Agree on the terms of the run with server ``i`` of ``k``. ``known``: see `Hello.blocks`."""
-        part = self.rank or (i, k)
-        hello = f.Hello(
-            self.process, self.model.size, DTYPES.index(self.model.dtype), self.worker,
-            self.named or part[0] > 0, part, self.divided, **self.hello, blocks=known,
-        )  # fmt: skip
+        applicant = self.applicant
+        hello = applicant.hello(self.rank or (i, k), whole=self.divided, blocks=known)
         try:
-            welcome = agree_on_terms(host, hello, self.parse, None if i else self.frozen)
-            method = self.parse(welcome.method)
+            welcome = agree_on_terms(host, hello, applicant.parse, None if i else applicant.frozen)
+            method = applicant.parse(welcome.method)
             if not isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} serves {welcome.method[:100]}, which has no server")
             if k > 1 and not method.divisible:
@@ -288,7 +274,7 @@ class RemoteServer(Exchange):
     def leave(self, done: bool, report: f.Progress) -> None:
         for k, server in enumerate(self.servers):
             if server.host.lost is None:
-                for entry, data in self.frozen.changed() if self.frozen is not None and not k else ():
+                for entry, data in () if k else self.applicant.changed_buffers():
                     server.host.send(entry, data)
                 server.host.send(report)
                 server.host.send(f.Leaving(done))
@@ -342,7 +328,7 @@ class RankExchange(Exchange):
             with self.ranks:
                 if rank == self.ranks.rank:
                     terms = self.remote.join()
-            self.remote.worker = self.ranks.broadcast(self.remote.worker)
+            self.remote.applicant.worker = self.ranks.broadcast(self.remote.applicant.worker)
         assert terms is not None
         reply = self._whole_model(terms.reply)
         terms, self.remote.stamp = self.ranks.broadcast((terms._replace(reply=()), self.remote.stamp))

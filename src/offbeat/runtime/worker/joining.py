@@ -5,17 +5,106 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import secrets
 from collections.abc import Callable
-from typing import TypeVar
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
+from torch import Tensor
+
+from ..._base.log import WORKER
 from ...errors import LinkLost, NumberTaken
 from ..io.network import TLS, ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.admission import OtherKind, Parse
+from ..protocol.wire import DTYPES
+from ..rendezvous import Rendezvous
+from .describe import Introduction
 from .frozen import FrozenState
 from .host_link import HostLink, receive_entries, send_entries
+from .own_model import OwnModel
 
 T = TypeVar("T")
+
+
+@dataclass(eq=False)
+class Applicant:
+    """A process that joins a run, as each of its incarnations presents itself to a server or a coordinator."""
+
+    run: Rendezvous
+    model: OwnModel
+    introduction: Introduction
+    parse: Parse
+    log: logging.Logger = WORKER
+    stopped: Callable[[], bool] = lambda: False
+    """Returns whether the worker is asked to stop. It then makes no more attempts to connect."""
+    frozen: FrozenState | None = None
+    """The frozen parameters and buffers of the model; None: there are none to compare."""
+
+    def __post_init__(self) -> None:
+        self.worker = self.run.worker  # its number, once the launcher or a host has given it one
+        self.process = secrets.token_hex(8)
+
+    def hello(self, shard: tuple[int, int], **more: Any) -> f.Hello:
+        """The `Hello` for the host of this ``shard``, with ``more`` fields. Only the first host may choose a number."""
+        named, dtype = self.run.worker is not None or shard[0] > 0, DTYPES.index(self.model.dtype)
+        return f.Hello(self.process, self.model.size, dtype, self.worker, named, shard, **self.introduction, **more)
+
+    def changed_buffers(self) -> list[tuple[f.StateTensor, Tensor]]:
+        """What to send before leaving: see `FrozenState.changed`."""
+        return [] if self.frozen is None else self.frozen.changed()
+
+    def join_with_retries(
+        self,
+        join: Callable[[], T],
+        clean_up: Callable[[], None],
+        network: ProcessNetwork,
+        agree: Callable[[bool], bool] = bool,
+    ) -> T:
+        """Call ``join`` until it succeeds, and return its result.
+
+        ``clean_up`` is called after each failure, and the network is closed after the last one. ``agree`` returns
+        whether the given flag is True at any rank of the worker, so that all ranks decide alike.
+
+        The attempts end with `LinkLost` after `Rendezvous.patience` seconds, or when the worker is `stopped`. They end
+        with ``ValueError`` if the host refuses the worker. If it does so because another process has the worker's
+        number, that process may just have crashed. Then the attempts go on until the host would have noticed. After a
+        second without success, the log says what fails.
+        """
+        patience, log = self.run.patience, self.log
+        end, pause, in_use_until, expired, logged = network.now() + patience, 0.05, math.inf, False, False
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(network.close)
+            while True:
+                try:
+                    joined = join()
+                    on_failure.pop_all()
+                    return joined
+                except (LinkLost, f.Corrupt) as lost:
+                    clean_up()
+                    # a `RankGroup` raises an error of its own, with the original one as its cause
+                    in_use = lost if isinstance(lost, NumberTaken) else lost.__cause__
+                    if isinstance(in_use, NumberTaken):
+                        if in_use_until == math.inf:
+                            log.warning(
+                                f"{in_use}; if that process has just crashed, this one joins within {in_use.timeout:g} s"
+                            )
+                            in_use_until = network.now() + in_use.timeout
+                        expired = network.now() > in_use_until
+                    if agree(expired):
+                        raise ValueError(str(lost)) from None
+                    if agree(self.stopped()):
+                        raise LinkLost(f"{lost}; this worker was asked to stop, and does not dial again") from None
+                    if agree(not isinstance(in_use, NumberTaken) and network.now() + pause > end):
+                        raise LinkLost(f"{lost}; gave up after {patience:g} s") from None
+                    if pause > 0.5 and not (logged or isinstance(in_use, NumberTaken)):  # the host may just be starting
+                        log.warning(f"{lost}; trying again for up to {patience:g} s")
+                        logged = True
+                    network.sleep(pause)
+                    pause = min(2 * pause, 1.0)
+                except BaseException:
+                    clean_up()
+                    raise
 
 
 def agree_on_terms(host: HostLink, hello: f.Hello, parse: Parse, frozen: FrozenState | None) -> f.Welcome:
@@ -48,57 +137,3 @@ def agree_on_terms(host: HostLink, hello: f.Hello, parse: Parse, frozen: FrozenS
 def _is_loopback(address: str) -> bool:
     """Whether ``address``, HOST:PORT or tls://HOST:PORT, is one by which a machine reaches itself."""
     return address.removeprefix(TLS).startswith(("127.", "localhost:", "[::1]:"))
-
-
-def join_with_retries(
-    join: Callable[[], T],
-    clean_up: Callable[[], None],
-    patience: float,
-    network: ProcessNetwork,
-    log: logging.Logger,
-    stopped: Callable[[], bool],
-    agree: Callable[[bool], bool] = bool,
-) -> T:
-    """Call ``join`` until it succeeds, and return its result. ``clean_up`` is called after each failure, and the
-    network is closed after the last one.
-
-    The attempts end with `LinkLost` after ``patience`` seconds, or when ``stopped`` returns True. They end with
-    ``ValueError`` if the host refuses the worker. If it does so because another process has the worker's number, that
-    process may just have crashed. Then the attempts go on until the host would have noticed. After a second without
-    success, the log says what fails.
-
-    ``agree`` returns whether the given flag is True at any rank of the worker, so that all ranks decide alike.
-    """
-    end, pause, in_use_until, expired, logged = network.now() + patience, 0.05, math.inf, False, False
-    with contextlib.ExitStack() as on_failure:
-        on_failure.callback(network.close)
-        while True:
-            try:
-                joined = join()
-                on_failure.pop_all()
-                return joined
-            except (LinkLost, f.Corrupt) as lost:
-                clean_up()
-                # a `RankGroup` raises an error of its own, with the original one as its cause
-                in_use = lost if isinstance(lost, NumberTaken) else lost.__cause__
-                if isinstance(in_use, NumberTaken):
-                    if in_use_until == math.inf:
-                        log.warning(
-                            f"{in_use}; if that process has just crashed, this one joins within {in_use.timeout:g} s"
-                        )
-                        in_use_until = network.now() + in_use.timeout
-                    expired = network.now() > in_use_until
-                if agree(expired):
-                    raise ValueError(str(lost)) from None
-                if agree(stopped()):
-                    raise LinkLost(f"{lost}; this worker was asked to stop, and does not dial again") from None
-                if agree(not isinstance(in_use, NumberTaken) and network.now() + pause > end):
-                    raise LinkLost(f"{lost}; gave up after {patience:g} s") from None
-                if pause > 0.5 and not (logged or isinstance(in_use, NumberTaken)):  # the host may just be starting
-                    log.warning(f"{lost}; trying again for up to {patience:g} s")
-                    logged = True
-                network.sleep(pause)
-                pause = min(2 * pause, 1.0)
-            except BaseException:
-                clean_up()
-                raise

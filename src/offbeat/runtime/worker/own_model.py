@@ -25,10 +25,6 @@ class OwnModel:
         self.state_device: torch.device | None = None if isinstance(source, Home) else source.device
         """Where the vectors of the worker's state are; None: in blocks."""
 
-    @classmethod
-    def of(cls, model: Tensor | Home | OwnModel) -> OwnModel:
-        return model if isinstance(model, OwnModel) else cls(model)
-
     @property
     def device(self) -> torch.device:
         """The device on which the worker computes."""

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
-import secrets
 import sys
 import time
 from collections.abc import Callable
@@ -19,26 +17,20 @@ from ...core.gossip import PairGossipMethod
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
 from ...errors import Diverged, LinkLost
-from ...kernels.home import Home
 from ...kernels.vector import Vector
 from ...trace import Trace
 from ..io.actor import Actor
 from ..io.network import TLS, Listener, ProcessNetwork
 from ..protocol import frames as f
-from ..protocol.admission import Parse
 from ..protocol.events import Effect
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest, remedy
 from ..protocol.parcel import digests
 from ..protocol.peer import PeerMachine, PeerState, spent
-from ..protocol.wire import DTYPES
-from ..rendezvous import Rendezvous, resolve
-from .describe import Introduction
+from ..rendezvous import resolve
 from .driver import Driver, Terms
-from .frozen import FrozenState
 from .host_link import HostLink
-from .joining import agree_on_terms, join_with_retries
-from .own_model import OwnModel
+from .joining import Applicant, agree_on_terms
 from .ranks import RankGroup
 
 SWITCH = 3e-4
@@ -51,23 +43,16 @@ class Peer(Driver):
 
     def __init__(
         self,
-        run: Rendezvous,
-        x0: Tensor | Home | OwnModel,
-        hello: Introduction,
-        parse: Parse,
-        log: logging.Logger,
+        applicant: Applicant,
         adapt: Callable[[Method], Method] = lambda method: method,
-        stopped: Callable[[], bool] = lambda: False,
         ranks: RankGroup | None = None,
-        frozen: FrozenState | None = None,
         network: ProcessNetwork | None = None,
     ) -> None:
-        """The arguments are those of `entry.enter`."""
+        """The other arguments are those of `entry.enter`."""
+        run, log = applicant.run, applicant.log
         super().__init__(log)
-        self.run, self.model, self.hello, self.parse, self.adapt = run, OwnModel.of(x0), hello, parse, adapt
-        self.stopped, self.ranks, self.frozen = stopped, ranks or RankGroup(), frozen
-        self.worker, self.named = run.worker, run.worker is not None
-        self.process = secrets.token_hex(8)
+        self.applicant, self.run, self.model = applicant, run, applicant.model
+        self.adapt, self.ranks = adapt, ranks or RankGroup()
         self.rounds_ahead = 1  # how far ahead several ranks ask to enter, because other peers continue meanwhile
         self.block_minibatches = 0  # minibatches that were used in the current block of rounds
         self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that block began
@@ -90,9 +75,7 @@ class Peer(Driver):
 
     def _join(self) -> None:
         """Begin an incarnation. Its first state comes from the coordinator or from another peer."""
-        join_with_retries(
-            self._enter, self._disconnect, self.run.patience, self.network, self.log, self.stopped, self.ranks.any
-        )
+        self.applicant.join_with_retries(self._enter, self._disconnect, self.network, self.ranks.any)
 
     def _enter(self) -> None:
         """Join with all ranks of this worker, which begin in the same round: the first that is open to all of them."""
@@ -100,7 +83,7 @@ class Peer(Driver):
             with self.ranks:
                 if rank == self.ranks.rank:
                     welcome = self._agree_on_terms()
-            self.worker = self.ranks.broadcast(self.worker)
+            self.applicant.worker = self.ranks.broadcast(self.applicant.worker)
         machine = self.machine
         must_align = self.ranks.size > 1 and machine.has_rounds  # the ranks must begin in the same round
         running = must_align and self.ranks.any(welcome.running)
@@ -129,7 +112,7 @@ class Peer(Driver):
 
     def _agree_on_terms(self) -> f.Welcome:
         """Agree with the coordinator on the terms of the run, and make the machine of this incarnation."""
-        host = HostLink(self.network, self.run.servers[0], "the coordinator")
+        applicant, host = self.applicant, HostLink(self.network, self.run.servers[0], "the coordinator")
         try:
             x0 = self.model.read()
             address = self.run.host or host.link.address  # at which other peers reach this one
@@ -145,14 +128,11 @@ class Peer(Driver):
                 )
                 endpoint = self.actor.collectives.endpoint
             bracketed = f"[{address}]" if ":" in address else address
-            hello = f.Hello(
-                self.process, len(x0), DTYPES.index(x0.dtype), self.worker,
-                self.named or self.ranks.rank > 0, (self.ranks.rank, self.ranks.size), **self.hello,
-                address=f"{self.scheme}{bracketed}:{self.listener.port}", endpoint=endpoint, blocks=digests(x0),
-            )  # fmt: skip
+            shard, address = (self.ranks.rank, self.ranks.size), f"{self.scheme}{bracketed}:{self.listener.port}"
+            hello = applicant.hello(shard, address=address, endpoint=endpoint, blocks=digests(x0))
             host.max_payload = x0.nbytes + 8
-            welcome = agree_on_terms(host, hello, self.parse, self.frozen)
-            method = self.parse(welcome.method)
+            welcome = agree_on_terms(host, hello, applicant.parse, applicant.frozen)
+            method = applicant.parse(welcome.method)
             if not isinstance(method, Method) or isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} hosts {welcome.method[:100]}, which has no peers")
             method = self.adapt(method)
@@ -167,7 +147,7 @@ class Peer(Driver):
         except BaseException:
             host.close()
             raise
-        self.worker = welcome.worker
+        self.applicant.worker = welcome.worker
         return welcome
 
     # the machine
@@ -355,7 +335,7 @@ class Peer(Driver):
             self.report.used += self.begun_leases
         self.begun_leases = []
         with self.network.locked():
-            for entry, data in self.frozen.changed() if self.frozen is not None else ():
+            for entry, data in self.applicant.changed_buffers():
                 self.machine.link.send(entry, data)
         self._submit_report()
 

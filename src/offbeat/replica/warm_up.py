@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from ..data.passes import Passes
+from .data.passes import Passes
 
 MIN_AGE, MAX_STEPS = 10, 100
 """The warm-up has as many steps as each worker has taken so far: none below the first number, at most the second."""
