@@ -31,7 +31,7 @@ EXAMPLES = (
     f.Newcomers([(1, 1)]), f.BeginRound(1), f.Proceed(2, [0, 1]), f.AskAverage(1, 0, [0, 1]), f.Group(1, [0, 1]), f.GroupLeft(1, 1, 0, [0, 1]), f.Averaged(1, 0), f.MayLeave(),
     f.PeerHello(1, 1), f.PeerWelcome(1, 1), f.PeerMessage(1, 0), f.FirstState(1, 0), f.Inherit(1), f.PeerVisit(1), f.Accepted(1), f.Declined(1), f.Answer(1), f.Settled(1),
     f.AveragePart(1, 0), f.PartsLost(), f.AskMean(1, 0, 0), f.Mean(1, "a", [0, 1]), f.SharedMemory((8, 8), 1),
-    f.AskSums(), f.Sums([1.0]), f.AwaitEnd(1, "now"), f.EndReached(1.0, 30.0),
+    f.AskSums(), f.Sums([1.0]), f.AwaitEnd(1, "now"), f.EndReached(1.0, 30.0), f.EndRound(3, 0.5), f.RoundOver([0, 1]),
 )  # fmt: skip
 """One valid frame of each kind."""
 assert [type(frame) for frame in EXAMPLES] == list(f.KINDS)

@@ -126,7 +126,7 @@ def with_short_blocks(cls: type[ob.Method]) -> ob.Method:
 def take_steps(driver: Driver, count: int) -> None:
     """Take ``count`` gradients without minibatches of the coordinator."""
     for _ in range(count):
-        g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.step)
+        g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.gradient)
         driver.step(g, float(loss))
 
 
@@ -140,7 +140,7 @@ def take_gradients(count: int, done: bool = False) -> Callable[[Driver], None]:
         taken = 0
         while (taken < count or not driver.free) and (lease := driver.draw()) is not None:
             driver.use(lease)
-            g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.step)
+            g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.gradient)
             driver.step(g, float(loss))
             taken += 1
         driver.leave(done)
@@ -154,7 +154,7 @@ def crash_after(count: int) -> Callable[[Driver], None]:
     def act(driver: Any) -> None:
         for _ in range(count):
             driver.use(driver.draw())
-            g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.step)
+            g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.gradient)
             driver.step(g, float(loss))
         driver._disconnect()
 

@@ -151,6 +151,13 @@ def test_a_method_holds_and_sends_what_its_formulas_say(
         assert 0 <= held <= case.worker + SLACK
 
 
+@pytest.mark.parametrize("case", cases("local-sgd", "diloco"))
+def test_rounds_by_the_clock_take_no_further_copy(case: Case, start_run: Callable[..., Run]) -> None:
+    plain, workers, _, _ = count(start_run, replace(case.method, seconds=1e-6, grace=120.0))
+    for worker in workers:
+        assert 0 <= (worker.peak["cpu"] - plain.peak["cpu"]) / M <= case.worker + SLACK
+
+
 @pytest.mark.parametrize("name", CASES)
 def test_a_host_announces_its_formula(name: str) -> None:
     method, size = CASES[name].method, 10**9

@@ -258,7 +258,7 @@ def train(
     while not (stopped() and worker.free) and (lease := worker.draw()) is not None:
         worker.use(lease)
         start = time.monotonic()
-        g, loss = problem.grad(worker.x, number, worker.node.step)
+        g, loss = problem.grad(worker.x, number, worker.node.gradient)
         duration = max(time.monotonic() - start, next(times) if times else 0.0)
         for fault in faults:
             duration *= fault.slowdown(number, start - began)
@@ -266,7 +266,7 @@ def train(
         with worker.lock:
             if worker.left:  # another thread has called `leave`
                 return
-            worker.node.count_of(problem, worker.node.step)
+            worker.node.count_of(problem, worker.node.gradient)
             worker.step(g, float(loss))
     worker.leave(done=not stopped())
 

@@ -16,6 +16,7 @@ from ..core.loops import (
     Ask,
     Begin,
     Collect,
+    EndRound,
     Gradient,
     Inbox,
     Loop,
@@ -24,6 +25,7 @@ from ..core.loops import (
     Recv,
     Reduce,
     Send,
+    StepFits,
     last_messages,
     loop,
     neighbour,
@@ -185,7 +187,7 @@ class _Incarnation:
 
     def __init__(self) -> None:
         self.operations: deque[list[Any]] = deque()
-        # By `Node.step`. `Event.step` is another number, which counts over all incarnations of the worker.
+        # By `Node.gradient`. `Event.step` is another number, which counts over all incarnations of the worker.
         self.events: dict[int, Event] = {}
         self.views: dict[int, tuple[int, ...]] = {}
         self.node: Node | None = None
@@ -210,6 +212,7 @@ class _PeerReplay:
         self.messages: dict[MessageKey, Message] = {}
         self.answers: dict[MessageKey, Message] = {}
         self.states: dict[MessageKey, tuple[Any, int]] = {}  # each with the step of the peer that gave it
+        self.restarts: dict[int, Tensor] = {}  # by step: the model with which peers that were late have begun again
         self.means: dict[str, Message] = {}
         steps: defaultdict[int, list[tuple[_Incarnation, int]]] = defaultdict(list)
         events: defaultdict[int, list[Event]] = defaultdict(list)
@@ -238,7 +241,7 @@ class _PeerReplay:
             raise ValueError(f"the trace is not complete: {'; '.join(sorted(stuck)) or 'no worker is left at the end'}")
         last = dict(sorted(self.incarnations))  # the last incarnation of each worker
         remaining = [self.incarnations[key] for key in last.items() if not self.incarnations[key].left]
-        x = torch.stack([self.method.params(peer.node.state) for peer in remaining if peer.node is not None]).mean(0)
+        x = self._mean(remaining)
         return Run(x, self.replayed, self.trace[-1].seconds if len(self.trace) else 0.0, self.problem.evaluate(x))
 
     def _replay_next(self, incarnation: IncarnationKey, peer: _Incarnation) -> bool:
@@ -254,12 +257,10 @@ class _PeerReplay:
         elif name in ("begin", "born"):
             if name == "born" and tuple(arguments[0]) not in self.states:
                 return False
-            if name == "begin" and arguments[0]:
-                raise ValueError(
-                    "cannot replay this trace: its run was continued from a saved model, which the trace does not have"
-                )
-            start = self.method.init(self.problem.x0()), 0
-            state, step = start if name == "begin" else self.states[tuple(arguments[0])]
+            start = self.states[tuple(arguments[0])] if name == "born" else self._first_state(peer, arguments[0])
+            if start is None:
+                return False
+            (state, step), peer.left = start, False
             seed = int(self.trace.header.get("seed", 0))
             method, peer.dial = _with_dial(self.method)
             peer.node = Node(incarnation[0], method, state, step, first_round=step, seed=seed, view=peer.view)
@@ -275,12 +276,40 @@ class _PeerReplay:
         peer.operations.popleft()
         return True
 
+    def _first_state(self, peer: _Incarnation, step: int) -> tuple[Any, int] | None:
+        """The state and step of a peer that has got the coordinator's model; None if that is not known yet."""
+        if peer.left and step not in self.restarts:  # it was left out of a round, and the others have ended since
+            if not all(map(self._awaits_start, self.incarnations.values())):
+                return None
+            if ended := [other for other in self.incarnations.values() if other.node is not None and not other.left]:
+                self.restarts[step] = self._mean(ended)
+        if step in self.restarts:
+            return self.method.init(self.restarts[step]), step
+        if step:
+            raise ValueError(
+                "cannot replay this trace: its run was continued from a saved model, which the trace does not have"
+            )
+        return self.method.init(self.problem.x0()), 0
+
+    def _awaits_start(self, peer: _Incarnation) -> bool:
+        """Whether a peer has nothing to do before the run begins again."""
+        if not peer.operations:
+            return True
+        name, *arguments = peer.operations[0]
+        return peer.left if name == "begin" else name == "born" and tuple(arguments[0]) not in self.states
+
+    def _mean(self, peers: list[_Incarnation]) -> Tensor:
+        """The mean of the peers' models. [d]"""
+        return torch.stack([self.method.params(peer.node.state) for peer in peers if peer.node is not None]).mean(0)
+
     def _replay_operation(
         self, incarnation: IncarnationKey, peer: _Incarnation, node: Node, name: str, arguments: list[Any]
     ) -> bool:
         current, request = peer.operations[0], peer.request
         answer: Any = None
         continues = True
+        if isinstance(request, StepFits) and name in ("step", "ended"):
+            request = peer.request = peer.loop.send(name == "step")
         if name == "step":
             assert isinstance(request, Gradient)
             g, loss = self.problem.grad(request.x, incarnation[0], arguments[0])
@@ -293,6 +322,9 @@ class _PeerReplay:
             answer = g
         elif name == "went":
             assert isinstance(request, Begin)
+        elif name == "ended":
+            assert isinstance(request, EndRound)
+            answer = tuple(arguments[0])
         elif name == "sent":
             assert isinstance(request, Send)
             answer = arguments[1]
@@ -350,6 +382,8 @@ class _PeerReplay:
                 if name == "left":
                     self.states[(*incarnation, arguments[1])] = node.state, node.step
                     peer.left = True
+            elif name == "left out":
+                peer.left = True
             elif name == "moved":
                 raise ValueError(
                     f"the script of worker {incarnation[0]} has set its parameters by itself in step {node.step}: the "

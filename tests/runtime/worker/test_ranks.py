@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -239,6 +240,33 @@ def test_a_worker_restarts_as_a_whole_if_one_of_its_ranks_is_killed(
     for worker in range(2):
         a, b = (torch.load(tmp_path / f"{worker}-{rank}.pt") for rank in range(2))
         torch.testing.assert_close(a, b, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("wrapper", matrix_except(["DDP", "FSDP2"], "DDP"))
+def test_the_ranks_of_a_worker_agree_on_rounds_by_the_clock_and_miss_one_together(
+    wrapper: str, in_blocks: Processes
+) -> None:
+    method, folder = "ob.DiLoCo(seconds=0.1, grace=0.5)", in_blocks.folder
+    process = start(in_blocks, wrapper, method, "--workers", "2", optimizer="AdamW", held=True, passes=8)
+    gate = Gate(str(folder))
+    wait_until(lambda: logs(folder).count("has joined") >= 4, "both workers, at the hosts of both ranks")
+
+    def logs_after_steps(text: str, count: int, workers: list[int]) -> bool:
+        if logs(folder).count(text) < count:
+            gate.allow(1, workers)
+            time.sleep(0.2)  # longer than a round, so that few steps are used
+        return logs(folder).count(text) >= count
+
+    wait_until(lambda: logs_after_steps("worker 1 is late for round", 1, [0]), "worker 1 is left out")
+    wait_until(lambda: logs_after_steps("worker 1 was late for round", 2, [0, 1]), "both its ranks know that")
+    gate.open()
+    output_of(in_blocks, process)
+    for shard in range(2):
+        trace = ob.Trace.read(folder / f"run/shard-{shard}/trace.jsonl")
+        assert len(trace) == 8 * 12
+        assert "left out" in [incident.what for incident in trace.incidents]
+    for worker in range(2):
+        assert torch.equal(*(torch.load(folder / f"{worker}-{rank}.pt") for rank in range(2)))
 
 
 @pytest.mark.parametrize("wrapper", matrix_except(["DDP", "FSDP2"], "DDP"))

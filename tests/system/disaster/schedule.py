@@ -58,14 +58,17 @@ METHODS: dict[str, Callable[[], ob.Method]] = {
     "averages": lambda: M.AllReduce(),
     "blocks": lambda: M.LocalSGD(period=2),
     "blocks of rounds": lambda: M.SlowMo(M.SGP(), period=2),
+    "rounds by the clock": lambda: M.SlowMo(seconds=2.0, grace=0.5),
     "groups": lambda: M.HierarchicalSGD(),
 }
 """One method of each kind."""
 ADDED_LATER = "server, fragments", "server, quorum", "server, blocks", "server, late moves"
 """Kinds that were added later. They share the seeds of "server, overlapped"; other seeds keep their schedules."""
+TIMED = "rounds by the clock"
+"""A kind that shares the seeds of "blocks" in the same way."""
 WITH_WEIGHTS = "rounds, push-sum", "rounds, overlapped", "pushes"
 """Kinds that conserve the sum of the peers' weights."""
-WITH_AVERAGES = "averages", "blocks", "blocks of rounds"
+WITH_AVERAGES = "averages", "blocks", "blocks of rounds", TIMED
 """Kinds in which all members of a group must get the same average."""
 read = cache(read_name)
 EVENTS = 15
@@ -196,11 +199,14 @@ class Run:
 
     def __post_init__(self) -> None:
         rng = self.rng = Random(self.seed)
-        self.kind = rng.choice([kind for kind in METHODS if kind not in ADDED_LATER])
+        self.kind = rng.choice([kind for kind in METHODS if kind not in (*ADDED_LATER, TIMED)])
+        if self.kind == "blocks":
+            self.kind = Random(f"{self.seed}, which blocks").choice([self.kind, TIMED])
         if self.kind == "server, overlapped":
             self.kind = Random(f"{self.seed}, which server").choice([self.kind, *ADDED_LATER])
         self.method = METHODS[self.kind]()
         self.workers, self.gradients = rng.randint(2, 4), rng.randint(6, 16)
+        self.gradients *= 3 if self.kind == TIMED else 1  # so that late workers come back before the end
         self.chunks = Random(f"{self.seed}, chunks")  # decides on failures in the middle of transfers and commits
         self.in_blocks = self.chunks.random() < 0.1  # whether the model counts as large
         self.world = World(self.seed, self.log, as_bytes=rng.random() < 0.1 or self.in_blocks)
@@ -357,7 +363,7 @@ class Run:
             driver.use(lease)
             process.sleep(pace * self.rng.uniform(0.5, 1.5) + compilation)
             compilation = 0.0
-            driver.step(*problem.grad(driver.x, worker, driver.node.step))
+            driver.step(*problem.grad(driver.x, worker, driver.node.gradient))
         process.sleep(self.evaluation)
         done = not stopped()
         driver.leave(done)

@@ -6,6 +6,8 @@ States of a peer:
     FOUNDING    waits for the other workers of the first round, until a deadline
     STARTING    waits for its first state, which the coordinator or another peer (its donor) sends
     TRAINING    trains until the end of its block of rounds
+    ARRIVED     waits for the other members at the end of a round by the clock
+    LATE        was left out of such a round; it keeps its minibatches, and enters again after its step
     AVERAGING   waits for a group for an average
     DONE        its training loop has ended; other peers may still need it until all loops have ended
 
@@ -26,10 +28,11 @@ from torch import Tensor
 
 from ...core.membership import Membership, RoundMembership, membership
 from ...core.method import Method
-from ...core.periodic import PeriodicMethod
+from ...core.periodic import PeriodicMethod, round_clock
+from ...core.rounds import RoundClock
 from ...core.tree import finite
 from ...kernels.vector import Vector, in_blocks, vectors
-from ...trace import Operations
+from ...trace import Incident, Operations
 from . import frames as f
 from .admission import Parse, Refusal
 from .averages import Average, Averages, Member
@@ -68,7 +71,8 @@ class PeerSession(Session):
         return max(1, self.end - (self.step or 0))
 
     def activity(self) -> str:
-        if self.state in (State.AVERAGING, State.DONE, State.GONE, State.CONNECTED, State.JOINING, State.LENDING):
+        waits = State.ARRIVED, State.LATE, State.AVERAGING, State.DONE
+        if self.state in (*waits, State.GONE, State.CONNECTED, State.JOINING, State.LENDING):
             return str(self.state.value)
         return "has not begun" if self.step is None else f"step {self.step} of a block until {self.end}"
 
@@ -83,6 +87,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
     def __init__(self, config: RunConfig, parse: Parse, now: float, epoch: int = 0, resumed: bool = False) -> None:
         super().__init__(config, parse, now, epoch, resumed)
         self.models: PeerModels | None = None  # None until the run has a model
+        self.clock: RoundClock | None = None  # of rounds by the clock; only that of the model's first shard runs
         self.last_round = 0  # the highest round that a peer has begun; founders begin with it
         self.reached = 0  # the highest round that a peer may have reached without asking
         self.founders: list[PeerSession] = []  # peers that wait for the first round, because no peer takes part yet
@@ -129,14 +134,14 @@ class CoordinatorMachine(HostMachine[PeerSession]):
     @property
     def deadline(self) -> float:
         waits = [peer.wait_times[1] for peer in self.sessions.values()]
-        return min([super().deadline, self.founding_deadline, *waits])
+        return min([super().deadline, self.founding_deadline, self.clock.deadline if self.clock else math.inf, *waits])
 
     def _begin_run(self, x: Tensor) -> None:
         method = self.admission.method
         assert method is not None
         self.models, self.membership = PeerModels(in_blocks(x)), membership(method)
         self._one_model = _averages_all(method)
-        self.averages = Averages(self.membership)
+        self.averages, self.clock = Averages(self.membership), round_clock(method)
         self.has_rounds = isinstance(self.membership, RoundMembership)
 
     def content(self) -> Callable[[], dict[str, Any]]:
@@ -156,6 +161,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             len(self.founders) >= self.config.workers - len(self.finished) or self.now >= self.founding_deadline
         ):
             self._begin_with_founders()
+        if self.clock is not None:
+            self._settle_round(self.clock)
         self._send_groups()
         self._log_long_waits()
         if self.models is not None and (due := [v for v in vectors(self.models.sums) if v.depth]):
@@ -178,7 +185,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         )
         training = self.running and bool(self.membership.participants)
         round = self._first_open_round() if self.running else 0
-        return {"round": round, "running": training, "known": session.worker in self.joins}
+        step = self.records.steps.get(session.worker, 0)
+        return {"round": round, "running": training, "known": session.worker in self.joins, "step": step}
 
     def _first_open_round(self) -> int:
         """The first round that a worker could begin with if it joined now."""
@@ -254,13 +262,15 @@ class CoordinatorMachine(HostMachine[PeerSession]):
     def _remove(self, peer: PeerSession) -> None:
         """Remove a peer from those that take part or are about to.
 
-        If no other peer takes part, newcomers become founders. If there are no founders either, peers that are DONE may
-        leave.
+        If no other peer takes part, newcomers become founders. If there are no founders either, and no peer is LATE,
+        those that are DONE may leave.
         """
         if peer in self.founders:
             self.founders.remove(peer)
             self.founding_deadline = self.founding_deadline if self.founders else math.inf
         newcomers = self.membership.leave(peer.worker)
+        if self.clock is not None:
+            self.clock.remove(peer.worker)
         self.averages.remove(peer.worker, peer.member if peer.done else None)
         if not self.membership.participants and self.models is not None:
             self.models.prefer_final()
@@ -268,7 +278,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         self._asked.pop(peer.worker, None)
         for member in newcomers:
             self._enter(self.sessions[member.id])
-        if not self.membership.participants and not self.founders:
+        is_awaited = self.founders or any(other.state == State.LATE for other in self.sessions.values())
+        if not self.membership.participants and not is_awaited:
             for other in self.sessions.values():
                 if other.state == State.DONE and not other.may_leave_sent:
                     other.may_leave_sent = True
@@ -295,7 +306,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
                     round <= first + MAX_ROUNDS_AHEAD,
                     f"asks to begin with round {round}, far after round {first}, the first open one",
                 )
-                peer.requested_round = round
+                peer.requested_round, peer.step, peer.welcomed = round, None, False
                 self._send(peer, f.Entered(self._enter(peer)))
             case f.DonorLost(worker, incarnation):
                 if peer.donor == (worker, incarnation):  # otherwise it has another donor, or begins as a founder
@@ -305,6 +316,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
                     self._send_peer_list()
             case f.BeginRound():
                 self._on_begin_round(peer, frame)
+            case f.EndRound():
+                self._on_end_round(peer, frame)
             case f.AskLeases(request):
                 peer.require(peer.step is not None, "requests minibatches")
                 self._send(peer, f.LeaseAnswer(self.records.grant_leases(peer, request)))
@@ -328,6 +341,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         assert self.models is not None
         if not finite(x):
             raise NotFiniteRefusal(self.records.add_divergence(peer, step, "its model is not finite", []))
+        if peer.state == State.LATE:
+            return  # the run has gone on without this model
         if (asked_at := self._asked.pop(peer.worker, None)) is None:
             self._parting[peer.worker] = x
         else:
@@ -349,7 +364,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         peer.state, peer.wait_times = State.TRAINING, (0.0, math.inf)
         # Only one block if the peer requests minibatches for each. Likewise if each of its ranks has a coordinator:
         # these measure different paces, but must give all ranks equal blocks.
-        seconds_ahead = SECONDS_AHEAD if begin.leases.minibatches == 0 and self.config.shard[1] == 1 else 0.0
+        is_single = begin.leases.minibatches or self.config.shard[1] > 1 or self.clock
+        seconds_ahead = 0.0 if is_single else SECONDS_AHEAD
         peer.step, peer.end = step, self._block_end(peer, step, seconds_ahead)
         self.last_round, self.reached = max(self.last_round, step), max(self.reached, peer.end)
         leases = self.records.grant_leases(peer, begin.leases)
@@ -371,7 +387,10 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             self._asked[peer.worker] = self.now
             self._wanted = set() if self._one_model else self._wanted - {peer.worker}
         members = self.membership.members_of(peer.end - 1)  # from now on no newcomer can begin within this block
-        self._send(peer, f.Proceed(peer.end, list(members), leases, _identities(newcomers), send_model))
+        seconds = None
+        if self.clock is not None and not self.config.shard[0]:
+            seconds = self.clock.begin(peer.worker, self.membership.participants, self.now) - self.now
+        self._send(peer, f.Proceed(peer.end, list(members), leases, _identities(newcomers), send_model, seconds))
 
     def _block_end(self, peer: PeerSession, step: int, seconds_ahead: float) -> int:
         """The round at which a peer that begins round ``step`` must ask again.
@@ -399,11 +418,51 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             self.records.trace(Operations(peer.worker, peer.incarnation, report.operations))
         if count := len(report.losses):
             step = peer.end if peer.step is None else peer.step
-            peer.require(step + count <= peer.end, f"reports {count} steps")
-            peer.step = step + count
+            peer.require(step + (1 if self.clock else count) <= peer.end, f"reports {count} steps")
+            peer.step = step if self.clock else step + count
             self.records.add_gradients(peer, self.records.steps.get(peer.worker, 0), count, report, {})
         else:
             self.records.add_leases(peer, report)
+
+    # rounds by the clock
+
+    def _on_end_round(self, peer: PeerSession, end: f.EndRound) -> None:
+        is_follower = self.config.shard[0] > 0
+        is_due = self.clock is not None and peer.step == end.round < peer.end and (is_follower or not end.missed)
+        peer.require(is_due, f"ends round {end.round} by the clock")
+        assert self.clock is not None
+        peer.step = peer.end
+        self.clock.measure(peer.worker, end.usual)
+        if end.missed:
+            self._leave_out(peer, end.round)
+        elif peer.state != State.LATE and not is_follower:
+            self.clock.arrive(peer.worker, self.now)
+            self._begin_waiting(peer, State.ARRIVED)
+
+    def _settle_round(self, clock: RoundClock) -> None:
+        """Leave out the peers that are late, and end the round if no other one is missing."""
+        for worker in clock.late(self.now):
+            peer = self.sessions[worker]
+            self._send(peer, f.RoundOver([]))
+            self._leave_out(peer, peer.end - 1)
+        members = clock.close(self.membership.participants)
+        for worker in members:
+            peer = self.sessions[worker]
+            peer.state, peer.wait_times = State.TRAINING, (0.0, math.inf)
+            self._send(peer, f.RoundOver(list(members)))
+
+    def _leave_out(self, peer: PeerSession, round: int) -> None:
+        """Let the others go on without a peer that is late. It stays in the run."""
+        assert peer.hello is not None
+        self.records.trace(Incident(self.seconds, peer.worker, "left out"))
+        self.records.warn(f"worker {peer.worker} is late for round {round}, and is left out of it; the others go on")
+        peer.state, peer.donor, peer.hello.blocks = State.LATE, None, []  # it no longer has the model of its `Hello`
+        self._parting.pop(peer.worker, None)
+        owes_model = peer.worker in self._asked
+        self._remove(peer)
+        if owes_model:
+            self._wanted = set(self.membership.participants)
+        self._send_peer_list()
 
     # averages
 
@@ -456,6 +515,9 @@ class CoordinatorMachine(HostMachine[PeerSession]):
                 f"the one of round {average.turn[0]}, for which workers {', '.join(map(str, missing))} "
                 "have not asked yet"
             )
+        if peer.state == State.ARRIVED:
+            missing = sorted(m for m in self.membership.participants if self.sessions[m].state != State.ARRIVED)
+            return f"workers {', '.join(map(str, missing))} have not ended it, and are not late yet"
         if peer.state == State.FOUNDING:
             return f"{len(self.founders)} of {self.config.workers - len(self.finished)} workers have entered"
         if peer.donor is not None:

@@ -137,6 +137,8 @@ class Welcome(Frame, tag=3):
     """For a peer: whether other peers are training."""
     known: bool = False
     """For a peer: whether it has joined before, as far as the coordinator knows."""
+    step: Count = 0
+    """For a peer: its gradients so far, in all its incarnations."""
 
 
 class StateTensor(Frame, tag=4):
@@ -309,7 +311,8 @@ class PeerInfo(Frame, tag=18):
 
 
 class Enter(Frame, tag=19):
-    """Peer to coordinator, after it has joined: requests to take part from ``round`` on. Answer: `Entered`."""
+    """Peer to coordinator, after it has joined or missed a round: requests to take part from ``round`` on.
+    Answer: `Entered`."""
 
     round: Count
 
@@ -371,6 +374,8 @@ class Proceed(Frame, tag=26):
     """Workers and incarnations that begin in this round. The peer must send each of them a `FirstState`."""
     send_model: bool = False
     """Whether the peer must send its `Model`, for the mean that is evaluated and saved."""
+    seconds: float | None = None
+    """The rest of a round by the clock; None: there is none, or the coordinator of the first ranks keeps its time."""
 
 
 class AskAverage(Frame, tag=27):
@@ -561,6 +566,27 @@ class EndReached(Frame, tag=50):
     beat: Annotated[float, Meta(gt=0)]
     """As in `Welcome`, for this connection; likewise ``timeout``."""
     timeout: Annotated[float, Meta(gt=0)]
+
+
+# rounds by the clock
+
+
+class EndRound(Frame, tag=51):
+    """Peer to coordinator: the peer has taken its last step of a round by the clock. Answer, of the coordinator that
+    keeps the time, unless it has sent it already: `RoundOver`."""
+
+    round: Count
+    usual: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+    """Seconds of its usual step: see `core.rounds.StepTimes`."""
+    missed: bool = False
+    """To the coordinator of further ranks: whether the worker's first rank was left out of the round."""
+
+
+class RoundOver(Frame, tag=52):
+    """Coordinator to peer: all members of its round by the clock have sent `EndRound` or are late, or this one is late."""
+
+    members: Members
+    """The workers that take the average; none if this peer is left out."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -19,13 +19,15 @@ import math
 import weakref
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 from torch import Tensor
 
-from ...core.loops import Ask, Begin, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, Send, loop
+from ...core.loops import Ask, Begin, EndRound, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, Send, StepFits, loop
 from ...core.method import Message, Method
+from ...core.periodic import is_timed
+from ...core.rounds import StepTimes
 from ...core.tree import finite
 from ...kernels import blocks
 from ...kernels.vector import Vector
@@ -53,12 +55,18 @@ from .mailbox import Forms, Mailbox
 from .parcel import Payload, max_whole
 from .reduce import IncarnationLost, Reducer
 
+T = TypeVar("T")
+
 MAX_OPERATIONS = 10_000
 """The most operations in one `Progress` frame. A peer that is visited while it computes may have more to report."""
 
 
 class PeerDiverged(Exception):
     """This peer has values that are not finite. It leaves without sending them."""
+
+
+class LeftOut(Exception):
+    """This peer was late for a round by the clock, and the others have gone on without it."""
 
 
 class Exit(Enum):
@@ -86,6 +94,7 @@ class PeerMachine:
 
     If the worker has several ranks, each rank has a machine. ``cut`` then returns this rank's part of a message that
     all ranks have, and this rank's part of an average waits in `average_part` until `continue_with_average` is called.
+    Likewise an answer that depends on a clock waits in `proposal` until `decide` is called.
     """
 
     def __init__(
@@ -122,6 +131,12 @@ class PeerMachine:
         self.members: tuple[int, ...] = ()  # the workers that take part in the current block
         self.average_part: Message | None = None  # this rank's part of an average, until the whole is known
         self._joined_average: Message | None = None  # the whole average, once the driver has joined the parts
+        self.proposal: tuple[Any] | None = None  # this rank's answer to a request, until the first rank's is known
+        self._decision: tuple[Any] | None = None  # that of the first rank
+        self._step_times = StepTimes()  # this and the next three serve rounds by the clock
+        self._step_began = self._round_began = now  # when the present gradient was requested, and `BeginRound` sent
+        self._round_seconds: float | None = None  # `Proceed.seconds`
+        self._round_over: f.RoundOver | None = None
         self._known_finite: Callable[[], Tensor | None] = lambda: None  # the last gradient, as long as it exists
         self.lease_request = LeaseRequest()  # for the next `BeginRound`
         self.new_leases: list[Lease] = []  # minibatches that have arrived and that the driver has not taken yet
@@ -168,6 +183,11 @@ class PeerMachine:
     def continue_with_average(self, message: Message, now: float) -> list[Effect]:
         """Continue with the average ``message``, which is joined from the `average_part` of each rank."""
         self._joined_average = message
+        return self._perform(now)
+
+    def decide(self, proposal: tuple[Any], now: float) -> list[Effect]:
+        """Continue with the `proposal` of the worker's first rank."""
+        self._decision = proposal
         return self._perform(now)
 
     def leave(self, done: bool, now: float) -> list[Effect]:
@@ -254,7 +274,7 @@ class PeerMachine:
                 self._add_report()
                 self.nonfinite_leases = self.report.used + self.report.failed
                 self._transmit(f.Progress(failed=self.nonfinite_leases))
-                self._transmit(f.Leaving(False, self.diverged, self.node.step))
+                self._transmit(f.Leaving(False, self.diverged, self.node.gradient))
                 self._end(self.diverged)
             except Exception as error:  # raised by the method: a new incarnation would not cure it
                 error.add_note(f"raised in worker {self.worker}, which cannot go on")
@@ -277,7 +297,7 @@ class PeerMachine:
             self.state = PeerState.GONE
             self._close_all()
         if self._begin_due and not (self.has_rounds and self.delivery.pending_count):
-            self._begin_due, self._proceed_awaited = False, True
+            self._begin_due, self._proceed_awaited, self._round_began = False, True, self.now
             request, self.lease_request = self.lease_request, LeaseRequest()
             self._send_report(f.BeginRound(self.node.step, request))
 
@@ -292,7 +312,30 @@ class PeerMachine:
     # the peer's own work
 
     def _run(self) -> Steps[None]:
-        """Take part from the first round until the peer leaves. Each ``yield`` waits for an event."""
+        """Take part until the peer leaves. Each ``yield`` waits for an event."""
+        while True:
+            try:
+                return (yield from self._take_part())
+            except LeftOut:
+                self._enter_again()
+
+    def _enter_again(self) -> None:
+        """After a missed round, become a newcomer. The incarnation goes on, and keeps its minibatches."""
+        node = self.node
+        self._effects.append(
+            Log(
+                f"worker {self.worker} was late for round {node.step}, and is left out of it: its steps of that round "
+                "are dropped, and it goes on from the others' result; if this recurs, give the method a longer grace"
+            )
+        )
+        node.state = self.method.init(self.method.params(node.state))  # frees the slow state for the one that comes
+        self.state, self.next_begin = PeerState.ENTERING, 0
+        self.first_round = self.mailbox.first_state = self.mailbox.donor = None
+        self.reducer.forget()
+        self._send_report(f.Enter(0))
+
+    def _take_part(self) -> Steps[None]:
+        """Take part from the first round on, until the peer leaves. Raises `LeftOut`."""
         while self.first_round is None:
             yield
         self.state = PeerState.STARTING
@@ -302,7 +345,7 @@ class PeerMachine:
         while True:
             if self.request.free and self.node.step >= self.next_begin:
                 self._begin_due, self.begin_round_count = True, self.begin_round_count + 1
-            self.state = PeerState.COMPUTING
+            self.state, self._step_began = PeerState.COMPUTING, self.now
             if isinstance(self.request, Begin):
                 yield from self._overlap()
             yield from self._await_driver()
@@ -310,14 +353,16 @@ class PeerMachine:
                 yield from self._leave(self._exit is Exit.DONE)
                 return
             yield from self._begin_block()
-            self._log_operation("step", self.node.step)
+            self._log_operation("step", self.node.gradient)
             self.request = yield from self._run_to_gradient(self._pass_gradient())
 
     def _start_loop(self) -> Request:
         """Start the method's loop at the first state. Returns its first request."""
         assert self.mailbox.first_state is not None
         (state, step), self._own_model = self.mailbox.first_state, None
+        gradient = self.node.gradient if self.mailbox.has_begun else self.welcome.step
         self.node = Node(self.worker, self.method, state, step, step, self.welcome.seed, self._view)
+        self.node.surplus = gradient - step if is_timed(self.method) else 0
         self.mailbox.begin(self.node)
         self.loop = loop(self.method, self.node)
         request = next(self.loop)
@@ -354,12 +399,12 @@ class PeerMachine:
         self._send_requested_model()
         if self._proceed is not None:
             proceed, self._proceed = self._proceed, None
-            self.next_begin = proceed.end
+            self.next_begin, self._round_seconds = proceed.end, proceed.seconds
             if self.has_rounds:
                 self._set_members(tuple(proceed.members))
             self.newcomers += proceed.newcomers
         newcomers, self.newcomers = self.newcomers, []
-        for worker, incarnation in newcomers:
+        for worker, incarnation in newcomers if self._round_over is None else ():  # else they have another donor
             self.mailbox.send_first_state(worker, incarnation)
         self._add_report()
 
@@ -412,7 +457,39 @@ class PeerMachine:
                     yield
                 whole, self._joined_average, self.average_part = self._joined_average, None, None
                 return whole
+            case StepFits():
+                self._step_times.add(self.now - self._step_began)
+                rest = self._round_began + (self._round_seconds or 0.0) - self.now
+                return (yield from self._agreed(self._round_over is None and self._step_times.fits(rest)))
+            case EndRound():
+                return (yield from self._end_round())
         raise TypeError(f"{request!r} cannot be answered")
+
+    def _agreed(self, answer: T) -> Steps[T]:
+        """Returns the ``answer`` of the worker's first rank."""
+        if self.cut is None:
+            return answer
+        self.proposal = (answer,)
+        while self._decision is None:
+            yield
+        (answer,), self._decision, self.proposal = self._decision, None, None
+        return answer
+
+    def _end_round(self) -> Steps[tuple[int, ...]]:
+        """Wait for the end of a round by the clock, and return the members that were in time. Raises `LeftOut`."""
+        round, usual = self.node.step, self._step_times.usual
+        if has_clock := self._round_seconds is not None:  # else the coordinator of the first rank has it
+            self._send_report(f.EndRound(round, usual))
+            while self._round_over is None:
+                yield
+        over, self._round_over = self._round_over, None
+        members = yield from self._agreed(() if over is None else tuple(over.members))
+        if not has_clock:
+            self._send_report(f.EndRound(round, usual, missed=not members))
+        if not members:
+            raise LeftOut
+        self._log_operation("ended", list(members))
+        return members
 
     def _check_finite(self, msg: Message, name: str) -> None:
         if msg is not self._known_finite() and not finite(msg):
@@ -530,6 +607,10 @@ class PeerMachine:
                 self.grant = grant
             case f.Group():
                 self.reducer.coordinator_answer = frame
+            case f.RoundOver(members):
+                self._round_over = frame
+                if not members:
+                    self._log_operation("left out")
             case f.GroupLeft(worker, round, index, members):
                 self.reducer.dissolve(worker, tuple(members))
                 if self.reducer.last is not None and self.reducer.last.turn >= (round, index):
@@ -596,6 +677,6 @@ def spent(request: Gradient | Begin) -> Gradient | Begin:
 
 FROM_COORDINATOR = (
     f.Heartbeat, f.Entered, f.PeerList, f.Donor, f.Model, f.Newcomers, f.Proceed, f.LeaseAnswer, f.Group, f.GroupLeft,
-    f.MayLeave, f.Refused,
+    f.RoundOver, f.MayLeave, f.Refused,
 )  # fmt: skip
 """The frames that a peer accepts from its coordinator."""

@@ -148,6 +148,11 @@ class Reducer:
                     yield from self._release(result, group)
                 return result
 
+    def forget(self) -> None:
+        """Drop all groups and the last average, because the other peers have gone on without this one."""
+        self.groups, self.last = {}, None
+        self._close_process_groups()
+
     def _ask_for_group(self, ask: f.AskAverage) -> None:
         self.coordinator_answer = None
         self.ask_coordinator(ask)

@@ -35,6 +35,8 @@ class State(Enum):
     FOUNDING = "waits for the other workers of the first round"
     STARTING = "waits for a state to begin with"
     TRAINING = "is in a block of rounds"
+    ARRIVED = "waits for the end of its round"
+    LATE = "is left out of its round"
     AVERAGING = "waits for an average"
     DONE = "has ended its loop"
     GONE = "is disconnected"
@@ -57,7 +59,9 @@ DUE: dict[State, Kinds] = {
     State.ENTERING: JOINED | {f.Enter},
     State.FOUNDING: JOINED | {f.BeginRound, f.DonorLost},
     State.STARTING: JOINED | {f.BeginRound, f.DonorLost},
-    State.TRAINING: JOINED | {f.BeginRound, f.AskAverage, f.Averaged, f.AskLeases, f.Model},
+    State.TRAINING: JOINED | {f.BeginRound, f.AskAverage, f.Averaged, f.AskLeases, f.Model, f.EndRound},
+    State.ARRIVED: ANYTIME | {f.Averaged},
+    State.LATE: JOINED | {f.EndRound, f.Enter, f.Averaged, f.AskLeases, f.Model},
     State.AVERAGING: ANYTIME | {f.Averaged},
     State.DONE: JOINED | {f.Model, f.Averaged},
     State.GONE: frozenset(),

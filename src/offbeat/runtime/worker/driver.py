@@ -202,10 +202,8 @@ class Driver(ABC):
         if is_finite:
             self.nonfinite = 0
             return g
-        problem = (
-            f"worker {self.terms.worker}, step {self.node.step}: its gradient is not finite; {remedy(self.step_leases)}"
-        )
-        self._skip_gradient(problem, self.node.step)
+        problem = f"worker {self.terms.worker}, step {self.node.gradient}: its gradient is not finite; {remedy(self.step_leases)}"
+        self._skip_gradient(problem, self.node.gradient)
         return torch.zeros_like(g)
 
     def _record_leases(self, leases: list[Lease], is_finite: bool) -> None:

@@ -98,17 +98,23 @@ class Peer(Driver):
             raise LinkLost(f"round {first_round} is no longer open to all ranks of this worker")
         with self.ranks:
             self._wait(lambda: machine.state == PeerState.COMPUTING)
-        if must_align and self.ranks.any(machine.node.step != self.ranks.broadcast(machine.node.step)):
-            raise LinkLost("the ranks of this worker were given different first rounds")
-        self.node, self.request = machine.node, machine.request
+        self._follow_node()
         if isinstance(machine.method, PairGossipMethod):  # other peers visit this one, and wait for its answer
             self.network.urgent = True
             sys.setswitchinterval(min(SWITCH, sys.getswitchinterval()))
         self._drop_leases()
         self.block_minibatches, self.begin_round_count = 0, machine.begin_round_count
-        self.terms = Terms(machine.worker, machine.method, welcome.seed, welcome.workers, machine.node.step, None)
+        step = self.ranks.broadcast(self.node.gradient) if must_align else self.node.gradient
+        self.terms = Terms(machine.worker, machine.method, welcome.seed, welcome.workers, step, None)
         self.joins += 1
         self._phase_start = time.perf_counter()
+
+    def _follow_node(self) -> None:
+        """Take over the node with which the machine has begun. Raises `LinkLost` unless all ranks are in one round."""
+        machine = self.machine
+        if machine.has_rounds and self.ranks.any(machine.node.step != self.ranks.broadcast(machine.node.step)):
+            raise LinkLost("the ranks of this worker were given different first rounds")
+        self.node, self.request = machine.node, machine.request
 
     def _agree_on_terms(self) -> f.Welcome:
         """Agree with the coordinator on the terms of the run, and make the machine of this incarnation."""
@@ -171,16 +177,30 @@ class Peer(Driver):
         if machine.end_reason:
             raise LinkLost(machine.end_reason)
 
-    def _finish_exchange(self) -> None:
-        """Wait until the machine needs the next gradient. Join the ranks' parts of averages meanwhile."""
+    def _await_machine(self) -> None:
+        """Wait until the machine needs the next gradient, or something from the other ranks."""
         machine = self.machine
-        while True:
-            self._wait(lambda: machine.state == PeerState.COMPUTING or machine.average_part is not None)
-            if machine.average_part is None:
-                self.request = machine.request
-                return
-            message = self.ranks.join(machine.average_part, self.model.size)
-            self._perform(lambda now: machine.continue_with_average(message, now))  # noqa: B023
+        self._wait(
+            lambda: (
+                machine.state == PeerState.COMPUTING or machine.average_part is not None or machine.proposal is not None
+            )
+        )
+
+    def _finish_exchange(self) -> None:
+        """After `_await_machine`, serve the machine with the help of the other ranks until it needs a gradient."""
+        machine = self.machine
+        while machine.proposal is not None or machine.average_part is not None:
+            if machine.proposal is not None:
+                act = partial(machine.decide, self.ranks.broadcast(machine.proposal))
+            else:
+                act = partial(machine.continue_with_average, self.ranks.join(machine.average_part, self.model.size))
+            with self.ranks:
+                self._perform(act)
+                del act
+                self._await_machine()
+        self.request = machine.request
+        if machine.node is not self.node:  # it was left out of a round
+            self._follow_node()
 
     def _disconnect(self) -> None:
         """End this incarnation."""
@@ -210,7 +230,8 @@ class Peer(Driver):
                 with self.network.locked():
                     self._submit_report()
                     self.actor.perform(machine.step(g, self.network.now()))
-                self._finish_exchange()
+                self._await_machine()
+            self._finish_exchange()
             self.failures = 0
             self._share_leases()
         except LinkLost as lost:
@@ -227,7 +248,7 @@ class Peer(Driver):
     def _submit_report(self) -> None:
         """Give the machine the next report, and a request for as many leases as this block of rounds has used."""
         report, self.report = self.report, f.Progress()
-        report.load = self.meter.read(self.node.step)
+        report.load = self.meter.read(self.node.gradient)
         if self.ranks.rank:
             report.used, report.failed = [], []  # the first rank reports the worker's minibatches
         count = 0
@@ -275,8 +296,8 @@ class Peer(Driver):
         """End this incarnation and raise `Diverged`, before numbers that are not finite reach another peer."""
         machine, leases = self.machine, self.machine.nonfinite_leases
         self._disconnect()
-        message = f"worker {machine.worker}, step {self.node.step}: {reason}; {remedy(leases)}"
-        raise Diverged(message, Trace(), machine.worker, self.node.step)
+        message = f"worker {machine.worker}, step {self.node.gradient}: {reason}; {remedy(leases)}"
+        raise Diverged(message, Trace(), machine.worker, self.node.gradient)
 
     def request_leases(self, request: LeaseRequest) -> Grant:
         return self._retry(lambda: self._request_leases(request))
@@ -302,7 +323,7 @@ class Peer(Driver):
 
     def offer_initial(self, x: Tensor) -> bool:
         # if the run has begun, this peer has received its model; otherwise each peer begins with weights of its own
-        return self.node.step > 0
+        return self.node.step > 0 or self.node.gradient > 0
 
     def master(self) -> Tensor:
         with self.network.lock:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+import time
 
 from torch import Tensor
 
-from ...core.loops import Begin, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, loop
+from ...core.loops import Begin, EndRound, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, StepFits, loop
 from ...core.method import Message, Method, ServerMethod
+from ...core.periodic import OuterMethod
 from ...core.problem import Shapes
+from ...core.rounds import StepTimes
 from ...core.server import NotFinite, ParameterServer
 from ...core.tree import finite
 from ...errors import MessageRejected
@@ -85,6 +88,7 @@ class StandalonePeer(Driver):
         self.method, self.table = method, Leases()
         self.table.join(0)
         self.terms = Terms(0, method, 0, 1, 0, None)
+        self._step_times, self._step_began, self._round_began = StepTimes(), 0.0, 0.0
         self._start_loop(x0)
 
     def _start_loop(self, x: Tensor) -> None:
@@ -94,7 +98,7 @@ class StandalonePeer(Driver):
         self._run_to_gradient(next(self.loop))
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
-        if self.node.step:
+        if self.node.gradient:
             return super().accept_edit(x, before)
         self._start_loop(x)  # before the first step, the script sets the initial weights
         return True
@@ -117,10 +121,23 @@ class StandalonePeer(Driver):
         while not isinstance(request, Gradient | Begin):
             if isinstance(request, Reduce):
                 answer = request.msg
+            elif isinstance(request, StepFits):
+                answer = self._step_fits()
+            elif isinstance(request, EndRound):
+                answer = (0,)
             else:
                 answer = {} if isinstance(request, Recv) else [] if isinstance(request, Inbox) else None
             request = self.loop.send(answer)
-        self.request = request
+        self.request, self._step_began = request, time.monotonic()
+        if request.free:
+            self._round_began = self._step_began
+
+    def _step_fits(self) -> bool:
+        assert isinstance(self.method, OuterMethod)
+        assert self.method.seconds is not None
+        now = time.monotonic()
+        self._step_times.add(now - self._step_began)
+        return self._step_times.fits(self._round_began + self.method.seconds - now)
 
     def request_leases(self, request: LeaseRequest) -> Grant:
         return self.table.handle(0, request._replace(returned=self._pop_unused()))
