@@ -65,6 +65,7 @@ nav:
       - tutorial.md
       - choose.md
       - guide/launch.md
+      - guide/automatic.md
       - guide/machines.md
       - clusters.md
       - gpus.md

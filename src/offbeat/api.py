@@ -1,6 +1,7 @@
 """The public names of the package, as ``offbeat.NAME``."""
 
 from . import methods, tasks
+from .auto.choice import Automatic
 from .core.descent import SGD, Adam, AdamW, Rule
 from .core.fragments import Contiguous, Fragmentation, Fragments
 from .core.gossip import AveragingGossipMethod, GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
@@ -45,6 +46,7 @@ __all__ = [
     "SGD",
     "Adam",
     "AdamW",
+    "Automatic",
     "AveragingGossipMethod",
     "ByWorkers",
     "Chips",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from .auto import choice  # noqa: F401 - so that `Automatic` is a known method
 from .core.compression import Code
 from .core.descent import Rule
 from .core.fragments import Fragmentation

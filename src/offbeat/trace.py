@@ -132,7 +132,16 @@ class Traffic(NamedTuple):
     received: float  # by the worker, from the server or the coordinator
 
 
-Note = Incident | Evaluation | Operations | Load | Traffic
+class Notice(NamedTuple):
+    """What the run has to say about itself."""
+
+    seconds: float
+    gradients: int
+    what: str  # alarm (training goes wrong), failed (it has ended so), choice (it goes on with another method)
+    text: str
+
+
+Note = Incident | Evaluation | Operations | Load | Traffic | Notice
 
 _COLUMNS = {name: k for k, name in enumerate(Event._fields[:-1])}
 _ROW = struct.Struct(f"{len(_COLUMNS)}d")
@@ -144,6 +153,7 @@ _RESERVED = (
     "evaluation",
     "operations",
     "load",
+    "notice",
     "format",
 )  # names in a line that a method's own figures cannot have
 
@@ -213,6 +223,17 @@ class Trace(Sequence[Event]):
     def evaluations(self) -> list[Evaluation]:
         """The evaluations of the model, in order."""
         return [note for _, note in self._notes if isinstance(note, Evaluation)]
+
+    @property
+    def notices(self) -> list[Notice]:
+        """The alarms, the automatic choices and the verdict, in order."""
+        return [note for _, note in self._notes if isinstance(note, Notice)]
+
+    @property
+    def verdict(self) -> str:
+        """Why the run has failed although it is complete and finite; empty if it has not."""
+        last = self.notices[-1:]
+        return last[0].text if last and last[0].what == "failed" and last[0].gradients >= len(self) else ""
 
     @property
     def loads(self) -> list[Load]:
@@ -343,6 +364,8 @@ class Trace(Sequence[Event]):
             self.note(Evaluation(**fields | {"figures": numbers(fields["figures"])}))
         elif "load" in line:
             self.note(Load(**numbers(line["load"])))  # type: ignore[arg-type]
+        elif "notice" in line and "step" not in line:
+            self.note(Notice(**line["notice"]))
         elif "traffic" in line and "operations" in line:
             self.note(Traffic(**line["traffic"]))
         elif "operations" in line:

@@ -127,6 +127,7 @@ FIELDS = {
         "operations": "worker life operations",
         "load": "seconds worker gradients wall processor exchange queued busy cores machine",
         "traffic": "seconds worker what sent received",
+        "notice": "seconds gradients what text",
     },
     "offbeat comparison 1": {
         "": "format task methods workers seeds gradients warmup speed network faults alone parameters provenance "
@@ -135,7 +136,7 @@ FIELDS = {
     },
     "offbeat snapshot 3": {
         "": "method default problem layout parameters whole dtype shard description seed buffers seconds incarnation "
-        "steps joins finished leases version trace",
+        "steps joins finished leases version trace optimizer automatic pilot kept",
         "server": "state members",
         "coordinator": "x round",
         "leases": "done passes first over skipped stopped numbered notes",

@@ -146,7 +146,7 @@ REFUSED = [
     (ob.DanaZero(), lambda p: torch.optim.SGD(p, 0.1), "DanaZero acts on momentum, and SGD has none.*GapAware"),
     (ob.GEM(), lambda p: torch.optim.SGD(p, 0.1), "GEM matches the energy of momentum.*GapAware"),
     (ob.NAGASGD(), torch.optim.Adam, "NAGASGD is Nesterov momentum.*DanaZero"),
-    (ob.GapAwareAdam(), lambda p: torch.optim.SGD(p, 0.1), "GapAwareAdam is Adam.*GapAware"),
+    (ob.GapAwareAdam(), lambda p: torch.optim.SGD(p, 0.1), "gap-aware-adam is Adam.*GapAware"),
     (ob.DanaSlim(), torch.optim.Adam, "DanaSlim steps at its workers.*DanaGA"),
     (ob.EASGD(), torch.optim.Adam, "EASGD steps at its workers.*LocalSGD"),
     (ob.DanaGA(0.3), torch.optim.Adam, "DanaGA has lr = 0.3, and Adam has 0.001: leave out"),

@@ -60,13 +60,11 @@ def test_an_interruption_while_a_comparison_is_written_leaves_the_previous_one(
 ) -> None:
     previous = Comparison(comparison.header, comparison.cells[:1])
     previous.write(tmp_path)
-    write_text = Path.write_text
 
-    def interrupted(path: Path, text: str, encoding: str) -> None:
-        write_text(path, text[:100], encoding)
+    def interrupted(written: object, path: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Path, "write_text", interrupted)
+    monkeypatch.setattr("os.replace", interrupted)
     with pytest.raises(KeyboardInterrupt):
         comparison.write(tmp_path)
     assert Comparison.read(tmp_path) == previous

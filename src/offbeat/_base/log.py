@@ -1,4 +1,4 @@
-"""The loggers of a run: ``offbeat.server``, ``offbeat.worker`` and ``offbeat.launch``.
+"""The loggers of a run: ``offbeat.server``, ``offbeat.worker``, ``offbeat.launch`` and ``offbeat.simulator``.
 
 Losses and errors are warnings; ordinary events, such as a worker that joins, are information. The commands of this
 library configure where their lines go. In a user's script, that is up to the user. If the script configures nothing,
@@ -17,6 +17,7 @@ TREE = logging.getLogger("offbeat")
 SERVER = logging.getLogger("offbeat.server")
 WORKER = logging.getLogger("offbeat.worker")
 LAUNCH = logging.getLogger("offbeat.launch")
+SIMULATOR = logging.getLogger("offbeat.simulator")
 
 
 STAMPED = "%(asctime)s offbeat: %(message)s"

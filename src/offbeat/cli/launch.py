@@ -18,7 +18,7 @@ from .._base.json import dumps
 from .._base.log import Lines, lines_to
 from ..core.values import refuse, require, require_count
 from ..experiment import warmed
-from ..experiment.summaries import entries
+from ..experiment.summaries import WATCHDOG, entries
 from ..names import method_of
 from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import MODEL, unite_files
@@ -173,13 +173,13 @@ class LaunchCommand(Command):
                 return FAILED
         for worker, why in failed.items():
             err.print(f"offbeat: worker {worker} was given up: {shown(why)}")
-        out.print(
-            table(
-                [self.method or "launch", f"workers: {self.workers}"],
-                _write_results(_read_trace(folder), folder, argv, model=True),
-            )
-        )
+        trace = _read_trace(folder)
+        figures = _write_results(trace, folder, argv, model=True)
+        out.print(table([self.method or "launch", f"workers: {self.workers}"], figures))
         _show_model(folder)
+        if trace.verdict:
+            err.print(f"offbeat: the run has failed: {shown(trace.verdict)}")
+            return FAILED
         return PARTLY if failed else 0
 
     @lines_to(Lines())
@@ -247,6 +247,9 @@ class LaunchCommand(Command):
             _show_model(folder)
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
+        if trace.verdict:
+            err.print(f"offbeat: the run has failed: {shown(trace.verdict)}")
+            return FAILED
         if end.failed and end.ending is Ending.OVER:
             err.print(
                 f"offbeat: {', '.join(end.failed)} failed: the model is complete, but the rest of these scripts' work "
@@ -326,7 +329,8 @@ def _write_results(trace: Trace, folder: Path, argv: Sequence[str], model: bool)
         last = trace.evaluations[-1].figures if trace.evaluations else {}
         run = Run(torch.empty(0), trace, trace[-1].seconds, last)  # no figure depends on the model
         figures = {n: v for n, v in run.summary().items() if v == v}
-    summary = {"command": command_line(argv), "failure": "", "message": "", "figures": figures}
+    failure = WATCHDOG if trace.verdict else ""
+    summary = {"command": command_line(argv), "failure": failure, "message": trace.verdict, "figures": figures}
     try:
         (folder / "summary.json").write_text(dumps(summary, indent=1) + "\n", encoding="utf-8")
         page((trace, summary), folder)

@@ -11,11 +11,13 @@ from typing import Annotated
 from tyro.conf import Positional, arg
 
 from .._base.json import dumps
+from ..auto.choice import Automatic
 from ..core.method import Method
 from ..core.values import require, require_count
 from ..errors import Failure
 from ..names import method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
+from ..predict.advise import automatic_choice
 from ..predict.scaling_map import nearest_cell
 from ..simulator.presets import PRESETS
 from ..trace import Trace
@@ -117,6 +119,8 @@ class Advise(Command):
         out.print(_summary(record, at_record), soft_wrap=True)
         workers = self.workers or record.workers
         where = f" on {self.preset}" if self.preset else ""
+        if choice := automatic_choice(record, workers, preset):
+            out.print(f"a script with AdamW that names no method would find: {shown(choice)}", soft_wrap=True)
         out.print(f"for {workers} workers{where}, the best first:")
         for rank, advice in enumerate(advise(record, workers, preset), start=1):
             rate = record.rate if advice.measured else advice.prediction.rate if advice.prediction else math.nan
@@ -159,6 +163,8 @@ def _recorded_method(record: Fit) -> Method:
         method = read(record.method)
     except ValueError as error:
         raise ValueError(f"{error}; name the module of a method of your own with --import") from None
+    if isinstance(method, Automatic):
+        raise ValueError("the recorded run has changed its method: record one with the --method that it has chosen")
     if not isinstance(method, Method):
         raise ValueError(f"the record's method is {record.method[:200]!r}, which is no method")
     return method

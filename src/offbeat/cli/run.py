@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import secrets
 import signal
@@ -11,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import torch
 import tyro
@@ -21,6 +22,7 @@ from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
 from ..core.problem import Problem, widened
 from ..errors import Failure
+from ..model import vitals
 from ..names import launched_method, method_of, read
 from ..simulator.faults import Fault
 from ..simulator.speed import Speed
@@ -175,6 +177,8 @@ class Serve(Command):
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
         failed = INCOMPLETE if is_over and server.is_written and server.machine.miscounted else FAILED
+        if complete and server.verdict and not self.status:  # a launcher reads it in the trace
+            return _exit_if_busy(server, INCOMPLETE)
         return _exit_if_busy(server, failed if not complete else 0 if is_over else stopped)
 
 
@@ -222,6 +226,7 @@ class Work(Command):
         from ..runtime.rendezvous import Rendezvous
         from ..runtime.worker.describe import task_hello
         from ..runtime.worker.entry import enter
+        from ..runtime.worker.switching import Switching
 
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
         with usage_errors():
@@ -230,7 +235,8 @@ class Work(Command):
             problem, place = widened(read(self.problem)), Rendezvous.read()
             method = launched_method(place.method)
             try:
-                worker = enter(place, problem.x0(), method, task_hello(problem), read, WORKER, guard.terminating)
+                arguments = problem.x0(), method, task_hello(problem), read, WORKER, guard.terminating
+                worker = cast("Driver", Switching(lambda run: enter(run, *arguments), place))
                 guard.joined(worker)
                 train(worker, problem, self.speed, self.faults, guard.terminating)
             except (LinkLost, Failure) as error:
@@ -267,6 +273,8 @@ def train(
             if worker.left:  # another thread has called `leave`
                 return
             worker.node.count_of(problem, worker.node.gradient)
+            if not worker.node.gradient % vitals.EVERY:
+                worker.vitals = vitals.size_of(worker.x), math.nan
             worker.step(g, float(loss))
     worker.leave(done=not stopped())
 

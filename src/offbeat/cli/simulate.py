@@ -26,7 +26,7 @@ from ..core.periodic import PeriodicMethod
 from ..core.values import require, require_count
 from ..errors import Failure
 from ..experiment import Cell, Comparison, Grid, compare, rerun, warmed
-from ..experiment.summaries import entries, outcome
+from ..experiment.summaries import WATCHDOG, entries, outcome
 from ..launcher.folder import choose
 from ..methods import all_methods, find
 from ..names import method_of, read
@@ -189,6 +189,11 @@ class Simulate(Command):
             failure, message, status = type(error).__name__, str(error), FAILED
         except KeyboardInterrupt:
             message, status = f"interrupted after {len(simulation.trace)} of {self.gradients} gradients", INTERRUPTED
+        for notice in simulation.trace.notices:
+            if notice.what != "failed":
+                err.print(f"offbeat: after {notice.gradients:,} gradients: {shown(notice.text)}")
+        if verdict := simulation.trace.verdict:
+            failure, message, status = WATCHDOG, verdict, FAILED
         summary = {"command": command_line(argv), "failure": failure, "message": message, "figures": figures}
         if self.batched == AUTO:
             way = "threaded" if simulation.trace.header["threaded"] > 1 else "batched"

@@ -40,6 +40,11 @@ class Rule(OldNames, ABC):
     lr: Rate
     """Learning rate, above 0, or a schedule of the steps taken."""
 
+    @property
+    def adaptive(self) -> bool:
+        """Whether it divides by the size of earlier gradients, so that its steps are small however steep the loss."""
+        return False
+
     @abstractmethod
     def init(self, x: Tensor) -> Any:
         """The state before the first gradient, for parameters ``x`` of shape [d]."""
@@ -130,6 +135,10 @@ class Adam(Rule):
         require(self, "betas", len(self.betas) == 2 and all(0 <= b < 1 for b in self.betas), "must be two in [0, 1)")
         require(self, "eps", self.eps > 0, "must be above 0")
         require_nonnegative(self, "weight_decay")
+
+    @property
+    def adaptive(self) -> bool:
+        return True
 
     def init(self, x: Tensor) -> AdamState:
         return AdamState(count(x), count(x), count(x), torch.zeros_like(x), torch.zeros_like(x))

@@ -40,6 +40,10 @@ class Grouped(Rule):
         valid = all(size >= 0 and 0 <= group < len(self.groups) for size, group in self.spans)
         require(self, "spans", valid, f"must be pairs of a size and a group below {len(self.groups)}")
 
+    @property
+    def adaptive(self) -> bool:
+        return self.groups[0].adaptive
+
     def init(self, x: Tensor) -> Any:
         return self.groups[0].init(x)
 

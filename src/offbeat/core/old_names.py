@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -104,14 +105,19 @@ CLASSES = {
 FLAGS = {"--lanes": "--batched", "--abreast": "--threaded"}
 VALUES = {("--transport", "gloo"): "tcp", ("--batched", "None"): "1", ("--threaded", "None"): "1"}
 """Values of flags."""
-DEFAULTS = {"alpha=None": "alpha=0.0"}
-"""Defaults as the ``repr`` of a method has them, and those that stored runs may have instead."""
+DEFAULTS = {
+    "alpha=None": "alpha=0.0",
+    "outer_lr=None": "outer_lr=0.4",
+    "outer_momentum=None": "outer_momentum=0.6",
+    r"ByWorkers\(([\d.]+), [\d.]+\)": r"\1",
+}
+"""Patterns of defaults in the ``repr`` of a method, and the values that stored runs may have instead."""
 
 
 def with_earlier_defaults(text: str) -> str:
     """The ``repr`` that a method had in earlier releases, if the same program has made it."""
     for present, earlier in DEFAULTS.items():
-        text = text.replace(present, earlier)
+        text = re.sub(present, earlier, text)
     return text
 
 

@@ -72,6 +72,12 @@ def with_rate(method: M, lr: Rate) -> M:
     return replace(method, **{name: new})
 
 
+def local_rule(method: Method) -> Rule | None:
+    """The rule of the local steps of ``method``; None if its workers take none."""
+    part = None if isinstance(method, GradientServer) else getattr(method, _rate_field(method), None)
+    return part if isinstance(part, Rule) else local_rule(part) if isinstance(part, Method) else None
+
+
 def with_rule(method: Method, rule: Rule) -> Method | None:
     """``method`` with ``rule`` as the rule of its workers' local steps; None if they take none."""
     for f in fields(method) if not isinstance(method, GradientServer) else ():  # its rule belongs to the server

@@ -199,3 +199,15 @@ class Table(Schedule):
 
     def at(self, step: Tensor) -> Tensor:
         return torch.full_like(step, self.rates[min(int(step), len(self.rates) - 1)])
+
+
+@dataclass(frozen=True)
+class Paced(Schedule):
+    """``schedule`` from its step ``start`` on, of which ``stride`` pass in each step."""
+
+    schedule: Schedule
+    start: int
+    stride: int = 1
+
+    def at(self, step: Tensor) -> Tensor:
+        return self.schedule.at(self.start + self.stride * step)

@@ -66,6 +66,14 @@ def replaced(value: T, kind: type, change: Callable[[Any], Any]) -> T:
     return replace(value, **new) if new else value
 
 
+def brief(value: object) -> str:
+    """The ``repr`` of a value without the fields that have their defaults. `parse` makes the same value of it."""
+    if not is_dataclass(value) or isinstance(value, type):
+        return repr(value)
+    parts = {f.name: getattr(value, f.name) for f in fields(value) if repr(getattr(value, f.name)) != repr(f.default)}
+    return f"{type(value).__name__}({', '.join(f'{name}={brief(part)}' for name, part in parts.items())})"
+
+
 def refuse(owner: object, field: str, value: object, cure: str) -> NoReturn:
     """Raise a ``ValueError`` with the class of ``owner``, the field, the value, and how to correct it."""
     raise ValueError(f"{type(owner).__name__}.{field} = {value!r}: {cure}")
@@ -125,11 +133,12 @@ def concrete_subclasses(kind: type[Any]) -> Iterator[type[Any]]:
 
 
 def unknown(what: str, name: str, known: Mapping[str, object] | list[str]) -> str:
-    """The message for an unknown name. It lists similar names; if there are none or few names, it lists all."""
+    """The message for an unknown name. It lists similar names; if there are none or few names, up to 64 others."""
     similar = difflib.get_close_matches(name, list(known), n=3, cutoff=0.5)
     hint = f"did you mean {' or '.join(similar)}?" if similar else ""
-    listed = f"known names are {', '.join(sorted(known))}" if not similar or len(known) <= 12 else ""
-    return f"unknown {what} {name!r}: {' '.join(filter(None, (hint, listed)))}"
+    is_listed = len(known) <= (12 if similar else 64)
+    listed = f"known names are {', '.join(sorted(known))}" if is_listed else ""
+    return f"unknown {what} {name!r}: {' '.join(filter(None, (hint, listed))) or 'check its spelling and its import'}"
 
 
 def parse(text: str, names: Mapping[str, Callable[..., Any]]) -> Any:

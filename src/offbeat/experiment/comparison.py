@@ -17,7 +17,7 @@ from .._base import formats
 from .._base.files import replace_text
 from .._base.json import dumps, numbers
 from ..trace import Trace
-from .summaries import show
+from .summaries import WATCHDOG, show
 
 NEEDED = (
     "task",
@@ -119,6 +119,7 @@ class Comparison:
             columns = {
                 name: torch.tensor([f[name] for f in figures], dtype=torch.float64)
                 for name in (figures[0] if figures else ())
+                if name != "failed"
             }
             mean = {name: float(values.mean()) for name, values in columns.items()}
             deviations = {name: float(values.std()) for name, values in columns.items() if len(values) > 1}
@@ -142,10 +143,10 @@ class Comparison:
         for row in rows:
             spread = {name: row.spread[name] for name in (*self.figures, "train_loss") if name in row.spread}
             texts = [show(name, row.mean[name], spread.get(name)) if row.mean else "-" for name in columns]
-            kinds = " ".join(sorted({cell.failure for cell in row.failed}))
-            failed = f"{kinds} {len(row.failed)} of {len(row.cells)}" if row.failed else ""
+            failures = [name for cell in row.cells if (name := cell.failure or WATCHDOG * ("failed" in cell.figures))]
+            failed = f"{' '.join(sorted(set(failures)))} {len(failures)} of {len(row.cells)}" if failures else ""
             lines.append([row.label, str(row.workers), *texts, failed])
-        return lines if any(row.failed for row in rows) else [line[:-1] for line in lines]
+        return lines if any(line[-1] for line in lines[1:]) else [line[:-1] for line in lines]
 
     def write(self, folder: str | Path, new: Sequence[Cell] | None = None) -> None:
         """Write ``comparison.json`` into ``folder``, and the traces into ``traces`` there.

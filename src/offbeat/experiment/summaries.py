@@ -7,6 +7,8 @@ from collections.abc import Mapping
 
 from ..trace import Trace
 
+WATCHDOG = "Watchdog"
+"""The name of the failure of a run that is complete and finite, and has a `Trace.verdict`."""
 COUNTS = ("crashes", "lost_gradients", "undone_gradients", "lost_messages", "megabytes")
 """Figures that are shown only if they are not 0."""
 
@@ -17,6 +19,7 @@ def entries(figures: Mapping[str, float], trace: Trace) -> list[list[str]]:
         [name.replace("_", " "), show(name, value)]
         for name, value in figures.items()
         if value == value
+        and name != "failed"
         and (value or name not in COUNTS)
         and (name != "mean_consensus" or "consensus" in trace.columns)
         and (name not in ("train_loss", "mean_gap") or learns(trace))
@@ -27,7 +30,8 @@ def entries(figures: Mapping[str, float], trace: Trace) -> list[list[str]]:
 def outcome(figures: Mapping[str, float], failure: str) -> str:
     """The result of a run in a few words: its accuracy, or else its loss, or else its failure."""
     main = next((name for name in ("accuracy", "loss") if name in figures), "")
-    return f"{main} {show(main, figures[main])}" if main else failure or "done"
+    text = f"{main} {show(main, figures[main])}" if main else failure or "done"
+    return f"{text}, failed" if "failed" in figures else text
 
 
 def counts_lag(trace: Trace) -> bool:

@@ -15,7 +15,15 @@ try:
 except ImportError:  # on Windows folders are not locked
     fcntl = None  # type: ignore[assignment]
 
-RESULTS = ("trace.jsonl", "model.pt", "summary.json", "comparison.json", "snapshots/*.snapshot", "shard-*/*")
+RESULTS = (
+    "trace.jsonl",
+    "model.pt",
+    "best-model.pt",
+    "summary.json",
+    "comparison.json",
+    "snapshots/*.snapshot",
+    "shard-*/*",
+)
 """Files that show that a folder holds a run. Logs do not: they may be of a run that never began."""
 CURE = "name another folder with --out, or go on with it by --resume"
 

@@ -67,6 +67,7 @@ class LocalRun:
     """Called with the status of the first server, about once a second."""
     on_line: Callable[[int, str], None] = lambda worker, text: None
     """Called with the number of a worker and each line that it has printed."""
+    _announced: set[str] = field(default_factory=set, init=False)  # the notices of the host that were shown
 
     def run(self) -> Supervisor:
         """Start all processes, and return when none is left. The supervisor then knows how the run has ended.
@@ -136,6 +137,9 @@ class LocalRun:
             if "made" in content and name == self._servers[0]:  # first: workers start when the server listens
                 joins, steps = ({int(i): n for i, n in content[part].items()} for part in ("joins", "steps"))
                 yield ServerStatus(content["made"], joins, steps, frozenset(content["finished"]), content["ending"])
+                new = [text for text in content.get("notices", ()) if text not in self._announced]
+                self._announced.update(new)
+                self._carry_out([Notify(text) for text in new])
                 with contextlib.suppress(OSError):  # the terminal is closed
                     self.on_status(content | {"workers": [numbers(worker) for worker in content["workers"]]})
             if "address" in content:

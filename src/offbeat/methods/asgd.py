@@ -34,17 +34,16 @@ class ASGD(Master):
     """Heavy-ball momentum (gamma) at the master, in [0, 1)."""
 
     def begin(self, x: Tensor) -> Any:
-        is_zero = isinstance(self.momentum, int | float) and not self.momentum  # groups make it a vector
-        return () if is_zero else torch.zeros_like(x)  # v [d]
+        return torch.zeros_like(x) if torch.as_tensor(self.momentum).any() else ()  # v [d]
 
     def move(self, x: Tensor, shared: Any, mine: Any, d: Tensor, lr: Number) -> tuple[Tensor, Any, Any]:
-        if not isinstance(shared, Tensor):
+        if not len(shared):
             return axpy(-lr, d, x), (), mine
         v = axpy(self.momentum, shared, d)
         return axpy(-lr, v, x), v, mine
 
     def velocity(self, shared: Any, mine: Any, g: Tensor) -> Tensor:
-        return shared if isinstance(shared, Tensor) else g
+        return shared if len(shared) else g
 
     def for_optimizer(self, rule: Grouped) -> Master:
         return self

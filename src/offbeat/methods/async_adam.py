@@ -64,6 +64,6 @@ class AsyncAdam(Master):
         return self._adam().direction(shared)
 
     def for_optimizer(self, rule: Grouped) -> Master:
-        if not isinstance(rule.groups[0], Adam):
-            raise ValueError(f"{type(self).__name__} is Adam, and the optimizer is SGD: take ASGD, GapAware or DanaGA")
+        if not rule.adaptive:
+            raise ValueError(f"{self.name} is Adam, and the optimizer is SGD: take ASGD, GapAware or DanaGA")
         return ASGD(correction=self.correction)  # `ServerOptimizer` has the second moment

@@ -7,6 +7,10 @@ server:  plain:               theta <- theta - eps g
              at each N-th g:  m <- beta m + Delta / N;   Delta <- 0
                               theta <- theta - eps ((1 - c N + c) beta m + g / N)
              at all others:   theta <- theta - eps (c beta m + g / N)
+
+The gain is how far one pseudo-gradient moves theta in the long run. With n workers of equal speed, each is stable on any
+quadratic if n * gain <= 1.3, because H steps go at most all the way to the optimum. The default outer rates keep this
+bound for the workers that are present.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from torch import Tensor
 from ..core.descent import SGD, Rule, axpy, count
 from ..core.method import ServerMethod
 from ..core.schedule import Rate, rate, require_rate
-from ..core.values import require, require_count, require_kind
+from ..core.values import ByWorkers, require, require_count, require_kind
 
 
 class LocalWorker(NamedTuple):
@@ -68,7 +72,7 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
     _: KW_ONLY
     period: int = 8  # type: ignore[misc]
     """Local steps between two pushes (H), at least 1."""
-    outer_lr: Rate = 0.25
+    outer_lr: Rate = ByWorkers(0.25, 5.2)
     """Outer learning rate (eps), above 0, or a schedule over the pseudo-gradients applied."""
 
     def __post_init__(self) -> None:
@@ -146,7 +150,7 @@ class DelayedNesterov(AsyncLocalSGD):
     Weight decay is part of the inner rule. Evaluation uses the server's point theta.
     """
 
-    outer_lr: Rate = 0.8
+    outer_lr: Rate = ByWorkers(0.8, 6.5)
     """Outer learning rate (eps), above 0, or a schedule over the pseudo-gradients applied. It multiplies g / buffer."""
     outer_momentum: float = 0.5
     """Outer momentum (beta), in [0, 1)."""
@@ -200,7 +204,7 @@ class FedBuff(AsyncLocalSGD, name="fedbuff"):
     Weight decay is part of the inner rule. Evaluation uses the server's point theta.
     """
 
-    outer_lr: Rate = 1.0
+    outer_lr: Rate = ByWorkers(1.0, 5.2)
     """Outer learning rate, above 0, or a schedule over the pseudo-gradients received."""
     buffer: int = 4
     """Pseudo-gradients in an outer step (K), at least 1."""

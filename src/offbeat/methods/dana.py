@@ -16,8 +16,13 @@ from torch import Tensor
 
 from ..core.descent import axpy
 from ..core.master import Correction, Master, MasterState, Number, WorkerState
-from ..core.schedule import rate
+from ..core.schedule import Rate, rate
+from ..core.values import ByWorkers
 from .dc_asgd import DelayCompensation
+
+DEFAULT_RATE = ByWorkers(0.05, 8)
+"""The look-ahead cancels the momenta of the other workers, and not their gradients. So the stable rate is that of ASGD,
+which falls as 1 / lag."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +38,8 @@ class DanaZero(Master):
     """
 
     velocity_per_worker = looks_ahead = True
+    lr: Rate = DEFAULT_RATE
+    """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
     """Nesterov momentum (gamma) of each worker, in [0, 1)."""
 
@@ -64,10 +71,8 @@ class DanaDC(DanaZero):
     Differences from the paper: those of `DanaZero`. As in the reference program, gradients are compensated for the
     distance between theta and the look-ahead that was sent. This is not 0 with one worker either, so the method is then
     not NAG. lambda is constant, and 2 by default, as in that program. The compensation grows with the
-    square of the gradient. On the `Digits` task at rate 0.05, lambda = 2 converges with 8 workers on each of 5 seeds,
-    with and without warm-up. With 16 workers it converges after a warm-up of 200 gradients, but not always after one of
-    100. If it does not converge, a smaller lambda is safer, or ``AdaptiveDelayCompensation()``, which divides by the
-    size of the gradient.
+    square of the gradient. If it does not converge, a warm-up or a smaller lambda is safer, or
+    ``AdaptiveDelayCompensation()``, which divides by the size of the gradient.
     Weight decay acts at the master's point theta, outside the squared gradient. Evaluation uses theta.
     """
 
@@ -98,6 +103,8 @@ class DanaSlim(Master):
     receives no gradient. When a worker leaves, the look-ahead of its momentum stays in Theta.
     """
 
+    lr: Rate = DEFAULT_RATE
+    """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
     """Nesterov momentum (gamma) of each worker, in [0, 1)."""
 

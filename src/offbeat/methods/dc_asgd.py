@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 
 from ..core.master import Correction, Stale
-from ..core.values import require, require_nonnegative
+from ..core.schedule import Rate
+from ..core.values import ByWorkers, require, require_nonnegative
 from .asgd import ASGD
 
 
@@ -80,5 +81,7 @@ class DCASGD(ASGD, name="dc-asgd"):
     the master keeps MS_i and a copy of the parameters last sent, until the worker leaves.
     """
 
+    lr: Rate = ByWorkers(0.05, 32)
+    """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     correction: Correction = AdaptiveDelayCompensation()
     """How a stale gradient is corrected before the master moves."""

@@ -13,6 +13,7 @@ from torch import Tensor
 from ..core.descent import SGD, AdamW, SGDState
 from ..core.method import Local
 from ..core.periodic import InnerMethod, OuterMethod
+from ..core.rates import local_rule
 from ..core.schedule import Rate, require_rate
 from ..core.values import require
 
@@ -28,31 +29,34 @@ class DiLoCo(OuterMethod, name="diloco"):
 
     Douillard et al. DiLoCo: Distributed Low-Communication Training of Language Models. arXiv:2311.08105.
     Differences from the paper: any inner rule or method may be used. The published outer rate of 0.7 with momentum 0.9
-    suits hundreds of small AdamW steps, but is no safe default for a few large steps that have momentum themselves.
-    With inner SGD at rate 0.1 and momentum 0.9 it diverges in blocks of up to 5 steps on a quadratic with curvatures of
-    0.01 to 1. It diverges in blocks of 8 steps if the optimum lies before a steep slope (a product of five numbers that
-    should be 1). On the `Digits` task (blocks of 8 steps, 4 peers, 1,600 gradients, 3 seeds) it ends at a loss of 1.5
-    to 3, and a rate of 0.4 with momentum 0.6 ends at 0.08. Without inner momentum both end at 0.11 to 0.13. The
-    defaults are therefore 0.4 and 0.6. Since 0.4 / (1 - 0.6) = 1, the model then moves in the long run as far as the
-    peers do. An outer rate of 1 without momentum is LocalSGD.
+    suits blocks of hundreds of small steps. The defaults depend on the inner rule, also if that is a script's optimizer.
+    An adaptive rule such as AdamW gets 0.7 and 0.8. Any other gets 0.4 and 0.6, which move the model in the long run as
+    far as the peers do: a few large steps of SGD go all the way in steep directions, and a larger gain diverges there.
+    An outer rate of 1 without momentum is LocalSGD.
     Weight decay is part of the inner rule. Evaluation uses the mean of all models. Inner buffers are kept at an
     average, as in the paper. The outer state is the same at all peers. A newcomer gets it, with empty inner buffers.
     """
 
     inner: InnerMethod = Local(AdamW(0.001))
     """The method that moves each peer between two averages."""
-    outer_lr: Rate = 0.4
-    """Outer learning rate, above 0, or a schedule over the averages; the paper's is 0.7."""
-    outer_momentum: float = 0.6
-    """Outer Nesterov momentum, in [0, 1); the paper's is 0.9."""
+    outer_lr: Rate | None = None
+    """Outer learning rate, above 0, or a schedule over the averages; None: 0.7 with an adaptive rule, else 0.4."""
+    outer_momentum: float | None = None
+    """Outer Nesterov momentum, in [0, 1); None: 0.8 with an adaptive rule, else 0.6."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        require_rate(self, "outer_lr")
-        require(self, "outer_momentum", 0 <= self.outer_momentum < 1, "must be in [0, 1)")
+        if self.outer_lr is not None:
+            require_rate(self, "outer_lr")
+        momentum = self.outer_momentum
+        require(self, "outer_momentum", momentum is None or 0 <= momentum < 1, "must be in [0, 1), or None")
 
     def sgd(self) -> SGD:
-        return SGD(self.outer_lr, momentum=self.outer_momentum, nesterov=self.outer_momentum > 0)
+        """The outer optimizer."""
+        rule = local_rule(self)
+        lr, momentum = (0.7, 0.8) if rule is not None and rule.adaptive else (0.4, 0.6)
+        momentum = momentum if self.outer_momentum is None else self.outer_momentum
+        return SGD(lr if self.outer_lr is None else self.outer_lr, momentum=momentum, nesterov=momentum > 0)
 
     def begin(self, x: Tensor, inner: Any) -> OuterState:
         return OuterState(x, self.sgd().init(x))

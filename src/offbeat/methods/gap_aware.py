@@ -16,7 +16,8 @@ from torch import Tensor
 
 from ..core.descent import count
 from ..core.master import Correction, Number, Stale
-from ..core.values import require
+from ..core.schedule import Rate
+from ..core.values import ByWorkers, require
 from .asgd import ASGD
 from .async_adam import AsyncAdam
 from .dana import DanaZero
@@ -154,6 +155,8 @@ class GapAware(ASGD):
     keeps a copy of the parameters last sent, until the worker leaves.
     """
 
+    lr: Rate = ByWorkers(0.05, 32)
+    """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
     """Heavy-ball momentum (gamma) at the master, in [0, 1)."""
     correction: Correction = GapPenalty()
@@ -188,5 +191,7 @@ class DanaGA(DanaZero):
     Weight decay acts at theta and is divided by P. Evaluation uses theta.
     """
 
+    lr: Rate = 0.05
+    """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     correction: Correction = GapPenalty()
     """How a stale gradient is corrected before the master moves."""

@@ -176,12 +176,15 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
 
     def pull(self, w: Learner, reply: Reply | None) -> Learner:
         k, w = int(w.turn) % self.fragments, w._replace(turn=(w.turn + 1) % self.fragments)
+        if reply is not None:
+            return self.arrived(w._replace(sent=w.x) if self.alpha is None else w, reply)
         fragments = self.divide(len(w.x))
         x = fragments.cut(w.x, k)
         if self.alpha is None:
             w = w._replace(sent=fragments.paste(unused(w.sent), k, x))
-        # if the learner leaves before the reply, its last message must not repeat this move
-        return self._started(w, k, x) if reply is None else self.arrived(w, reply)
+        return self._started(
+            w, k, x
+        )  # if the learner leaves before the reply, its last message must not repeat this move
 
     def arrived(self, w: Learner, reply: Reply) -> Learner:
         k, x, fragments = int(w.turn - 1) % self.fragments, reply[0], self.divide(len(w.x))

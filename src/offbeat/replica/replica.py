@@ -13,11 +13,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._base.log import WORKER, show_by_default
+from ..auto.choice import Automatic
 from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
 from ..launcher.hosting import host
 from ..model.block_parameters import parameters_of
 from ..model.layout import unwrapped_name
+from ..model.vitals import VitalsGauge
 from ..names import read
 from ..runtime.protocol.leases import LeaseRequest
 from ..runtime.rendezvous import Rendezvous
@@ -26,6 +28,7 @@ from ..runtime.worker.driver import MAX_NONFINITE, Driver
 from ..runtime.worker.entry import enter
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
+from ..runtime.worker.switching import Switching
 from .buffers import RULES, BufferPolicy, Policy
 from .data.passes import Passes
 from .data.schedulers import RunScheduler, StepsDue, advance, refuse_metric
@@ -81,10 +84,11 @@ class Replica(Optimizer):
     Args:
         model: A module, or a dictionary or list of modules that are trained as one, such as the two of a GAN.
         method: Must be that of the launcher and of the run, if these have one; None takes theirs.
-        default: The method if neither the launcher nor the run has one.
-        optimizer: Takes the local steps instead of the method's own rule. It is an optimizer of ``torch.optim``, a
-            list of several that each have some of the parameters (the method uses the learning rate of the first), or
-            an object with ``param_groups``, ``state`` and ``step``. With an `OptionalOptimizer` any method can be used.
+        default: The method if neither the launcher nor the run has one. With an ``optimizer`` it is `Automatic`.
+        optimizer: An optimizer of ``torch.optim``, a list of several that each have some of the parameters (the method
+            uses the learning rate of the first), or an object with ``param_groups``, ``state`` and ``step``. If the
+            method's workers step, it takes their steps. If its server steps, that uses the settings of each group of
+            an ``SGD``, ``Adam`` or ``AdamW``: see `ServerOptimizer`.
         group: The process group of the ranks that form this worker, with the model in `DistributedDataParallel` or
             after ``fully_shard``.
         rendezvous: How to reach the run; None reads it from the environment.
@@ -96,6 +100,7 @@ class Replica(Optimizer):
             - "average": the mean over all workers, for buffers of floating point.
             - "first": those of the worker with the lowest number.
             - "own": unchanged, and not set to those of the first worker at the start either.
+        watchdog: Whether the run raises an alarm, and counts as failed, if this worker's training collapses.
 
     Raises:
         ValueError: If the model cannot be flattened, or if the run has another model or method.
@@ -132,6 +137,7 @@ class Replica(Optimizer):
         group: ProcessGroup | None = None,
         rendezvous: Rendezvous | None = None,
         buffers: Policy = "fresh",
+        watchdog: bool = True,
     ) -> None:
         module = one_module(model, ranks=group is not None)
         if buffers not in ("fresh", *RULES, "own"):
@@ -141,14 +147,17 @@ class Replica(Optimizer):
         self.ranks = RankGroup(group, self.flat.whole, self.flat.tensors[0].device)
         if group is None and not self.ranks.whole:
             raise ValueError("the model is sharded: name the process group of its ranks, as in group=dist.group.WORLD")
+        if method is None and default is None and optimizer is not None:
+            default = Automatic()
         method = choose_method(method, default, rendezvous, self.ranks.size)
         refuse_second(rendezvous)
         warn_of_early_copy()
 
+        is_automatic = isinstance(method or default, Automatic)
         monitor = StepMonitor(self.flat.tensors)
         monitor.owner = id(self)
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
-        self._monitor, self._binding = monitor, OptimizerBinding(own, self.flat, monitor)
+        self._monitor, self._binding = monitor, OptimizerBinding(own, self.flat, monitor, is_automatic)
         self._parameter_guard = ParameterGuard(module, self.flat.tensors) if self.flat.whole else None
         frozen = FrozenState(module, buffers != "own", self.ranks.whole) if rendezvous.servers else None
         self._buffers = BufferPolicy(buffers, module, frozen, rendezvous, self.ranks)
@@ -160,18 +169,20 @@ class Replica(Optimizer):
         self._guard = ExitGuard(WORKER)
         try:
             host(rendezvous, failed, interrupted)
-            self.worker = enter(
-                rendezvous,
-                self.flat.source,
-                method,
-                hello,
-                read,
-                WORKER,
+            join = partial(
+                enter,
+                x0=self.flat.source,
+                method=method,
+                hello=hello,
+                parse=read,
+                log=WORKER,
                 stopped=self._guard.terminating,
                 adapt=self._binding,
                 ranks=self.ranks,
                 frozen=frozen,
             )
+            is_switching = is_automatic and rendezvous.servers
+            self.worker = cast(Driver, Switching(join, rendezvous)) if is_switching else join(rendezvous)
             self._guard.joined(self.worker, self, membership(rendezvous))
             if frozen is not None:
                 frozen.joined(self.ranks)
@@ -187,6 +198,7 @@ class Replica(Optimizer):
         self.worker.max_nonfinite, self.worker.hands_in = MAX_NONFINITE, True
         stepping = self._binding.optimizers if rendezvous.servers else ()
         self._warm_ups = [WarmUp(one, self.passes) for one in stepping if WarmUp.suits(one)]
+        self._gauge = VitalsGauge(self.flat.tensors) if watchdog and rendezvous.servers else None
         self._rendezvous = rendezvous
         self._schedulers = 0  # how many `schedule` has wrapped
         self._evaluating = False  # whether `eval` has switched an optimizer
@@ -263,7 +275,7 @@ class Replica(Optimizer):
     ) -> Loss | None:
         """Hand over the gradients of the parameters, and load the next parameters. The gradients are dropped.
 
-        ``loss`` is only shown and recorded. A ``closure``, also as the first argument, clears the gradients, computes
+        ``loss`` is shown and recorded, and makes the watchdog surer. A ``closure``, also as the first argument, clears the gradients, computes
         the loss, calls ``backward()`` and returns the loss; the user's optimizer may call it several times, as LBFGS
         does. Returns the closure's loss.
 
@@ -280,6 +292,7 @@ class Replica(Optimizer):
         if (stepped := self._check()) is not None and not binding.custom:
             raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
         skip, scale = float(getattr(self, "found_inf", 0.0)) > 0, getattr(self, "grad_scale", None)
+        self._report_vitals(loss is None and not skip, scale, binding.rule is not None and binding.rule.needs_closure)
         if (rule := binding.direct) is not None:
             if self.worker.request.free and not binding.custom:
                 self._sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
@@ -329,7 +342,20 @@ class Replica(Optimizer):
         self._check()
         if self._binding.direct is None:
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
+        self._report_vitals(False, None, own_steps=True)
         self._advance(None, loss)
+
+    def _report_vitals(self, with_gradient: bool, scale: Tensor | None, own_steps: bool) -> None:
+        """Give the worker what the watchdog and the automatic choice need to know of this step."""
+        worker, gauge = self.worker, self._gauge
+        has_rivals = own_steps and len(self._binding.optimizers) > 1
+        worker.own_steps = own_steps
+        worker.objective = (
+            "unknown" if gauge is None or has_rivals else "fixed" if self.passes.has_fixed_data else "moving"
+        )
+        if gauge is not None and gauge.is_due():
+            gradient = gauge.gradient() / (1.0 if scale is None else float(scale)) if with_gradient else math.nan
+            worker.vitals = gauge.weights(), gradient
 
     def _advance(self, gradient: Callable[[], Tensor] | None, loss: Loss | None) -> None:
         """Give the worker the result [d] of ``gradient``, and load its next parameters. None: the model has stepped."""

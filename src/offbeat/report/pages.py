@@ -98,7 +98,7 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
     }
     count = len(header["methods"])
     title = header.get("title") or f"{count} method{'s' if count > 1 else ''} on {header['task'].partition('(')[0]}"
-    failed = Counter(cell.message for cell in comparison.cells if cell.failure)
+    failed = Counter(filter(None, (cell.message or cell.trace.verdict for cell in comparison.cells)))
     missing = len(header["methods"]) * len(header["workers"]) * len(header["seeds"]) - len(comparison.cells)
     notes = [f"{missing} cells are missing: the comparison was interrupted."] if missing else []
     first, *others = (picture(folder, name, caption, draw) for name, (caption, draw) in pictures.items())
@@ -132,7 +132,8 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         "seed": header.get("seed"),
         "incidents": ", ".join(f"{n} {what}" for what, n in incidents.items()),
     }
-    notes = [note for note in (summary["message"], trace.cut) if note]
+    said = [f"After {n.gradients:,} gradients: {n.text}" for n in trace.notices if n.what != "failed"]
+    notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
     body = [
         facts_list({name: str(fact) for name, fact in facts.items() if fact not in (None, "")}),
         note_lines([*notes, *_provenance(header)]),

@@ -5,9 +5,11 @@ results yet. The study makes a table and a picture of all results.
 """
 
 from .ablation import Ablation
+from .auto import AutoStudy
 from .contention import Contention
 from .dana import Dana, DanaOnCifar
 from .decoupled import Decoupled
+from .defaults import DefaultsStudy
 from .gap_aware import GapAwareStudy
 from .gem import Gem
 from .goodput import Goodput
@@ -33,6 +35,8 @@ STUDIES: dict[str, Study] = {
         Decoupled(),
         OuterRate(),
         Ablation(),
+        AutoStudy(),
+        DefaultsStudy(),
     )
 }
 """The studies by their name on the command line."""

@@ -48,7 +48,7 @@ def methods(rule: AdamW) -> dict[str, Method]:
     """The methods, with the inner rule ``rule``."""
     return {
         "synchronous": AllReduce(rule),
-        "DiLoCo": DiLoCo(Local(rule), period=24),
+        "DiLoCo": DiLoCo(Local(rule), period=24, outer_lr=0.4, outer_momentum=0.6),
         "streaming": StreamingDiLoCo(rule, period=24, fragments=12),
         DECOUPLED: DecoupledDiLoCo(rule, alpha=0.0),
         PLAIN_MEAN: DecoupledDiLoCo(rule, alpha=0.0, merge=WeightedMean()),

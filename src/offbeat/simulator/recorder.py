@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-import torch
+import math
 
+import torch
+from torch import Tensor
+
+from ..auto.best import BestModel
+from ..auto.pilot import Pilot
+from ..auto.watchdog import Vitals
 from ..core.method import Message
 from ..core.problem import Problem
 from ..errors import Diverged
+from ..model import vitals
 from ..trace import Evaluation, Event, Incident, Trace
 from .clock import Clock
 from .population import Population
@@ -24,9 +31,13 @@ class Recorder:
         problem: Problem,
         evaluate_every: int | None,
         timing_only: bool,
+        pilot: Pilot | None,
+        x0: Tensor,
     ) -> None:
         self.trace, self.clock, self.population, self.problem = trace, clock, population, problem
         self.evaluate_every, self.timing_only = evaluate_every, timing_only
+        self.pilot = pilot
+        self.kept = BestModel(x0)
         self.evaluated = 0  # number of gradients at the last evaluation
 
     def gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
@@ -47,7 +58,18 @@ class Recorder:
         worker.sent, worker.transits = 0.0, []
         worker.undelivered += 1
         self.trace.add(event)
+        if self.pilot is not None:
+            self._observe(self.pilot, event, computed.x)
         return event
+
+    def _observe(self, pilot: Pilot, event: Event, x: Tensor) -> None:
+        """Show the pilot a gradient that was taken at ``x`` [d]."""
+        weights = math.nan if len(self.trace) % vitals.EVERY else vitals.size_of(x)
+        if alarm := pilot.observe(event, Vitals(event.loss, event.lag, weights)):
+            self.trace.note(alarm)
+        if pilot.watchdog.is_between_windows:
+            self.kept.judge(pilot.watchdog)
+            self.kept.offer(self.population.x(), pilot.watchdog)
 
     def evaluate_due(self) -> None:
         """Evaluate the model if it is time to."""

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..auto.choice import Automatic
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from ..core.loops import (
     Ask,
@@ -80,6 +81,8 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
     parameters are those of the recorded run to rounding, on any machine. Raises ``ValueError`` if the trace has only a
     shard of the model, or does not fit the method or the problem.
     """
+    if isinstance(method, Automatic):
+        raise ValueError("cannot replay an automatic run: record one with the --method that it has chosen")
     if trace.header.get("shard", [0, 1])[1] != 1:
         raise ValueError(
             "cannot replay this trace: its server had one shard of the model, and each shard took its own order; "

@@ -30,6 +30,8 @@ class Run:
     """Virtual seconds that the cluster took."""
     figures: dict[str, float]
     """The problem's evaluation of ``x``."""
+    best: Tensor | None = None
+    """If the run has failed (`Trace.verdict`), the model [d] with the best training loss before that; else None."""
 
     def summary(self) -> dict[str, float]:
         """The figures of the problem, and these figures of the cluster:
@@ -42,22 +44,27 @@ class Run:
         - ``crashes``, ``lost_messages``
         - ``lost_gradients``: those that crashed workers had begun, and that other workers repeated
         - ``undone_gradients``: those that crashed workers had computed, but not delivered
+        - ``failed``: 1, and only there, if the watchdog has found that the run has failed; `Trace.verdict` says why
         """
         loss, lag, gap = (self.trace.column(name).double() for name in ("loss", "lag", "gap"))
         last = max(1, len(loss) // 10)
         happened = Counter(i.what for i in self.trace.incidents)
         consensus = self.trace.column("consensus") if "consensus" in self.trace.columns else torch.zeros(1)
-        return self.figures | {
-            "train_loss": float(loss[-last:].mean()),
-            "mean_lag": float(lag.mean()),
-            "mean_gap": float(gap.nanmean()),
-            "mean_consensus": float(consensus.mean()),
-            "seconds": self.seconds,
-            "gradients": float(len(loss)),
-            "gradients_per_second": len(loss) / self.seconds,
-            "megabytes": float(self.trace.column("sent").sum()) / 1e6,
-            "crashes": float(happened["crashed"]),
-            "lost_gradients": float(sum(i.lost for i in self.trace.incidents)),
-            "undone_gradients": float(sum(i.undone for i in self.trace.incidents)),
-            "lost_messages": float(happened["lost message"]),
-        }
+        return (
+            self.figures
+            | ({"failed": 1.0} if self.trace.verdict else {})
+            | {
+                "train_loss": float(loss[-last:].mean()),
+                "mean_lag": float(lag.mean()),
+                "mean_gap": float(gap.nanmean()),
+                "mean_consensus": float(consensus.mean()),
+                "seconds": self.seconds,
+                "gradients": float(len(loss)),
+                "gradients_per_second": len(loss) / self.seconds,
+                "megabytes": float(self.trace.column("sent").sum()) / 1e6,
+                "crashes": float(happened["crashed"]),
+                "lost_gradients": float(sum(i.lost for i in self.trace.incidents)),
+                "undone_gradients": float(sum(i.undone for i in self.trace.incidents)),
+                "lost_messages": float(happened["lost message"]),
+            }
+        )

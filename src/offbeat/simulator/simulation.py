@@ -13,10 +13,14 @@ from itertools import zip_longest
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from .._base.log import SIMULATOR
 from .._base.provenance import versions
+from ..auto.choice import Automatic
+from ..auto.pilot import Pilot, probe
 from ..core.gossip import PairGossipMethod
 from ..core.loops import (
     SERVER,
@@ -78,9 +82,6 @@ def simulate(
 ) -> Run:
     """Train ``problem`` with ``method`` on a simulated ``cluster``.
 
-    ``optimizer`` is a ``torch.optim.SGD``, ``Adam`` or ``AdamW`` over a model like the problem's. The method uses its
-    settings as with a `Replica`. Its ``scheduler`` counts the gradients of all workers. Neither is changed.
-
     The same arguments give the same bits, on the same kind of processor with the same torch and number of torch's
     threads. The last bits of a long sum depend on this number, so the header of the trace has it.
 
@@ -89,7 +90,7 @@ def simulate(
     trace has the numbers to repeat a run bit for bit.
 
     Args:
-        method: How the workers train together.
+        method: How the workers train together; ``Automatic()`` lets the run choose.
         problem: What they train. It has its own seed for its data and minibatches.
         cluster: The workers, their speed and their network; None: ``Cluster()``.
         gradients: Minibatch gradients that all workers together compute, at least 1.
@@ -99,6 +100,9 @@ def simulate(
             choose different ones.
         threaded: Gradients at once, by one thread each, at least 1. This or ``batched`` must be 1.
         watch: Called with every event as it happens, for example for a progress bar.
+        optimizer: A ``torch.optim.SGD``, ``Adam`` or ``AdamW`` over a model like the problem's. The method uses its
+            settings as with a `Replica`.
+        scheduler: That of the optimizer. It counts the gradients of all workers. Neither is changed.
 
     Raises:
         ValueError: For a bad argument.
@@ -113,7 +117,12 @@ def simulate(
     """
     cluster = cluster or Cluster()
     method = with_optimizer(method, optimizer, scheduler, problem, gradients, cluster.workers)
-    return Simulation(method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch).run()
+    run = Simulation(method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch).run()
+    for notice in run.trace.notices:
+        SIMULATOR.warning(
+            f"after {notice.gradients:,} gradients{', the run has failed' * (notice.what == 'failed')}: {notice.text}"
+        )
+    return run
 
 
 class Simulation:
@@ -142,7 +151,7 @@ class Simulation:
             raise ValueError(f"batched = {batched}, threaded = {threaded}: one of them must be 1")
         method.check(cluster.workers)
         changes = cluster.events or [fault for fault in cluster.faults if isinstance(fault, Crashes)]
-        if isinstance(method, Local) and changes:
+        if isinstance(method, Local) and not isinstance(method, Automatic) and changes:
             field = "events" if cluster.events else "faults"
             refuse(cluster, field, changes, f"{method.name!r} sends no messages, so no worker can join or leave")
         size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
@@ -150,14 +159,10 @@ class Simulation:
         self.problem, self.cluster, self.gradients, self.seed = problem, cluster, gradients, seed
         self.batched, self.threaded, self.watch = batched, threaded, watch
         self.x0 = problem.x0()
-        fitted = method if size else method.for_model(len(self.x0), shapes_of(problem))
-        if size and isinstance(method, ServerMethod):
-            self.x0 = self.x0.expand(
-                1 if method.elementwise else 1024 * method.fragments
-            )  # else messages have odd sizes
-            fitted = method.for_probe(len(self.x0))  # it has no tensors, so its fragments are equal
+        if size and isinstance(method, ServerMethod):  # else messages have odd sizes
+            self.x0 = self.x0.expand(1 if method.elementwise else 1024 * method.fragments)
         scale = (size or self.x0.numel()) / self.x0.numel()
-        self.method = timing_only(fitted, self.x0) if size else fitted
+        self.automatic = method if isinstance(method, Automatic) and (changes or cluster.workers > 1) else None
         self.constant_gradient = GradientResult(torch.zeros_like(self.x0), 0.0) if size else None
 
         self.clock = Clock()
@@ -191,17 +196,38 @@ class Simulation:
             }
         )
 
-        self.population = population(self.method, self.x0, seed)
-        self.peers = self.population if isinstance(self.population, PeerPopulation) else None
         self.processors = None if cluster.machines is None else Processors(cluster.machines, self.clock)
         constant, header = self.constant_gradient is not None, self.trace.header
         self.transport = Transport(cluster, self.clock, self.processors, self.workers, header, scale, constant)
+        if self.automatic is None:
+            self.pilot = Pilot(method, cluster.workers)
+        else:
+            self.pilot = Pilot(probe(self.automatic.rule), cluster.workers, True, self.automatic.rule)
+            method = self.automatic.running(self.pilot.method, 0, cluster.workers)
+        fitted = self._prepare(method, self.x0)
+        pilot = None if constant and self.automatic is None else self.pilot
+        self.recorder = Recorder(
+            self.trace, self.clock, self.population, problem, evaluate_every, constant, pilot, self.x0
+        )
+        undisturbed = self.transport.instant and not (cluster.events or cluster.faults or evaluate_every)
+        direct = isinstance(self.method, ServerMethod) and self.method.period == 1 and not self.method.late
+        fast = undisturbed and direct and self.method is not fitted
+        self.finishing = self._finish_all if fast else self._finish  # bound only once, for speed
+
+    def _prepare(self, method: Method, x: Tensor) -> Method:
+        """Make the parts that depend on the method, for a start at ``x`` [d]. Returns the method for this model."""
+        constant = self.constant_gradient is not None
+        if not constant:
+            method = method.for_model(len(x), shapes_of(self.problem))
+        elif isinstance(method, ServerMethod):
+            method = method.for_probe(len(x))  # it has no tensors, so its fragments are equal
+        self.method = timing_only(method, x) if constant else method
+        self.population = population(self.method, x, self.seed)
+        self.peers = self.population if isinstance(self.population, PeerPopulation) else None
         self.one_way = OneWayMessages(
             self.transport, self.workers, self.population, self.trace, self._loses(), self._resume
         )
-        mean = _first if constant else average
-        self.reductions = Reductions(self.transport, self.workers, mean, self._advance)
-        self.recorder = Recorder(self.trace, self.clock, self.population, problem, evaluate_every, constant)
+        self.reductions = Reductions(self.transport, self.workers, _first if constant else average, self._advance)
         self.visits = (
             ServerVisits(
                 self.transport,
@@ -216,10 +242,7 @@ class Simulation:
             else None
         )
         self.rounds = self._timed_rounds()
-        undisturbed = self.transport.instant and not (cluster.events or cluster.faults or evaluate_every)
-        direct = isinstance(self.method, ServerMethod) and self.method.period == 1 and not self.method.late
-        fast = undisturbed and direct and self.method is not fitted
-        self.finishing = self._finish_all if fast else self._finish  # bound only once, for speed
+        return method
 
     def _timed_rounds(self) -> TimedRounds | None:
         if self.peers is None or (rounds := round_clock(self.method)) is None:
@@ -265,7 +288,9 @@ class Simulation:
         self.recorder.evaluate()
         last = self.trace.evaluations[-1]
         self._record_traffic(last.seconds)
-        return Run(self.population.x(), self.trace, last.seconds, last.figures)
+        if (verdict := self.pilot.verdict(last.seconds)) is not None:
+            self.trace.note(verdict)
+        return Run(self.population.x(), self.trace, last.seconds, last.figures, verdict and self.recorder.kept.best)
 
     def _record_traffic(self, seconds: float) -> None:
         """Record the bytes that no event has: the server's replies, and what workers sent after their last events."""
@@ -277,6 +302,31 @@ class Simulation:
         for number, size in sorted(self.last_sent.items()):
             if size:
                 self.trace.note(Traffic(seconds, number, "messages", size, 0.0))
+
+    def _change_method(self) -> None:
+        """Carry out the pilot's change, as a host does: unless only the rounds get longer, all workers begin anew."""
+        change, pilot = self.pilot.change, self.pilot
+        if change is None or self.automatic is None or len(self.trace) >= self.gradients:
+            return
+        if self.rounds and (clock := pilot.new_clock()) is not None:
+            self.rounds.retime(*clock)
+        else:
+            x = self.recorder.kept.best if change.goes_back else self.population.x()
+            waiting = self.peers.membership.newcomers if self.peers else {}
+            present = sorted({*waiting, *(n for n, w in self.workers.items() if w.returning or not w.leaving)})
+            for worker in list(self.workers.values()):
+                self._end_loop(worker)
+                if worker.node.id not in present:
+                    self.trace.note(Incident(self.clock.now, worker.node.id, "left"))
+            if self.rounds:
+                self.rounds.abandon()
+            self.granted, self.recorder.kept.candidate = len(self.trace), None
+            self._prepare(self.automatic.running(change.method, self.granted, self.cluster.workers), x)
+            self.recorder.population, nodes = self.population, [Node(number, self.method) for number in present]
+            self.population.begin(nodes)
+            for node in nodes:
+                self._start(node, SERVER)
+        self.trace.note(pilot.changed(self.clock.now))
 
     # members
 
@@ -456,6 +506,13 @@ class Simulation:
         if version(worker.x) != worker.version:  # other nodes share this tensor, and would get the change at once
             raise ValueError(f"{self.method!r} has changed parameters in place: its handlers must return new tensors")
         self.recorder.evaluate_due()
+        if (
+            gradient.error
+            and "finite" in gradient.error
+            and self.pilot.retreat(f"training has diverged: {gradient.error}")
+        ):
+            self.clock.at(self.clock.now, 0, self._change_method)
+            return
         if gradient.error:
             raise self.recorder.diverged(gradient.error, worker.node.id, worker.steps - 1)
         worker.node.count_of(self.problem, worker.steps - 1)
@@ -477,6 +534,8 @@ class Simulation:
             counts = {SERVER: len(self.trace)} | {w.node.id: w.steps for w in self.workers.values()}
             for load in self.processors.loads(counts):
                 self.trace.note(load)
+        if self.pilot.change is not None:
+            self.clock.at(self.clock.now, 0, self._change_method)
         if self.watch:
             self.watch(event)
 

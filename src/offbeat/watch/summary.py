@@ -59,6 +59,7 @@ def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ())
         "evaluations": {
             f: [[_rounded(s), _rounded(v.get(f, math.nan))] for s, _, v in view.evaluations] for f in figures
         },
+        "notices": list(view.notices)[-SHOWN:],
         "happened": list(view.incidents)[-SHOWN:],
         "log": list(log)[-SHOWN:],
     }
@@ -121,6 +122,8 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
 
     yield from family("run_seconds", "gauge", "Seconds since the run began.", ("", clock))
     yield from family("run_over", "gauge", "1 when the run is over.", ("", float(status.over)))
+    alarms = float(sum(notice["what"] != "choice" for notice in view.notices))
+    yield from family("alarms_total", "counter", "Alarms of the watchdog, and its verdict.", ("", alarms))
     yield from family("gradients_total", "counter", "Gradients that have taken effect.", ("", float(view.gradients)))
     yield from family("gradients_per_second", "gauge", "Recent rate of all workers.", ("", float(view.rate(clock))))
     yield from family("loss", "gauge", "Mean of the last minibatch losses of all workers.", ("", view.loss))

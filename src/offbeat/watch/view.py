@@ -91,6 +91,7 @@ class View:
         self.incidents: deque[dict[str, Any]] = deque(maxlen=INCIDENTS)
         self.evaluations: list[tuple[float, int, dict[str, float]]] = []
         """Seconds, gradients and figures of each evaluation."""
+        self.notices: deque[dict[str, Any]] = deque(maxlen=INCIDENTS)
         self.extra: dict[str, float] = {}
         """The last values of the method's own figures, and of the learning rate if the script sets it."""
 
@@ -102,6 +103,8 @@ class View:
             self._add_incident(entry["incident"])
         elif "evaluation" in entry:
             self._add_evaluation(entry["evaluation"])
+        elif "notice" in entry:
+            self.notices.append(dict(entry["notice"]))
         elif "format" in entry:
             self.header = dict(entry)
 

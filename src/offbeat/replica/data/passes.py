@@ -50,6 +50,8 @@ class Passes:
         """Passes over leased data that have not ended, with their numbers; the innermost last."""
         self.running = 0
         """Number of passes, over any data, that have not ended."""
+        self.has_fixed_data = False
+        """Whether the last pass was over a data set, and not over numbers or a stream that may depend on the model."""
         self.ended = False
         """Whether a pass has ended since the last step."""
         self.completed = 0

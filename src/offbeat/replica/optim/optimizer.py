@@ -67,7 +67,7 @@ class OptimizerBinding:
     with each gradient. Without an optimizer it gets the learning rate that the script sets.
     """
 
-    def __init__(self, optimizer: Any, flat: Parameters, monitor: StepMonitor) -> None:
+    def __init__(self, optimizer: Any, flat: Parameters, monitor: StepMonitor, is_automatic: bool = False) -> None:
         """``optimizer`` is None, an `OptionalOptimizer`, or as for `UserRule`."""
         self.optional = optimizer if isinstance(optimizer, OptionalOptimizer) else None
         self.given: Any = optimizer if self.optional is None else self.optional.optimizer
@@ -79,16 +79,19 @@ class OptimizerBinding:
         """The optimizer as the rule of the current method, if the server steps by its settings."""
         self.lr = math.nan
         """The rate that the script has set, or else that of the method at its first step; nan if it has none."""
+        self._is_automatic, self._text = is_automatic, ""  # the ``repr`` of the last method
         self._dial: Dial | None = None  # None: the method has no rate, or a schedule
 
     def as_text(self) -> str:
         """See `Hello.optimizer`."""
         with contextlib.suppress(ValueError):  # the method may not need its settings
             return repr(rule_of(self.given, self.flat.tensors))
-        return ""
+        return "" if self.given is None else "None"
 
     def __call__(self, method: Method) -> Method:
-        self.rule = self.served = None
+        if self._is_automatic and self._text not in ("", repr(method)) and self.given is not None:
+            self.given.state.clear()  # it belongs to another model, differs between workers, or is no longer used
+        self.rule, self.served, self._text = None, None, repr(method)
         if self.given is not None:
             if takes_rule(method):
                 method, self.rule = with_user_optimizer(method, self.given, self.flat, self.monitor)

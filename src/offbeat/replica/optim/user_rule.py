@@ -16,7 +16,7 @@ from torch import Tensor
 from ...core.descent import Rule, count
 from ...core.method import Method, ServerMethod
 from ...core.periodic import OuterMethod, PeriodicMethod
-from ...core.rates import with_rule
+from ...core.rates import local_rule, with_rule
 from ...core.server import ParameterServer
 from ...core.tree import finite, leaves, rebuild
 from ...kernels import heap
@@ -82,6 +82,10 @@ class UserRule(Rule):
     needs_closure: bool = False
     """Whether the optimizer computes the loss itself, as LBFGS does."""
     cache: RuleCache = field(default_factory=RuleCache)
+
+    @property
+    def adaptive(self) -> bool:
+        return self.optimizer is not None and "eps" in self.optimizer.param_groups[0]
 
     def init(self, x: Tensor) -> UserRuleState:
         return UserRuleState(count(x), count(x), count(x), ())
@@ -226,7 +230,7 @@ def rule_state(w: Any) -> UserRuleState:
 
 def takes_rule(method: Method) -> bool:
     """Whether the workers of ``method`` take local steps, by a rule that can be replaced."""
-    return with_rule(method, UserRule()) is not None
+    return local_rule(method) is not None
 
 
 def with_user_optimizer(

@@ -73,8 +73,9 @@ class Archive:
             self.trace.sync()  # otherwise a power cut could leave a trace that is too short for the snapshot
 
         content |= model() | {"trace": self.trace.size}
+        spare = content["kept"]["best"], content["kept"]["candidate"] or 0
         try:
-            snapshot.write(self.snapshots, self.number + 1, content, written=before_publishing)
+            snapshot.write(self.snapshots, self.number + 1, content, written=before_publishing, spare=spare)
         except OSError as error:
             self.reporter.failed(error)
             return False
@@ -88,6 +89,14 @@ class Archive:
         if found is not None:
             self.number = int(found[0].stem)
         return found
+
+    def read(self, number: int) -> dict[str, Any] | None:
+        """The content of the snapshot ``number``. None for 0, and if it cannot be read."""
+        try:
+            return snapshot.read(snapshot.path_of(self.snapshots, number)) if number else None
+        except (OSError, snapshot.Damaged) as error:
+            self.log.warning(f"snapshot {number} cannot be read ({error})")
+            return None
 
     def _write_state(self, state: ModelState) -> None:
         """Write the run's frozen parameters and buffers, unless the file has all that the host has."""

@@ -21,6 +21,8 @@ from torch import Tensor
 from ..._base.cpus import memory
 from ..._base.provenance import versions
 from ..._base.token import require_secret
+from ...auto.choice import Automatic
+from ...auto.pilot import Change
 from ...core.gossip import GossipMethod
 from ...core.loops import messages
 from ...core.method import Method
@@ -42,7 +44,7 @@ from ..protocol.server import ServerMachine
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
-from .model_file import model_content, write_model
+from .model_file import BEST_MODEL, model_content, write_model
 from .snapshot_format_1 import is_format_1, migrated
 from .trace_writer import WriteReporter
 from .traffic import TrafficCounter, carried
@@ -97,6 +99,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.failure = ""  # the error that ends the run in this process
         self.is_written = False  # whether `close` has written the last snapshot and the model
         self.ending = ""  # what the host does after the end of the run, as text for users
+        self.verdict = ""  # why the run has failed although it is complete: see `Trace.verdict`
+        self._change_due = math.inf  # since when a change of the method waits for the peers' models
         self.threads: list[threading.Thread] = []
         self.listener = self.network.listen(host, port, self, log.warning)
         self.port = self.listener.port
@@ -158,6 +162,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 if self.machine.running and (load := meter.read(self.machine.gradients)):
                     self.archive.trace.add(load._replace(seconds=self.seconds, worker=-1))
                     self._record_traffic()
+            self._go_back_if_due()
             self.flush()
             if self.snapshot_requested or (time.monotonic() >= snapshot_due and self.has_model_since(snapshot_due)):
                 self.snapshot_requested = False
@@ -213,8 +218,48 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.perform(self.machine.disconnect_all())
             self.config = replace(self.config, method=self.machine.other_method)
             self.machine = self._new_machine(self.config, self.machine.resumed)
+        if (change := self.machine.change) is not None and not change.goes_back:
+            self._go_on_if_possible(change)
         if self.machine.over:
             self.attention.set()
+
+    def _go_on_if_possible(self, change: Change) -> None:
+        """Carry out the automatic choice, at once or as soon as the host has the present model."""
+        if effects := self.machine.retime():
+            self.perform(effects)
+            return
+        self._change_due = min(self._change_due, time.monotonic())
+        if self.has_model_since(self._change_due):
+            self._replace_machine(change, self.machine.x())
+
+    def _go_back_if_due(self) -> None:
+        """Carry out a change that begins at the model of the best snapshot, or without one at the present model."""
+        with self.lock:
+            change = self.machine.change
+        if change is not None and change.goes_back:
+            best = self._best_model()
+            with self.network.locked():
+                if self.machine.change is not None:
+                    self._replace_machine(self.machine.change, self.machine.x() if best is None else best[0])
+
+    def _replace_machine(self, change: Change, x: Tensor) -> None:
+        """Go on from ``x`` [d] with the method of ``change``. The caller holds the lock."""
+        old, self._change_due = self.machine, math.inf
+        self.config = replace(self.config, method=old.running_method(change))
+        old.now = self.network.now()
+        self.perform(old.hand_over())
+        self.machine = self._new_machine(self.config)
+        self.perform(self.machine.take_over(old, x))
+
+    def _best_model(self) -> tuple[Tensor, int] | None:
+        """The model [d] of the best snapshot, and the gradients until then. None if there is none, or it is damaged."""
+        with self.archive.writing:
+            content = self.archive.read(self.machine.records.kept.best)
+        if content is None:
+            return None
+        machine = self._new_machine(replace(self.config, method=self.parse(content["method"])))
+        machine.resume(content, "the best snapshot", self.network.now())
+        return machine.x(), machine.gradients
 
     def _handle_payload(self, event: Received) -> None:
         """Handle a frame, and count its payload unless it has become a part of a gradient's event."""
@@ -329,6 +374,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.network.wake()
         if self.machine.running:
             complete = self._write_last(watch)
+            if not (self.stop_requested or self.must_end):
+                self._judge()
             if evaluator is not None:
                 self._evaluate_last(evaluator, watch)
             with self.archive.writing:
@@ -367,6 +414,23 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 return False
             watch()
             time.sleep(min(1.0, patience / 10))
+
+    def _judge(self) -> None:
+        """Record the watchdog's verdict on a complete run. If it has failed, write the best model too."""
+        machine, pilot = self.machine, self.machine.records.pilot
+        if pilot is None or (verdict := pilot.verdict(self.seconds)) is None:
+            return
+        self.verdict = verdict.text
+        if self.config.shard[1] == 1 and (best := self._best_model()) is not None and best[1] < machine.gradients:
+            try:
+                content = model_content(best[0], machine.admission, machine.model_state, self.folder)
+                snapshot.write_whole(self.folder / BEST_MODEL, content)
+                self.verdict += f". {BEST_MODEL} has the best snapshot's model, after {best[1]:,} gradients"
+            except OSError as error:
+                self.verdict += f". The best model could not be written ({error}), and is in the snapshots"
+        self.log.error(f"the run has failed: {self.verdict}")
+        with self.archive.writing:
+            self.archive.trace.add(verdict._replace(text=self.verdict))
 
     def _evaluate_last(self, evaluator: Evaluator, watch: Callable[[], None]) -> None:
         """Evaluate the final model and wait for the result, unless the host was asked to stop."""
@@ -412,6 +476,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                     return False
                 self.machine.now = self.network.now()
                 self._record_traffic()
+                self.machine.offer_snapshot(archive.number + 1)
                 content, model, entries = self.machine.snapshot(), self.machine.content(), len(archive.trace.pending)
                 staging.exit.close(self.machine.state_bytes / COPY_RATE)
             try:
@@ -454,8 +519,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self._new_machine(self._config_for(outline)).require_fit(outline, str(path))
 
     def _config_for(self, content: dict[str, Any]) -> RunConfig:
-        """The settings for resuming a snapshot: with its method, if the first worker had named that."""
-        return self.config if self.config.method else replace(self.config, method=self.parse(content["method"]))
+        """The settings for resuming a snapshot: with its method, if the first worker or the run had chosen that."""
+        is_open = self.config.method is None or (isinstance(self.config.method, Automatic) and content.get("automatic"))
+        return replace(self.config, method=self.parse(content["method"])) if is_open else self.config
 
     def flush(self) -> None:
         """Write the recorded entries to the trace file."""
@@ -478,7 +544,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         assert admission.method is not None
         return {
             "engine": "runtime",
-            "method": repr(admission.served),
+            "method": repr(admission.automatic or admission.served),
             "problem": admission.problem,
             "gradients": config.gradients,
             "seed": config.seed,
@@ -520,6 +586,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "finished": sorted(machine.finished),
                 "ending": self.ending,
                 "shortage": machine.shortage,
+                "notices": list(machine.records.notices),
             }
 
 
@@ -578,7 +645,7 @@ class Evaluator:
 def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachine]:
     """The class of the machine that hosts a run with ``method``; a server's for None, if the first worker is to name
     it."""
-    return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod) else ServerMachine
+    return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod | Automatic) else ServerMachine
 
 
 def _rate(moments: deque[tuple[float, int]]) -> float:

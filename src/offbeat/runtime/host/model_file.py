@@ -30,6 +30,8 @@ from .spool import Planned, Stretch, all_of, assemble, split
 
 MODEL = "model.pt"
 """The name of the file."""
+BEST_MODEL = "best-model.pt"
+"""The file, of the same kind, with the model of the best snapshot of a run that has failed."""
 DESCRIPTION = "description.json"
 """The file, beside the part of one of several hosts, with the `ModelDescription` of the whole model."""
 

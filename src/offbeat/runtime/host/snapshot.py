@@ -13,7 +13,7 @@ import io
 import logging
 import os
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -60,18 +60,23 @@ class _WatchedFile:
 
 
 def write(
-    folder: Path, number: int, content: dict[str, Any], keep: int = 3, written: Callable[[], None] = lambda: None
+    folder: Path,
+    number: int,
+    content: dict[str, Any],
+    keep: int = 3,
+    written: Callable[[], None] = lambda: None,
+    spare: Collection[int] = (),
 ) -> Path:
     """Write ``content`` (tensors, numbers, text, and lists and dicts of them) as the snapshot ``number`` of ``folder``.
 
     Each `Vector` in it gives up its blocks as they are written, and cannot be used afterwards. ``written`` is called
     then, before anything waits for the disk. The file gets its name only when it is complete and synced to the disk, so
-    a kill at any moment leaves no damaged snapshot. The newest ``keep`` snapshots are kept, and the newest of an
+    a kill at any moment leaves no damaged snapshot. The newest ``keep`` snapshots are kept, those numbered in ``spare``, and the newest of an
     earlier format, from which its release can still resume. Raises ``OSError``, and leaves nothing behind, if writing
     fails.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    path, large = folder / f"{number:012d}.snapshot", list[list[Block]]()
+    path, large = path_of(folder, number), list[list[Block]]()
 
     def described(t: Tensor) -> Tensor:
         if not (isinstance(t, Vector) or (t.dim() == 1 and is_large(len(t)))):
@@ -94,9 +99,14 @@ def write(
         file.seek(0)
         file.write(MAGIC + digest.encode() + b"\n")
     paths = list_snapshots(folder)
-    for old in set(paths[keep:]) - {next(filter(_is_earlier, paths), None)}:
+    for old in set(paths[keep:]) - {*(path_of(folder, n) for n in spare), next(filter(_is_earlier, paths), None)}:
         old.unlink(missing_ok=True)
     return path
+
+
+def path_of(folder: Path, number: int) -> Path:
+    """The path of the snapshot ``number``."""
+    return folder / f"{number:012d}.snapshot"
 
 
 def _is_earlier(path: Path) -> bool:

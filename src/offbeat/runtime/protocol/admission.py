@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from ...auto.choice import Automatic
+from ...auto.pilot import probe
 from ...core.descent import Rule
 from ...core.fragments import Contiguous, Fragments, tensors_of
 from ...core.groups import form_difference, grouped
@@ -63,6 +65,8 @@ class Admission:
         """Reset to the launcher's settings. The next worker to join determines the rest."""
         self.method = self.config.method
         self.optimizer: Rule | None = None  # the settings of the scripts' optimizer, if the server steps by them
+        self.automatic: Automatic | None = None  # if it was named: `method` is then what it stands for at present
+        self.has_code = False  # whether the optimizer of an automatic run has no settings that a server could use
         self.problem = ""
         self.resumed = False
         self.default = False  # whether the run began with the default method of its script
@@ -80,6 +84,16 @@ class Admission:
         assert self.method is not None
         return served_with(self.method, self.optimizer)
 
+    @property
+    def named(self) -> Method | None:
+        """The method as launcher and scripts name it."""
+        return self.automatic or self.method
+
+    @property
+    def rule(self) -> Rule | None:
+        """The settings of the optimizer of an automatic run; None if it is code."""
+        return None if self.has_code or self.automatic is None else self.optimizer or self.automatic.rule
+
     def agree(self, hello: Hello) -> str:
         """Raise `Refusal` or `OtherKind` if a worker does not fit the run. The first worker determines what is still
         open. Returns a warning for the worker's log, or an empty text."""
@@ -87,7 +101,8 @@ class Admission:
             raise Refusal(f"this server has shard {self.config.shard}, and the worker requests {hello.shard}")
         self._agree_on_method(hello)
         assert self.method is not None
-        if not hello.address and not isinstance(self.method, ServerMethod):
+        is_served = isinstance(self.method, ServerMethod)
+        if (not hello.address and not is_served) or (hello.address and is_served and self.automatic):
             raise OtherKind(self.method)
         dtype, parameters = DTYPES[hello.dtype], hello.parameters
         valid = all(len(shape) <= 64 and min(shape, default=0) >= 0 for _, shape in hello.layout)
@@ -120,7 +135,10 @@ class Admission:
             ours, theirs = (text[:300] or "a script of its own" for text in (self.problem, hello.problem))
             raise Refusal(f"the worker trains {theirs}, and the run {ours}: give the same task and settings everywhere")
         self._agree_on_optimizer(hello)
-        is_default = not hello.method and hello.default == repr(self.method)
+        if isinstance(self.method, Automatic):
+            self.automatic, self.has_code = self.method, hello.optimizer == "None"
+            self.method = self.automatic.running(probe(self.rule), 0, self.config.workers)
+        is_default = not hello.method and hello.default == repr(self.named)
         if not self.parameters:
             self.parameters, self.dtype, self.layout, self.problem = parameters, dtype, layout, hello.problem
             self.whole, self.default = hello.parameters if hello.whole else 0, is_default
@@ -133,7 +151,7 @@ class Admission:
                 f"the script's default method is now {hello.default[:300]}, and has no effect: the resumed run continues "
                 f"with {self.method!r}"
             )
-        if hello.method not in ("", repr(self.method)):
+        if hello.method not in ("", repr(self.named)):
             return f"the resumed run keeps the defaults with which it has begun: {self.method!r}"
         return ""
 
@@ -153,9 +171,9 @@ class Admission:
     def _agree_on_method(self, hello: Hello) -> None:
         text = hello.method
         if self.method is not None:
-            if text and repr(self.method) not in (text, with_earlier_defaults(text) if self.resumed else text):
+            if text and repr(self.named) not in (text, with_earlier_defaults(text) if self.resumed else text):
                 raise Refusal(
-                    f"the worker's method is {text[:300]}, the run's is {self.method!r}: name it in one place only"
+                    f"the worker's method is {text[:300]}, the run's is {self.named!r}: name it in one place only"
                 )
             return
         text = text or hello.default
@@ -174,14 +192,16 @@ class Admission:
     def _agree_on_optimizer(self, hello: Hello) -> None:
         """The first worker determines whether the server steps by an optimizer's settings, and by which kind."""
         assert self.method is not None
+        is_automatic = isinstance(self.named, Automatic)
         try:
-            rule = self.parse(hello.optimizer) if hello.optimizer and isinstance(self.method, ServerMethod) else None
+            is_needed = hello.optimizer and (is_automatic or isinstance(self.method, ServerMethod))
+            rule = self.parse(hello.optimizer) if is_needed else None
             if rule is not None:
                 grouped(rule).require_size(hello.parameters)
         except ValueError as error:
             raise Refusal(f"the worker's optimizer: {error}") from None
         if not self.parameters:
-            self.optimizer = None if served_with(self.method, rule) is self.method else rule
+            self.optimizer = rule if is_automatic or served_with(self.method, rule) is not self.method else None
         elif self.optimizer is not None and (different := form_difference(rule, self.optimizer)):
             raise Refusal(f"{different}: start the same script everywhere, and resume a run with its own optimizer")
 
@@ -219,6 +239,7 @@ class Admission:
         return {
             "method": repr(self.method),
             "optimizer": "" if self.optimizer is None else repr(self.optimizer),
+            "automatic": self.automatic and {"method": repr(self.automatic), "code": self.has_code},
             "default": self.default,
             "problem": self.problem,
             "layout": None if self.layout_open else [tuple(entry) for entry in self.layout],
@@ -244,6 +265,8 @@ class Admission:
             raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
         self.method, self.problem, self.default, self.resumed = method, content["problem"], content["default"], True
         self.optimizer = self.parse(rule) if (rule := content.get("optimizer")) else None
+        if automatic := content.get("automatic"):
+            self.automatic, self.has_code = self.parse(automatic["method"]), automatic["code"]
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]
         self.layout_open = content["layout"] is None
         self.parameters, self.whole = content["parameters"], content["whole"]

@@ -37,7 +37,7 @@ from . import frames as f
 from .admission import Parse, Refusal
 from .averages import Average, Averages, Member
 from .config import RunConfig
-from .events import Link, Save, Store
+from .events import Effect, Link, Save, Store
 from .host import HostMachine, NotFiniteRefusal
 from .parcel import Payload
 from .peer_models import PeerModels
@@ -94,6 +94,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         self.founding_deadline = math.inf
         self.models_requested_at = -math.inf  # when `request_models` was called last
         self.upload_seconds = 0.0  # from then on, how long peers that were asked have taken to send their models
+        self._is_fresh = False  # whether a requested model has arrived since the last snapshot
         self._wanted: set[int] = set()  # peers whose next `Proceed` is to request their model
         self._asked: dict[int, float] = {}  # peers whose model is due, and since when
         self._parting: dict[int, Tensor] = {}  # the model of a peer whose `Leaving` follows
@@ -143,6 +144,14 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         self._one_model = _averages_all(method)
         self.averages, self.clock = Averages(self.membership), round_clock(method)
         self.has_rounds = isinstance(self.membership, RoundMembership)
+
+    def retime(self) -> list[Effect]:
+        self._effects, change, pilot = [], self.change, self.records.pilot
+        if change and pilot and self.clock and (clock := pilot.new_clock()):
+            self.clock.seconds, self.clock.grace = clock
+            self.admission.method = self.running_method(change)
+            self._announce_change()
+        return self._effects
 
     def content(self) -> Callable[[], dict[str, Any]]:
         x = self.x()
@@ -348,6 +357,11 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         else:
             self.upload_seconds = max(self.upload_seconds, self.now - asked_at)
             self.models.add(x)
+            self._is_fresh = True
+
+    def _take_freshness(self) -> bool:
+        is_fresh, self._is_fresh = self._is_fresh, False
+        return is_fresh
 
     def _on_begin_round(self, peer: PeerSession, begin: f.BeginRound) -> None:
         """Let a peer go on for a block of rounds, with the minibatches that it requests."""

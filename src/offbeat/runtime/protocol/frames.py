@@ -70,7 +70,8 @@ class Hello(Frame, tag=1):
     default: str = ""
     """The ``repr`` of the method for a run whose method neither the launcher nor this script names; empty: none."""
     optimizer: str = ""
-    """The ``repr`` of the rule with the settings of the script's optimizer; empty: it has none, or one that is code."""
+    """The ``repr`` of the rule with the settings of the script's optimizer; "None" if that is code, and empty if
+    it has none."""
     problem: str = ""
     """The ``repr`` of the task that the worker trains on; empty: it runs a script of its own."""
     layout: list[ParameterEntry] = []
@@ -100,7 +101,7 @@ class Refused(Frame, tag=2):
 
     - ``refused``: the worker does not fit the run.
     - ``taken``: another process has the worker's number. It may have crashed, so the worker retries for ``timeout``.
-    - ``kind``: the run's method has no server, so the worker must join as a peer.
+    - ``kind``: the run's method is of the other kind: the worker must join as a peer, or as a worker of a server.
     - ``diverged``: what the worker sent is not finite, or would make the model so.
     - ``lost``: only this connection is over, and the worker may join again.
     """
@@ -207,6 +208,12 @@ class Progress(Frame, tag=10):
     """Whether a scheduler has derived ``rates`` from the method's own, so that they follow the workers as that does."""
     settings: list[list[float]] = []
     """The `core.groups.Settings` of each group of the script's optimizer, if the server steps by them."""
+    vitals: dict[Count, tuple[float, float]] = {}
+    """For some gradients, by index: the size of the weights and that of the gradient. See `auto.watchdog.Vitals`."""
+    objective: Literal["fixed", "moving", "unknown"] = "fixed"
+    """What the losses mean: see `auto.watchdog.Objective`."""
+    own_steps: bool = False
+    """Whether the script takes the steps itself, so that an automatic run must choose a method without gradients."""
     used: list[Lease] = []
     """Minibatches that were used."""
     failed: list[Lease] = []

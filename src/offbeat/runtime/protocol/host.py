@@ -11,14 +11,18 @@ import math
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, ClassVar, Generic
 
 import torch
 from torch import Tensor
 
+from ...auto.best import BestModel
+from ...auto.choice import server
+from ...auto.pilot import Change, Pilot
 from ...core.method import Method
+from ...core.server_optimizer import with_server_rule
 from ...core.tree import finite
 from ...trace import Incident
 from . import frames as f
@@ -429,7 +433,16 @@ class HostMachine(ABC, Generic[S]):
         if not finite(x):
             raise Refusal("the worker's model is not finite: look at how it is initialised or loaded")
         self._begin_run(x)
-        self.began = self.now
+        self.began, self.records.pilot = self.now, self._new_pilot()
+
+    def _new_pilot(self) -> Pilot:
+        admission, workers = self.admission, self.config.workers
+        if (rule := admission.rule) is None:
+            return Pilot(admission.served, workers, admission.automatic is not None)
+        served = with_server_rule(server(rule), rule)
+        needs = Needs.of(served, admission.parameters, admission.dtype, 2 * self.model_form.bytes)
+        assert admission.method is not None
+        return Pilot(admission.method, workers, True, rule, not needs.shortage(workers, self.memory_limit))
 
     @property
     def model_form(self) -> Form:
@@ -536,6 +549,55 @@ class HostMachine(ABC, Generic[S]):
             self.records.log_unused()
         return self._effects
 
+    # a change of the method
+
+    @property
+    def change(self) -> Change | None:
+        """The change of the method that is due. There is none once a worker is done: it could not take part."""
+        pilot = self.records.pilot
+        return None if pilot is None or self.finished or self._enders() else pilot.change
+
+    def running_method(self, change: Change) -> Method:
+        """The method with which the run goes on after ``change``."""
+        assert self.admission.automatic is not None
+        return self.admission.automatic.running(change.method, self.gradients, self.config.workers)
+
+    def retime(self) -> list[Effect]:
+        """Carry out the `change` if it needs no new incarnations. Otherwise there are no effects."""
+        return []
+
+    def _announce_change(self) -> None:
+        assert self.records.pilot is not None
+        self.records.announce(self.records.pilot.changed(self.seconds))
+        self._emit(Save())
+
+    def hand_over(self) -> list[Effect]:
+        """Let all workers join again, because a machine for another method takes over. None counts as crashed."""
+        self._effects = []
+        for session in list(self.links.values()):
+            if session.state != State.STAYING:
+                self._send_refusal(session.link, "the run goes on with another method", "lost")
+        for session in list(self.links.values()):
+            if session.state != State.STAYING:
+                self._end_session(session, True)
+        return [
+            effect
+            for effect in self._effects
+            if not isinstance(effect, Transmit) or isinstance(effect.frame, f.Refused)
+        ]
+
+    def take_over(self, old: HostMachine[Any], x: Tensor) -> list[Effect]:
+        """Go on with the run of ``old`` from the model ``x`` [d], with this machine's method and no workers."""
+        self._effects, content = [], old.snapshot() | {"method": repr(self.config.method)}
+        self.admission.resume(content, "the run")
+        self.transfers.model_state, self.resumed = old.model_state, old.resumed
+        self._begin_run(x)
+        self._continue_from(content)
+        self.records.pilot, self.records.notices = old.records.pilot, old.records.notices
+        self.records.kept.candidate = None  # the next gradients say nothing about it
+        self._announce_change()
+        return self._effects
+
     # effects
 
     def _emit(self, effect: Effect) -> None:
@@ -549,6 +611,20 @@ class HostMachine(ABC, Generic[S]):
 
     # snapshots
 
+    def offer_snapshot(self, number: int) -> None:
+        """Let the watchdog judge the model of the snapshot ``number``, which is about to be taken.
+
+        A coordinator's model may be old, so that the next gradients say nothing about it. It is offered only as the
+        first one that an automatic run could return to.
+        """
+        pilot, kept = self.records.pilot, self.records.kept
+        if pilot is not None and (self._take_freshness() or (pilot.is_automatic and not kept.best)):
+            kept.offer(number, pilot.watchdog)
+
+    def _take_freshness(self) -> bool:
+        """Whether the host has got the workers' model since the last call."""
+        return True
+
     def snapshot(self) -> dict[str, Any]:
         """All of a snapshot except the model, which `content` adds."""
         return {
@@ -561,6 +637,8 @@ class HostMachine(ABC, Generic[S]):
             "joins": dict(self.joins),
             "finished": sorted(self.finished),
             "leases": self.leases.state(),
+            "kept": asdict(self.records.kept),
+            "pilot": {} if self.records.pilot is None else self.records.pilot.state(),
         }
 
     def require_fit(self, content: dict[str, Any], where: str) -> Method:
@@ -578,13 +656,20 @@ class HostMachine(ABC, Generic[S]):
         self.now, self._effects = now, []
         self.resumed, method = True, self.require_fit(content, where)
         self.admission.default_expected = restarted and self.admission.default
-        self.config = replace(self.config, seed=content["seed"])  # the order of the data follows from it
         self.model_state.changed = dict(content["buffers"])
         joined = self.restore(method, content)
-        self.incarnation, self.records.steps = max(self.incarnation, content["incarnation"]), dict(content["steps"])
-        self.joins, self.finished = dict(content["joins"]), set() if restarted else set(content["finished"])
-        self.leases.load(content["leases"])
-        self.began = now - content["seconds"]
+        self._continue_from(content)
+        self.finished = set() if restarted else set(content["finished"])
+        self.records.pilot = self._new_pilot()
+        self.records.pilot.restore(content.get("pilot", {}), self.gradients)
         for worker in joined:
             self.records.trace(Incident(self.seconds, worker, "crashed"))
         return self._effects
+
+    def _continue_from(self, content: dict[str, Any]) -> None:
+        """Take the seed, the counts, the minibatches and the time of a `snapshot`."""
+        self.config = replace(self.config, seed=content["seed"])  # the order of the data follows from it
+        self.incarnation, self.records.steps = max(self.incarnation, content["incarnation"]), dict(content["steps"])
+        self.joins, self.records.kept = dict(content["joins"]), BestModel(**content.get("kept", {"best": 0}))
+        self.leases.load(content["leases"])
+        self.began = self.now - content["seconds"]

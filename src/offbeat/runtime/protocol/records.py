@@ -8,8 +8,11 @@ from collections.abc import Callable, Hashable, Sequence
 
 from torch import Tensor
 
+from ...auto.best import BestModel
+from ...auto.pilot import Pilot
+from ...auto.watchdog import Vitals
 from ...trace import Event as Gradient
-from ...trace import Incident, Load, Note, Traffic
+from ...trace import Incident, Load, Note, Notice, Traffic
 from . import frames as f
 from .config import RunConfig
 from .events import WARNING, Effect, Log, Record
@@ -34,6 +37,9 @@ class Records:
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
         self.refused = 0  # frames, workers and connections
         self.last_gradient_at = 0.0  # in seconds of the run
+        self.pilot: Pilot | None = None  # once the run has begun
+        self.kept = BestModel(0)  # by the number of its snapshot; 0: none
+        self.notices: list[str] = []  # the texts of those of this process
         self._duplicates = DuplicateDetector()
 
     def grant_leases(self, session: Session, request: LeaseRequest) -> Grant:
@@ -97,12 +103,24 @@ class Records:
                 losses[k], compute[k], waited[k], float(sent[k]), extra=figures,
             )  # fmt: skip
             self.trace(entry)
+            if self.pilot is not None:
+                self.pilot.own_steps |= report.own_steps
+                vitals = Vitals(losses[k], session.lag, *report.vitals.get(k, ()))
+                if alarm := self.pilot.observe(entry, vitals, report.objective):
+                    self.announce(alarm)
+                self.kept.judge(self.pilot.watchdog)
         if report.load is not None and (load := checked_load(report.load, now, session.worker)):
             self.trace(load)
         self.steps[session.worker] = step + count
         self.add_leases(session, report, count)
         session.losses.extend(loss for loss in losses if math.isfinite(loss))
         session.moments.append((now, step + count))
+
+    def announce(self, notice: Notice) -> None:
+        """Put a notice into the trace and the log."""
+        self.trace(notice)
+        self.warn(notice.text)
+        self.notices.append(notice.text)
 
     def log_quiet(self, session: Session) -> None:
         """Log that a living worker has sent no gradient for much longer than usual, and again when the time has

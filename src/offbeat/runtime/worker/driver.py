@@ -14,12 +14,14 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
+from ...auto.watchdog import Objective
 from ...core.loops import Begin, Gradient, Node
 from ...core.method import Message, Method
 from ...core.tree import finite, leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected
 from ...trace import Trace
 from ..meter import Meter
+from ..protocol.admission import OtherKind
 from ..protocol.frames import Progress
 from ..protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, PassHistory, remedy
 
@@ -68,6 +70,9 @@ class Driver(ABC):
         self.rate: float | None = None  # the learning rate, if the script has set one; None: the method's own
         self.scheduled = False  # see `Progress.scheduled`
         self.settings: list[list[float]] = []  # see `Progress.settings`
+        self.vitals: tuple[float, float] | None = None  # of the next gradient, if measured: see `Progress.vitals`
+        self.objective: Objective = "fixed"
+        self.own_steps = False  # see `Progress.own_steps`
         self.max_nonfinite = 0  # how many gradients in a row may be skipped because they are not finite
         self.hands_in = False  # see `ServerMethod.hands_in`; the run of a task ends as its simulation does
         self.nonfinite = 0  # how many gradients in a row were not finite
@@ -76,6 +81,13 @@ class Driver(ABC):
         # when the current gradient or exchange began, and how many seconds the exchange before the gradient took
         self._phase_start, self._waited = time.perf_counter(), 0.0
         self.meter = Meter()
+
+    def succeed(self, old: Driver) -> None:
+        """Take the place of ``old``, which could not join again because the run's method is of another kind now."""
+        self.lock, self.joins, self.history = old.lock, old.joins + self.joins, old.history
+        self.current_pass, self.leases = old.current_pass, old.leases
+        self.max_nonfinite, self.hands_in = old.max_nonfinite, old.hands_in
+        self._drop_leases()
 
     @property
     def x(self) -> Tensor:
@@ -237,6 +249,16 @@ class Driver(ABC):
         """After a lost connection, join again as a new incarnation. A driver without a connection raises ``lost``."""
         raise lost
 
+    def _rejoin_to_leave(self, lost: LinkLost) -> bool:
+        """`_rejoin`, and return whether that has succeeded. Raises `OtherKind`: a successor can leave in its place."""
+        try:
+            self._rejoin(lost)
+        except OtherKind:
+            raise
+        except (LinkLost, ValueError):
+            return False
+        return True
+
     def _retry(self, call: Callable[[], T]) -> T:
         """The result of ``call``. Whenever the connection is lost, the worker joins again and repeats the call."""
         while True:
@@ -256,6 +278,9 @@ class Driver(ABC):
         report.waited.append(self._waited)
         report.rates.append(self.rate)
         report.scheduled, report.settings = self.scheduled, self.settings
+        report.objective, report.own_steps = self.objective, self.own_steps
+        if self.vitals is not None:
+            report.vitals[len(report.losses) - 1], self.vitals = self.vitals, None
         self._waited, self._phase_start = 0.0, now
 
     def _begin_gradient(self) -> None:

@@ -11,6 +11,7 @@ from typing import cast
 
 from torch import Tensor
 
+from ...auto.choice import Automatic
 from ...core.gossip import GossipMethod
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
@@ -114,14 +115,15 @@ def enter(
     frozen = None if ranks.rank and ranks.whole else frozen
     hello = hello | Introduction(method="" if method is None else repr(method))
     applicant = Applicant(run, model, hello, parse, log, stopped, frozen)
-    if method is None or isinstance(method, ServerMethod):
-        if method is not None:
-            fitted(served(method))  # raises an error before any connection is made
+    if isinstance(method, Automatic) and ranks.size > 1:
+        raise ValueError("the automatic choice is for workers of one rank: give a method, or --method to the launcher")
+    if isinstance(method, ServerMethod):
+        fitted(served(method))  # raises an error before any connection is made
         if ranks.size > 1:
-            assert method is not None
             rank, fragments = (ranks.rank, ranks.size), method.divide(d, shapes) if ranks.whole else None
             remote = RemoteServer(applicant, network, rank, fragments)
             return Worker(RankExchange(remote, ranks), log, fitted_to_rank if ranks.whole else fitted)
+    if method is None or isinstance(method, ServerMethod | Automatic):
         remote = RemoteServer(replace(applicant), network)  # a peer would begin afresh
         with contextlib.suppress(OtherKind):  # the host has named a method without a server
             return Worker(remote, log, fitted)

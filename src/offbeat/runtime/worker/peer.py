@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import time
 from collections.abc import Callable
@@ -339,12 +338,10 @@ class Peer(Driver):
                 self._perform(partial(machine.leave, done))
                 self._wait(lambda: False)
             except LinkLost as lost:
-                if done and not machine.may_leave:
-                    with contextlib.suppress(LinkLost, ValueError):
-                        self._rejoin(lost)
-                        # else the run has begun anew. Step 0 alone does not show that: it may be a slow donor's.
-                        done = self.ranks.any(self.machine.welcome.known) or self.node.step > 0
-                        continue
+                if done and not machine.may_leave and self._rejoin_to_leave(lost):
+                    # else the run has begun anew. Step 0 alone does not show that: it may be a slow donor's.
+                    done = self.ranks.any(self.machine.welcome.known) or self.node.step > 0
+                    continue
                 self.log.warning(f"{lost}, while this worker was leaving")
             self._disconnect()
         self.network.close()

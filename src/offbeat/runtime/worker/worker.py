@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import time
@@ -178,11 +177,10 @@ class Worker(Driver):
                 self.exchange.leave(done, Progress(used=used, failed=self.report.failed))
                 return
             except LinkLost as lost:
-                if done:
-                    with contextlib.suppress(LinkLost, ValueError):
-                        self._rejoin(LinkLost(str(lost)))  # a `MessageRejected` would be counted as a failed step
-                        done = self.node.step > 0 or not acknowledged  # else the run has begun anew, without them
-                        continue
+                # a `MessageRejected` would be counted as a failed step
+                if done and self._rejoin_to_leave(LinkLost(str(lost))):
+                    done = self.node.step > 0 or not acknowledged  # else the run has begun anew, without them
+                    continue
                 self.log.warning(f"{lost}, while this worker was leaving")
                 self.exchange.leave(False, Progress())
                 return

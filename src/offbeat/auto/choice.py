@@ -1,0 +1,132 @@
+"""The automatic choice of a method, from the times of a few steps and exchanges. `docs/choose.md` gives the reasons."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean, median
+from typing import NamedTuple
+
+from ..core.descent import Rule
+from ..core.groups import Grouped, has_momentum
+from ..core.method import Local, Method
+from ..core.rates import with_rule
+from ..core.schedule import Paced, Schedule
+from ..core.server_optimizer import ServerOptimizer, with_server_rule
+from ..core.values import ByWorkers
+from ..methods.all_reduce import AllReduce
+from ..methods.diloco import DiLoCo
+from ..methods.gap_aware import DanaGA, GapAware
+from ..methods.local_sgd import LocalSGD
+
+ADVANTAGE = 1.1
+"""How many times as fast as all-reduce another method must promise to be. All-reduce is exact, and wins a tie."""
+VISIT = 2.0
+"""What a visit costs a server, in times that the model takes through one link: it also computes."""
+ROUND_STEPS, ROUND_EXCHANGES = 24, 3
+"""A round lasts at least as long as so many usual steps, and as so many exchanges."""
+ROUND_WORTH = 0.7
+"""What a gradient is worth in rounds, if one is worth 1 with all-reduce or a server."""
+
+
+@dataclass(frozen=True)
+class Automatic(Local, name="auto"):
+    """No method is named: the run measures its first steps and exchanges, and chooses one.
+
+    It chooses all-reduce, a server with DANA-GA or Gap-Aware, or rounds by the clock, all with the settings of ``rule``
+    or of the script's optimizer. After an alarm of the watchdog it returns to its last good model, with a smaller gain.
+    One worker alone only takes the steps of the rule. Schedules count the gradients of all workers.
+    """
+
+    def check(self, n: int) -> None:
+        pass
+
+    def horizon(self, gradients: int, workers: int) -> int:
+        return gradients
+
+    def running(self, method: Method, gradients: int, workers: int) -> Method:
+        """A chosen ``method`` with this one's rule, for a run of so many ``workers`` that has had ``gradients``."""
+        stride = 1 if isinstance(method, ServerOptimizer) else workers
+
+        def paced(rule: Rule) -> Rule:
+            lr = Paced(rule.lr, gradients, stride) if isinstance(rule.lr, Schedule) else rule.lr
+            if isinstance(rule, Grouped):
+                return replace(rule, lr=lr, groups=tuple(map(paced, rule.groups)))  # type: ignore[arg-type]
+            return replace(rule, lr=lr)
+
+        rule = paced(self.rule)
+        return with_rule(method, rule) or with_server_rule(method, rule)
+
+
+class Conditions(NamedTuple):
+    """What the choice depends on. Times are seconds."""
+
+    steps: Sequence[float]  # the mean time of a step, for each worker
+    lockstep: float  # the mean time until all workers have taken one step
+    exchange: float  # the time of one average of the model
+    rule: Rule | None  # the optimizer's settings; None: it is code, which only workers can run
+    server_fits: bool = True  # whether the host has the memory for a server
+    own_steps: bool = False  # whether the script steps by itself, so that no gradient can be exchanged
+
+
+class Choice(NamedTuple):
+    """A method, with default rules in the place of the optimizer, and the reason for it."""
+
+    method: Method
+    why: str
+
+
+def choose(conditions: Conditions) -> Choice:
+    """The method that promises the most progress in a second."""
+    steps, lockstep, exchange, rule, server_fits, own_steps = conditions
+    n, usual = len(steps), median(steps)
+    together = n / (lockstep + exchange)
+
+    seconds = float(f"{max(ROUND_STEPS * usual, ROUND_EXCHANGES * exchange):.2g}")
+    busy = seconds / (seconds + exchange + usual / 2)
+    options: list[tuple[float, Method, str]] = [
+        (ADVANTAGE * together, LocalSGD(period=1) if own_steps else AllReduce(), "all-reduce loses little"),
+        (
+            ROUND_WORTH * busy * sum(1 / step for step in steps),
+            rounds(seconds, rule),
+            f"in rounds by the clock, workers compute {100 * busy:.0f} % of the time",
+        ),
+    ]
+    if rule is not None and server_fits and not own_steps and n > 1:
+        transfer = exchange * n / (2 * (n - 1))  # of one model through one link
+        rate = min(sum(1 / (step + 2 * transfer) for step in steps), 1 / max(VISIT * transfer, 1e-12))
+        options.append((rate, server(rule), "with a server no worker waits for another"))
+    _, method, reason = max(options, key=lambda option: option[0])
+    facts = (
+        f"a step takes {_time(usual)} ({_time(min(steps))} to {_time(max(steps))}) and an exchange {_time(exchange)}, "
+        f"so in lockstep {n} workers would compute {100 * fmean(steps) / (lockstep + exchange):.0f} % of the time"
+    )
+    return Choice(method, f"{facts}; {reason}")
+
+
+def rounds(seconds: float, rule: Rule | None, grace: float | None = None) -> DiLoCo:
+    """Rounds by the clock. The steps of an adaptive rule are short, and the outer momentum adds them up."""
+    lr, momentum = (0.7, 0.8) if rule is not None and rule.adaptive else (1.0, 0.0)
+    return DiLoCo(seconds=seconds, grace=grace, outer_lr=lr, outer_momentum=momentum)
+
+
+def server(rule: Rule) -> ServerOptimizer:
+    """A server with the gap penalty. Adam bounds its steps by itself, so its gain falls later than that of SGD."""
+    gain = ByWorkers(1.0, 64 if rule.adaptive else 8)
+    return ServerOptimizer(DanaGA() if has_momentum(rule) else GapAware(), gain=gain)
+
+
+def safer(method: Method) -> Method:
+    """A method of `choose`, or of this function, with less than half of its gain."""
+    if isinstance(method, ServerOptimizer):
+        assert isinstance(method.gain, ByWorkers)
+        return replace(method, gain=ByWorkers(method.gain / 4, method.gain.workers))
+    if isinstance(method, DiLoCo):
+        outer = method.sgd()
+        assert isinstance(outer.lr, float)
+        return replace(method, outer_lr=outer.lr / (2 if outer.momentum else 4), outer_momentum=0.0)
+    return DiLoCo(period=1, outer_lr=0.25, outer_momentum=0.0)  # a part of each step of any optimizer
+
+
+def _time(seconds: float) -> str:
+    return f"{seconds:.3g} s" if seconds >= 1 else f"{1000 * seconds:.3g} ms"

@@ -1,0 +1,60 @@
+"""What to tell a user about a `Finding` of the watchdog: what has happened, its likely cause, and the cure."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+
+from ..core.groups import has_momentum
+from ..core.master import Master, Uncorrected
+from ..core.method import GradientServer, Method, ServerMethod
+from ..core.periodic import OuterMethod
+from ..core.server_optimizer import ServerOptimizer
+from ..methods.local_sgd import LocalSGD
+from .watchdog import Finding
+
+HAPPENED = {
+    "collapse": "training has collapsed",
+    "oscillation": "training oscillates",
+    "short": "the run was too short for its workers",
+}
+NOTABLE_LAG = 2.0
+"""The mean lag from which staleness is the likely cause."""
+
+
+def diagnosis(finding: Finding, method: Method) -> str:
+    """One message on a ``finding`` in a run of ``method``."""
+    cause, cure = _cause(finding, method)
+    return f"{happened(finding)}. Likely cause: {cause}. Cure: {cure}"
+
+
+def happened(finding: Finding) -> str:
+    """What has happened, with the evidence."""
+    return f"{HAPPENED[finding.what]}: {finding.evidence}"
+
+
+def _cause(finding: Finding, method: Method) -> tuple[str, str]:
+    if finding.what == "short":
+        return "too few steps of each worker", "train longer, or take fewer workers or a shorter period"
+    inner = _innermost(method)
+    if isinstance(inner, ServerMethod) and finding.lag >= NOTABLE_LAG:
+        lag = f"a lag of {finding.lag:.0f} updates"
+        if hasattr(inner, "outer_lr"):
+            return f"the outer rate, at {lag}", "leave out outer_lr, which then follows the number of workers"
+        if _has_momentum(method) and isinstance(inner, Master) and isinstance(inner.correction, Uncorrected):
+            return f"momentum, at {lag}", "take DanaGA(), which corrects for it, or fewer workers"
+        return f"the learning rate, at {lag}", f"divide it by {max(2, round(finding.lag / 8))}, or take fewer workers"
+    if isinstance(method, OuterMethod) and not isinstance(method, LocalSGD):
+        return "the outer momentum, or the learning rate", "halve the outer rate or take LocalSGD; else lower the rate"
+    return "the learning rate", "lower it, or warm it up"
+
+
+def _innermost(method: Method) -> Method:
+    """The server method inside of all wrappers; any other method itself."""
+    parts = (getattr(method, f.name) for f in fields(method))
+    return next((_innermost(part) for part in parts if isinstance(part, ServerMethod)), method)
+
+
+def _has_momentum(method: Method) -> bool:
+    while not isinstance(method, GradientServer) and hasattr(method, "method"):
+        method = method.method
+    return has_momentum(method.rule) if isinstance(method, ServerOptimizer) else bool(getattr(method, "momentum", 0))

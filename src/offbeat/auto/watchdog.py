@@ -1,0 +1,220 @@
+"""`Watchdog`: notices that training collapses or oscillates although all its numbers stay finite.
+
+It looks at means over windows of gradients: of the loss, or of the gradients' size if there is no loss, and of the
+weights' size. A rising loss alone proves little, because that of a healthy agent or GAN rises too. It counts if the
+data are fixed, or after a *jolt*: the weights grow by several percent in each step while the loss rises. Healthy runs
+recover from a jolt, so the alarm comes only if the trouble lasts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any, Literal, NamedTuple
+
+Objective = Literal["fixed", "moving", "unknown"]
+"""What a loss means. ``fixed``: it is over the same data throughout, so it should fall. ``moving``: it may rise in a
+healthy run, as in reinforcement learning. ``unknown``: it says nothing, as with the two nets of a GAN."""
+
+WINDOW, ROUNDS = 32, 2
+"""A window has at least so many gradients, and so many for each worker."""
+PATIENCE = 12
+"""Windows in a row for which trouble lasts before the alarm."""
+RISE = 1.5
+"""The factor by which a loss is clearly above another."""
+JOLT, JOLT_SPEED = 1.15, 0.015
+"""In a jolt the weights grow by this factor within three windows, and by this share in each step of a worker."""
+EXPLOSION = 12.0
+"""Weights that grow by this factor within `PATIENCE` windows of trouble have exploded."""
+SWING, SWINGS = 2.0, 3
+"""A loss oscillates if it rises by this factor so many times after a jolt, each time to half of its first value."""
+LEARNT = 0.2
+"""The share of its first value below which a loss proves that all earlier trouble is over."""
+
+
+class Vitals(NamedTuple):
+    """What is known of one gradient; nan if it is not."""
+
+    loss: float
+    lag: float = 0.0
+    weights: float = math.nan  # the root mean square of a fixed sample of the parameters
+    gradient: float = math.nan  # the same of the gradient
+
+
+class Finding(NamedTuple):
+    """What has gone wrong."""
+
+    what: Literal["collapse", "oscillation", "short"]
+    evidence: str  # the numbers that show it, as a clause
+    lag: float  # the mean in the last window
+
+
+@dataclass
+class _Course:
+    """The course of a run, by windows. Its *value* is the loss, or what stands in for that."""
+
+    objective: Objective = "fixed"
+    has_loss: bool = True
+    is_signed: bool = False  # whether a loss was negative: then ratios mean nothing
+    lag: float = 0.0
+    values: list[float] = field(default_factory=list)  # of the last windows
+    weights: list[float] = field(default_factory=list)
+    first: float = math.nan
+    best: float = math.inf
+    best_at: int = 0  # gradients until then
+    noise: float = 0.0  # the standard error of the best window
+    bad: int = 0  # windows in a row with trouble
+    is_jolted: bool = False  # whether it has yet to recover from a jolt
+    explosion: float = 0.0  # the factor by which the weights have exploded; 0: they have not
+    swings: int = 0  # since the first jolt
+    low: float = math.nan  # the least value since the last swing; nan: there was no jolt
+    high: float = math.nan  # the greatest of the present swing; nan: it has ended
+
+    @property
+    def should_fall(self) -> bool:
+        return self.objective == "fixed" and self.has_loss and not self.is_signed and bool(self.values)
+
+
+class Watchdog:
+    """Of a run of so many ``workers``. `observe` takes each gradient, and `verdict` judges the end."""
+
+    def __init__(self, workers: int, patience: int = PATIENCE) -> None:
+        self.workers, self.patience, self.window = workers, patience, max(WINDOW, ROUNDS * workers)
+        self.gradients = 0
+        self._course, self._window = _Course(), list[Vitals]()
+        self._is_alarmed = False
+
+    def observe(self, vitals: Vitals, objective: Objective = "fixed") -> Finding | None:
+        """Take note of a gradient. Returns a finding if the alarm goes off now; it does so once while trouble lasts."""
+        self.gradients += 1
+        self._window.append(vitals)
+        if len(self._window) < self.window:
+            return None
+        self._course.objective = objective
+        self._close_window()
+        was_alarmed, finding = self._is_alarmed, self._trouble(self.patience)
+        self._is_alarmed = finding is not None
+        return None if was_alarmed else finding
+
+    @property
+    def is_between_windows(self) -> bool:
+        """Whether the last gradient has completed a window."""
+        return not self._window
+
+    @property
+    def standing(self) -> float:
+        """How good the present model is as one to return to; less is better, and inf is none.
+
+        That is the loss if it should fall. Otherwise it is above any loss, and the latest model without trouble wins.
+        """
+        course = self._course
+        if course.bad or course.explosion:
+            return math.inf
+        return course.values[-1] if course.should_fall else 1e30 / (1 + self.gradients)
+
+    def verdict(self) -> Finding | None:
+        """What is wrong with a run that ends now; None if nothing is."""
+        return self._trouble(2) or self._too_short()
+
+    def go_back(self) -> None:
+        """Forget the trouble, because the run has returned to a good model. That may be older than the best window."""
+        first = self._course.first
+        self._course, self._window, self._is_alarmed = _Course(first=first, best=first), [], False
+
+    def state(self) -> dict[str, Any]:
+        """What a resumed run needs to `restore`."""
+        return asdict(self._course)
+
+    def restore(self, state: Mapping[str, Any], gradients: int) -> None:
+        """Continue from a `state`, which may be empty, after so many ``gradients``."""
+        self.gradients, self._course = gradients, _Course(**state)
+
+    def _close_window(self) -> None:
+        course, columns = self._course, zip(*self._window, strict=True)
+        losses, lags, weights, gradients = ([n for n in column if math.isfinite(n)] for column in columns)
+        self._window, course.lag, course.has_loss = [], _mean(lags), bool(losses)
+        course.is_signed |= min(losses, default=0) < 0
+        if weights:
+            course.weights = [*course.weights[1 - PATIENCE :], _mean(weights)]
+        if course.objective == "unknown" or course.is_signed or not (losses or gradients):
+            self._check_weights(self._growth() > JOLT**4)
+            course.bad = course.bad + 1 if course.explosion else 0
+        else:
+            self._follow(losses or gradients)
+
+    def _follow(self, values: Sequence[float]) -> None:
+        """Add the ``values`` of a window to the course."""
+        course, value = self._course, _mean(values)
+        if math.isnan(course.first):
+            course.first = course.best = _mean(values[: max(8, self.workers)])
+        course.values = [*course.values[1 - PATIENCE :], value]
+        first, best = course.first, course.best
+        if is_jolt := self._growth() > JOLT and value > RISE * best:
+            course.is_jolted, course.low = True, best if math.isnan(course.low) else course.low
+        self._check_weights(is_jolt or course.bad > 0)
+        self._count_swing(value)
+        if value < LEARNT * first:
+            course.swings, course.low, course.high = 0, math.nan, math.nan
+            if course.has_loss:  # small gradients may be those of dead units
+                course.explosion = 0.0  # a net with normalisation can learn with weights of any size
+        if value <= (min(0.8 * first, best + (first - best) / 4) if course.has_loss else first):
+            course.is_jolted = False
+        has_lost = course.should_fall and value > max(RISE * best, (first + best) / 2, best + 5 * course.noise)
+        course.bad = course.bad + 1 if course.is_jolted or course.explosion or has_lost else 0
+        if value < best:
+            course.best, course.best_at, course.noise = value, self.gradients, _standard_error(values)
+
+    def _growth(self) -> float:
+        """The factor by which the weights have grown in the last three windows, if that was fast enough; else 1."""
+        recent, steps = self._course.weights[-4:], self.window / self.workers
+        factors = ((recent[-1] / old, steps * back) for back, old in enumerate(reversed(recent)) if old > 0)
+        return max((factor for factor, taken in factors if factor > (1 + JOLT_SPEED) ** taken), default=1.0)
+
+    def _check_weights(self, is_troubled: bool) -> None:
+        weights = self._course.weights
+        if is_troubled and weights and weights[-1] > EXPLOSION * min(weights) > 0:
+            self._course.explosion = max(self._course.explosion, weights[-1] / min(weights))
+
+    def _count_swing(self, value: float) -> None:
+        course = self._course
+        if math.isnan(course.low):
+            return
+        if math.isnan(course.high):
+            course.low = min(course.low, value)
+            if value > max(SWING * course.low, course.first / 2):
+                course.swings, course.high = course.swings + 1, value
+        elif value < course.high / RISE:
+            course.low, course.high = value, math.nan
+        else:
+            course.high = max(course.high, value)
+
+    def _trouble(self, patience: int) -> Finding | None:
+        course = self._course
+        name = "loss" if course.has_loss else "size of the gradients"
+        if course.bad >= patience and course.explosion:
+            return Finding("collapse", f"the weights have grown {course.explosion:.3g}-fold in a few steps", course.lag)
+        if course.swings >= SWINGS + (not course.has_loss):  # gradients vary more
+            return Finding("oscillation", f"the {name} has fallen and doubled again {course.swings} times", course.lag)
+        if course.bad >= patience:
+            earlier = f"{course.best:.3g} at gradient {course.best_at:,}"
+            return Finding("collapse", f"the {name} is {course.values[-1]:.3g}, and was {earlier}", course.lag)
+        return None
+
+    def _too_short(self) -> Finding | None:
+        steps, course = self.gradients / self.workers, self._course
+        if course.should_fall and steps < self.workers / 2 and course.values[-1] > course.first / 2:
+            fall = f"the loss has only gone from {course.first:.3g} to {course.values[-1]:.3g}"
+            return Finding(
+                "short", f"each of {self.workers} workers has taken {steps:.0f} steps, and {fall}", course.lag
+            )
+        return None
+
+
+def _mean(values: Sequence[float]) -> float:
+    return math.fsum(values) / len(values) if values else math.nan
+
+
+def _standard_error(values: Sequence[float]) -> float:
+    mean = _mean(values)
+    return math.sqrt(_mean([(value - mean) * (value - mean) for value in values]) / len(values))

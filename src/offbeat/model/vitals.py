@@ -1,0 +1,58 @@
+"""Measures for the watchdog how large a model's weights and gradients are, in a few microseconds at any size."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from ..kernels.vector import Vector, sample
+from .layout import local
+
+EVERY = 8
+"""A worker measures at every so many steps."""
+TENSORS, ELEMENTS = 6, 2048
+"""The most tensors in the sample, and the most elements of each."""
+
+
+class VitalsGauge:
+    """The sizes of a fixed sample of ``parameters``: the beginnings of some matrices, evenly spread over the model."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        dense = [p for p in parameters if local(p).numel()]
+        matrices = [p for p in dense if p.dim() > 1] or dense
+        self.sample = matrices[:: math.ceil(len(matrices) / TENSORS) or 1]
+        self._steps = -1
+
+    def is_due(self) -> bool:
+        """Count a step, and return whether it is to be measured."""
+        self._steps += 1
+        return not self._steps % EVERY
+
+    def weights(self) -> float:
+        """The root mean square of the sample."""
+        return _size(self.sample)
+
+    def gradient(self) -> float:
+        """The same of its gradients; nan if it has none."""
+        return _size([p.grad for p in self.sample if p.grad is not None and p.grad.layout is torch.strided])
+
+
+def _size(tensors: Sequence[Tensor]) -> float:
+    if not tensors:
+        return math.nan
+    parts = []
+    for t in tensors:
+        t = local(t.detach())
+        rows = t if not t.dim() else t[: max(1, ELEMENTS * len(t) // t.numel())]
+        parts.append(rows.reshape(-1)[:ELEMENTS].to("cpu", torch.float32))
+    numbers = torch.cat(parts)
+    return float(numbers.norm()) / math.sqrt(len(numbers))
+
+
+def size_of(x: Tensor) -> float:
+    """The root mean square of a fixed sample of the vector ``x`` [d]."""
+    numbers = sample(x, TENSORS * ELEMENTS) if isinstance(x, Vector) else x[:: 1 + len(x) // (TENSORS * ELEMENTS)]
+    return float(numbers.norm()) / math.sqrt(len(numbers))
