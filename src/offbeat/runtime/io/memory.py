@@ -14,8 +14,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from ...kernels.blocks import copied
-from ...kernels.pages import SMALL
+from ...kernels import pages
 from ..protocol.form import rounded_up
 from ..protocol.frames import Corrupt
 from ..protocol.parcel import view
@@ -40,21 +39,17 @@ class _Slot:
     """A part of the shared memory that holds one payload at a time."""
 
     def __init__(self, memory: Tensor) -> None:
-        self.memory, self.size = memory, memory.numel()
-        self.parts: dict[int, tuple[Tensor, memoryview]] = {}  # the results of `part`; few lengths occur
-
-    def part(self, length: int) -> tuple[Tensor, memoryview]:
-        """The first ``length`` bytes, and a sample of their 64-bit words, which lie at least a page apart."""
-        if length not in self.parts:
-            words = view(self.memory[: rounded_up(length)]).cast("Q")
-            stride = max(512, len(words) // 1024)
-            self.parts[length] = self.memory[:length], words[(len(words) - 1) % stride :: stride]
-        return self.parts[length]
+        self.bytes, self.size = view(memory), memory.numel()  # copies by torch take longer for a tiny model
+        self._samples: dict[int, memoryview] = {}  # by length; few occur
 
     def checksum(self, length: int) -> int:
-        """The sum of the sampled words, modulo 2**64. It need not find damage, as nothing is transmitted, but tells one
-        payload from another."""
-        return sum(self.part(length)[1]) & WORD_MASK
+        """The sum of some 64-bit words of the first ``length`` bytes, a page or more apart, modulo 2**64. It need not find
+        damage, as nothing is transmitted, but tells one payload from another."""
+        if length not in self._samples:
+            words = self.bytes[: rounded_up(length)].cast("Q")
+            stride = max(512, len(words) // 1024)
+            self._samples[length] = words[(len(words) - 1) % stride :: stride]
+        return sum(self._samples[length]) & WORD_MASK
 
 
 class Memory:
@@ -110,7 +105,7 @@ class Memory:
         slot = self._free_slot(length := data.numel())
         if slot is None:
             return None
-        slot.part(length)[0].copy_(data)
+        slot.bytes[:length] = view(data)
         self.sent += 1
         return slot.checksum(length)
 
@@ -120,8 +115,9 @@ class Memory:
             raise Corrupt(f"a payload of {length:,} bytes, which is too large for the shared memory")
         slot = self.into[self.received % len(self.into)]
         self.received += 1
-        data = slot.part(length)[0]
-        return data.clone() if length <= SMALL else copied(data), slot.checksum(length)
+        data = pages.empty(length, torch.uint8)
+        view(data)[:] = slot.bytes[:length]
+        return data, slot.checksum(length)
 
     def acknowledge(self, taken: int) -> None:
         """Free the slots of payloads that the other end has taken: ``taken`` in all, modulo 2**32."""
