@@ -42,7 +42,7 @@ KINDS = {
 API = {
     "training": ("Training", "Real runs, in your own loop.", ("replica", "runtime")),
     "simulation": ("Simulation", "Simulated clusters and the runs on them.", ("simulator", "experiment")),
-    "records": ("Records and failures", "The trace of a run, and the errors that can end it.", ("trace", "failure")),
+    "records": ("Records and failures", "The trace of a run, and the errors that can end it.", ("trace", "errors")),
     "tasks": ("Tasks", "Problems for simulations, and for workers without a script.", ("tasks",)),
     "methods": ("Kinds of method", "The base classes that methods derive from.", ("core.method", "core.master", "core.gossip", "core.periodic", "core.problem")),
     "values": ("Rules, schedules, topologies", "The parts of methods.", ("core",)),
