@@ -40,7 +40,7 @@ KINDS = {
     "correction": "Ways for a server method to correct stale gradients.",
 }
 API = {
-    "training": ("Training", "Real runs, in your own loop.", ("replica", "runtime")),
+    "training": ("Training", "Real runs, in your own loop.", ("replica", "auto")),
     "simulation": ("Simulation", "Simulated clusters and the runs on them.", ("simulator", "experiment")),
     "records": ("Records and failures", "The trace of a run, and the errors that can end it.", ("trace", "errors")),
     "tasks": ("Tasks", "Problems for simulations, and for workers without a script.", ("tasks",)),

@@ -36,6 +36,12 @@ class Automatic(Local, name="auto"):
     It chooses all-reduce, a server with DANA-GA or Gap-Aware, or rounds by the clock, all with the settings of ``rule``
     or of the script's optimizer. After an alarm of the watchdog it returns to its last good model, with a smaller gain.
     One worker alone only takes the steps of the rule. Schedules count the gradients of all workers.
+
+    Examples:
+        >>> method = ob.Automatic(ob.SGD(lr=0.05))
+        >>> run = ob.simulate(method, ob.tasks.Quadratic(), ob.Cluster(workers=4), gradients=200)
+        >>> run.figures["loss"] < run.trace[0].loss
+        True
     """
 
     def check(self, n: int) -> None:
