@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable
+from functools import reduce
 from itertools import islice
 from typing import Any
 
@@ -36,8 +37,8 @@ from ..core.method import Message, Method, ServerMethod
 from ..core.problem import Problem, shapes_of, widened
 from ..core.rates import Dial, M, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
+from ..core.tree import leaves, rebuild
 from ..trace import Event, Incident, Operations, Trace
-from .population import average
 from .run import Run
 
 
@@ -179,6 +180,12 @@ def _loop_with_step_first(method: PushGossipMethod | PairGossipMethod, node: Nod
         node.step += 1
 
 
+def _mean_in_order(messages: list[Message]) -> Message:
+    """The mean with the bits that real peers get: they add the messages one after the other, and then divide."""
+    columns = zip(*map(leaves, messages), strict=True)
+    return rebuild(messages[0], [reduce(torch.add, column) / len(messages) for column in columns])
+
+
 IncarnationKey = tuple[int, int]
 """A worker, and the number of its incarnation."""
 MessageKey = tuple[int, int, int]
@@ -198,6 +205,7 @@ class _Incarnation:
         self.loop: Loop
         self.request: Any = None
         self.left = False
+        self.place = 0  # of the end of its loop among the entries of the trace
 
     def view(self, step: int) -> tuple[int, ...]:
         return self.views[step] if step in self.views else self.views[-1]
@@ -219,10 +227,11 @@ class _PeerReplay:
         self.means: dict[str, Message] = {}
         steps: defaultdict[int, list[tuple[_Incarnation, int]]] = defaultdict(list)
         events: defaultdict[int, list[Event]] = defaultdict(list)
-        for entry in trace.entries():
+        for place, entry in enumerate(trace.entries()):
             if isinstance(entry, Operations):
                 peer = self.incarnations.setdefault((entry.worker, entry.life), _Incarnation())
-                peer.operations.extend(entry.operations)
+                peer.operations.extend(operation for operation in entry.operations if operation != ["done"])
+                peer.place = place if ["done"] in entry.operations else peer.place
                 steps[entry.worker] += [(peer, arguments[0]) for name, *arguments in entry.operations if name == "step"]
             elif isinstance(entry, Event):
                 events[entry.worker].append(entry)
@@ -302,8 +311,10 @@ class _PeerReplay:
         return peer.left if name == "begin" else name == "born" and tuple(arguments[0]) not in self.states
 
     def _mean(self, peers: list[_Incarnation]) -> Tensor:
-        """The mean of the peers' models. [d]"""
-        return torch.stack([self.method.params(peer.node.state) for peer in peers if peer.node is not None]).mean(0)
+        """The mean [d] of the peers' models, which the coordinator has added in the order in which their loops ended."""
+        nodes = [peer.node for peer in sorted(peers, key=lambda peer: peer.place) if peer.node is not None]
+        mean: Tensor = _mean_in_order([self.method.params(node.state) for node in nodes])
+        return mean
 
     def _replay_operation(
         self, incarnation: IncarnationKey, peer: _Incarnation, node: Node, name: str, arguments: list[Any]
@@ -353,12 +364,12 @@ class _PeerReplay:
             if group not in self.means:
                 members = [
                     peer
-                    for (worker, _), peer in self.incarnations.items()
+                    for (worker, _), peer in sorted(self.incarnations.items())
                     if worker in ranks and self._is_at_average(peer, group)
                 ]
                 if len(members) < len(ranks):
                     return False
-                self.means[group] = average([member.request.msg for member in members])
+                self.means[group] = _mean_in_order([member.request.msg for member in members])
             assert isinstance(request, Reduce)
             answer = self.means[group]
         else:

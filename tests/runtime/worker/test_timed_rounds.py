@@ -46,22 +46,22 @@ def train_until(event: threading.Event) -> Callable[[Driver], None]:
 
 
 def test_a_late_peer_is_left_out_and_goes_on_and_the_run_is_replayed(start_run: Callable[..., Run]) -> None:
-    run, back = start_run(METHOD, 2, None, timeout=60.0), threading.Event()
+    run, back = start_run(METHOD, 5, None, timeout=60.0), threading.Event()
 
     def slow(driver: Driver) -> None:
         take_rounds(driver, 2)
         take_steps(driver, 1)
         run.log_lines.clear()
         missed = driver.node.step
-        wait_until(lambda: run.host.machine.last_round >= missed + 3, "the other peer goes on")
+        wait_until(lambda: run.host.machine.last_round >= missed + 3, "the other peers go on")
         take_steps(driver, 1)
         assert driver.node.step > missed + 3
         take_rounds(driver, 2)
         back.set()
         driver.leave(True)
 
-    run.start_worker(0, train_until(back))
-    run.start_worker(1, slow)
+    for worker in 4, 2, 1, 3, 0:  # the bits of a sum depend on its order
+        run.start_worker(worker, slow if worker == 1 else train_until(back))
     x, trace = run.wait()
     assert any(line.startswith("worker 1 was late for round") for line in run.log_lines)
     incidents = Counter(incident.what for incident in trace.incidents if incident.worker == 1)

@@ -419,6 +419,7 @@ class PeerMachine:
             yield from self.mailbox.hand_over()
         self._send_model()  # it declines all that would change its state
         if done:
+            self._log_operation("done")
             self._send_report(f.Leaving(True))
             while not self.may_leave:
                 yield
