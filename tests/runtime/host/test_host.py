@@ -455,7 +455,7 @@ def test_a_worker_is_refused_if_its_number_is_in_use(serve: Serve) -> None:
     run = serve(config(timeout=1.0))
     first, messages = connect_worker(run.rendezvous(3), PROBLEM), list[str]()
     second = remote_server(run.rendezvous(3), PROBLEM)
-    second.log = make_logger(messages)
+    second.applicant.log = make_logger(messages)
     with pytest.raises(
         ValueError, match="worker 3 is another process, which is alive: unset OFFBEAT_WORKER, or give each"
     ):

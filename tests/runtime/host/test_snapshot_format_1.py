@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -46,6 +47,14 @@ def test_a_host_has_the_stored_model_and_changes_no_snapshot(name: str, tmp_path
     host.close()
     assert max(before).read_bytes() == before[max(before)]
     assert len(snapshot.list_snapshots(run / "snapshots")) == 4
+
+
+def test_a_snapshot_is_migrated_once(tmp_path: Path) -> None:
+    host = Host(RunConfig(), "", Path(shutil.copytree(STORED / "local-sgd", tmp_path / "run")), read, make_logger())
+    with patch("offbeat.runtime.host.host.migrated", wraps=migrated) as migration:
+        assert host.resume()
+    host.close()
+    assert migration.call_count == 1
 
 
 def test_the_first_worker_tells_the_layout_that_a_task_has_not_stored(tmp_path: Path) -> None:

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat.cli.run import train as train_task
 from offbeat.runtime.protocol.leases import LeaseRequest, Leases, Opening
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker import driver
 from offbeat.simulator.replay import replay
 from offbeat.trace import Operations
 from tests.support.cases import matrix_except
@@ -109,7 +109,7 @@ def test_last_messages_are_replayed(method: ob.Method, serve: Serve) -> None:
     for worker in workers:
         worker.hands_in = True
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda worker: driver.train(worker, problem), workers))
+        list(pool.map(lambda worker: train_task(worker, problem), workers))
     run.join()
     assert any(isinstance(entry, Operations) for entry in run.trace().entries())
     torch.testing.assert_close(replay(run.trace(), method, problem).x, run.x(), rtol=1e-9, atol=0)
