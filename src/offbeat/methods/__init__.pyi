@@ -45,6 +45,8 @@ from .gossiping_sgd import PullGossip as PullGossip
 from .gossiping_sgd import PushGossip as PushGossip
 from .gossiping_sgd import SyncPullGossip as SyncPullGossip
 from .gossiping_sgd import SyncPushGossip as SyncPushGossip
+from .heloco import HeLoCo as HeLoCo
+from .heloco import LookAhead as LookAhead
 from .hierarchical import GroupSGD as GroupSGD
 from .hierarchical import HierarchicalSGD as HierarchicalSGD
 from .local_sgd import LocalSGD as LocalSGD
@@ -102,11 +104,13 @@ __all__ = [
     "GlobalGapPenalty",
     "GoSGD",
     "GroupSGD",
+    "HeLoCo",
     "HierarchicalSGD",
     "LWP",
     "Largest",
     "Levels",
     "LocalSGD",
+    "LookAhead",
     "MultiASGD",
     "NAGASGD",
     "NesterovBMUF",

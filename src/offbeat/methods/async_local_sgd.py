@@ -113,7 +113,7 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
 
     def admit(self, s: AsyncOuterState) -> tuple[AsyncOuterState, Pace, Reply]:
         steps = count(s.x) + self.period
-        return s, Pace(steps, s.lead, count(s.x), count(s.x)), (s.x, s.step, steps)
+        return s, Pace(steps, s.lead, count(s.x), count(s.x)), (self.sends(s), s.step, steps)
 
     def leave(self, s: AsyncOuterState, own: Pace) -> AsyncOuterState:
         return s
@@ -122,7 +122,12 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
         x, m, total = self.outer(s, msg, rate(self.outer_lr, s.visits))
         step = s.step + own.steps
         lead, own = self.pace(s, own)
-        return AsyncOuterState(x, step, s.visits + 1, m, total, lead), own, (x, step, own.steps)
+        s = AsyncOuterState(x, step, s.visits + 1, m, total, lead)
+        return s, own, (self.sends(s), step, own.steps)
+
+    def sends(self, s: AsyncOuterState) -> Tensor:
+        """The parameters [d] from which a worker continues."""
+        return s.x
 
     def outer(self, s: AsyncOuterState, g: Tensor, lr: float | Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """The server's point, its momentum and `AsyncOuterState.sum` after the pseudo-gradient ``g``. [d] each"""
@@ -133,7 +138,7 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
         return s.lead, own
 
     def refresh(self, s: AsyncOuterState, own: Pace, reply: Reply) -> tuple[Pace, Reply]:
-        return own, (s.x, s.step, own.steps)
+        return own, (self.sends(s), s.step, own.steps)
 
     def master(self, s: AsyncOuterState) -> Tensor:
         return s.x
