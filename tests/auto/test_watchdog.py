@@ -34,15 +34,24 @@ def jolt(k):
     return 1.0 if k < 2000 else 3.0
 
 
-@pytest.mark.parametrize(
-    ("objective", "weights", "has_loss"),
-    [("fixed", lambda k: 1.0, True), ("moving", jolt, True), ("fixed", jolt, False)],
-)
-def test_a_collapse_raises_one_alarm_and_fails_the_run(objective, weights, has_loss):
-    (alarm,), verdict = watch(lambda k: collapsing(k) * (1 + (k > 2000)), weights, objective, has_loss)
+@pytest.mark.parametrize(("objective", "weights"), [("fixed", lambda k: 1.0), ("moving", jolt)])
+def test_a_collapse_raises_one_alarm_and_fails_the_run(objective, weights):
+    (alarm,), verdict = watch(collapsing, weights, objective)
     assert 2000 + 32 * (PATIENCE - 1) <= alarm <= 2000 + 32 * (PATIENCE + 1)
     assert verdict.what == "collapse"
-    assert verdict.evidence.startswith("the loss is 4." if has_loss else "the size of the gradients is 4.")
+    assert verdict.evidence.startswith("the loss is 2.")
+
+
+def test_without_a_loss_repeated_jolts_are_an_oscillation_until_they_are_long_past():
+    def course(steps):
+        return watch(
+            lambda k: 1 + 4 * (k % 400 < 64 < k < 1300), lambda k: 1.5 ** min(3, k // 400), has_loss=False, steps=steps
+        )
+
+    (alarm,), verdict = course(range(1500))
+    assert 1200 < alarm < 1300
+    assert verdict.evidence == "the weights and the size of the gradients have jumped 3 times"
+    assert course(range(STEPS))[1] is None
 
 
 def test_weights_that_explode_fail_a_run_of_which_nothing_else_is_known():
@@ -52,7 +61,7 @@ def test_weights_that_explode_fail_a_run_of_which_nothing_else_is_known():
 
 
 def test_an_oscillation_is_named():
-    _, verdict = watch(lambda k: 1.6 - 1.1 * math.sin(k / 60), lambda k: 1 + min(k, 300) / 100 * (k > 200), "moving")
+    _, verdict = watch(lambda k: 1.6 - 1.1 * math.sin(k / 60), lambda k: 1 + min(k, 300) / 100 * (k > 200))
     assert verdict.what == "oscillation"
 
 
@@ -68,6 +77,8 @@ HEALTHY = {
     "weights that begin near 0": (falling, lambda k: 1e-4 + k / 100, "fixed"),
     "values that grow with the returns": (lambda k: falling(k) + (k / 500) ** 2, lambda k: 1 + k / 2000, "moving"),
     "a target net that jumps": (lambda k: 0.01 + (1 + k // 500) * math.exp(-(k % 500) / 50), lambda k: 1.0, "moving"),
+    "an agent whose small weights grow at once": (lambda k: 0.01 + k / 100, lambda k: 1 + min(k, 100) / 20, "moving"),
+    "gradients that grow as it leaves a plateau": (lambda k: 1 + 9 * (k > 2000), jolt, "fixed", False),
     "a loss of either sign": (lambda k: k / 1000 - 0.5, jolt, "fixed"),
     "a generator that falls behind": (lambda k: 0.7 + min(k, 300) / 50, lambda k: 1 + min(k, 300) / 100, "unknown"),
 }

@@ -63,7 +63,7 @@ def test_the_state_of_a_worker_takes_over_the_model_that_its_script_has_set(cls:
         torch.testing.assert_close(method.params(moved), x, rtol=0, atol=1e-12)
         assert [(t.shape, t.dtype) for t in leaves(moved)] == [(t.shape, t.dtype) for t in before]
     is_possible = not issubclass(cls, ob.core.method.GradientServer | ob.methods.AllReduce | ob.methods.Downpour)
-    if cls not in (ob.methods.SSP, ob.methods.Overlap, ob.methods.Rounded):  # these do what their inner method does
+    if cls not in (ob.SSP, ob.Overlap, ob.Rounded, ob.Ringmaster):  # these do what their inner method does
         assert (moved is not None) == is_possible
 
 

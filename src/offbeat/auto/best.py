@@ -25,8 +25,8 @@ class BestModel(Generic[T]):
     due: int = 0  # the gradients from which on the candidate is judged
 
     def offer(self, model: T, watchdog: Watchdog) -> None:
-        """Make the present ``model`` the candidate, unless another one has yet to be judged."""
-        if self.candidate is None:
+        """Make the present ``model`` the candidate, unless an older one has yet to be judged."""
+        if self.candidate is None or self.due == watchdog.gradients + watchdog.window:
             self.candidate, self.due = model, watchdog.gradients + watchdog.window
 
     def judge(self, watchdog: Watchdog) -> None:

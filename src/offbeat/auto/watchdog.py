@@ -1,9 +1,13 @@
 """`Watchdog`: notices that training collapses or oscillates although all its numbers stay finite.
 
 It looks at means over windows of gradients: of the loss, or of the gradients' size if there is no loss, and of the
-weights' size. A rising loss alone proves little, because that of a healthy agent or GAN rises too. It counts if the
-data are fixed, or after a *jolt*: the weights grow by several percent in each step while the loss rises. Healthy runs
-recover from a jolt, so the alarm comes only if the trouble lasts.
+weights' size. A *jolt* is a rise of the first while the weights grow by several percent in each step. What counts as
+trouble depends on what a healthy run may show, and the alarm comes only if the trouble lasts.
+
+- A loss over fixed data should fall: any lasting rise counts, and any jolt from which it does not recover.
+- Another loss may rise from the start, while small weights grow. A jolt counts if the weights were calm before.
+- Gradients may grow at any time, as when a net leaves a plateau. Only repeated jolts count.
+- Weights that explode always count.
 """
 
 from __future__ import annotations
@@ -29,6 +33,10 @@ EXPLOSION = 12.0
 """Weights that grow by this factor within `PATIENCE` windows of trouble have exploded."""
 SWING, SWINGS = 2.0, 3
 """A loss oscillates if it rises by this factor so many times after a jolt, each time to half of its first value."""
+CALM = 3
+"""Weights are calm after so many windows without fast growth."""
+JOLTS, MEMORY = 3, 50
+"""So many separate jolts are an oscillation, until so many windows have passed without one."""
 LEARNT = 0.2
 """The share of its first value below which a loss proves that all earlier trouble is over."""
 
@@ -66,6 +74,9 @@ class _Course:
     noise: float = 0.0  # the standard error of the best window
     bad: int = 0  # windows in a row with trouble
     is_jolted: bool = False  # whether it has yet to recover from a jolt
+    calm: int = 0  # the most windows in a row without fast growth, up to `CALM`
+    jolts: int = 0
+    since_jolt: int = MEMORY  # windows since the last one that had a jolt
     explosion: float = 0.0  # the factor by which the weights have exploded; 0: they have not
     swings: int = 0  # since the first jolt
     low: float = math.nan  # the least value since the last swing; nan: there was no jolt
@@ -109,7 +120,7 @@ class Watchdog:
         That is the loss if it should fall. Otherwise it is above any loss, and the latest model without trouble wins.
         """
         course = self._course
-        if course.bad or course.explosion:
+        if course.bad or not course.since_jolt:
             return math.inf
         return course.values[-1] if course.should_fall else 1e30 / (1 + self.gradients)
 
@@ -150,15 +161,20 @@ class Watchdog:
             course.first = course.best = _mean(values[: max(8, self.workers)])
         course.values = [*course.values[1 - PATIENCE :], value]
         first, best = course.first, course.best
-        if is_jolt := self._growth() > JOLT and value > RISE * best:
+        is_growing = self._growth() > JOLT
+        is_jolt = is_growing and value > RISE * (best if course.should_fall else min([first, *course.values][-4:]))
+        course.jolts = (course.jolts if course.since_jolt < MEMORY else 0) + (is_jolt and course.since_jolt > 0)
+        course.since_jolt = 0 if is_jolt else course.since_jolt + 1
+        if is_jolt and (course.should_fall or (course.has_loss and course.calm == CALM)):
             course.is_jolted, course.low = True, best if math.isnan(course.low) else course.low
+        if course.calm < CALM:
+            course.calm = 0 if is_growing else course.calm + 1
         self._check_weights(is_jolt or course.bad > 0)
         self._count_swing(value)
-        if value < LEARNT * first:
-            course.swings, course.low, course.high = 0, math.nan, math.nan
-            if course.has_loss:  # small gradients may be those of dead units
-                course.explosion = 0.0  # a net with normalisation can learn with weights of any size
-        if value <= (min(0.8 * first, best + (first - best) / 4) if course.has_loss else first):
+        if course.has_loss and value < LEARNT * first:  # small gradients may be those of dead units
+            course.swings, course.jolts, course.low, course.high = 0, 0, math.nan, math.nan
+            course.explosion = 0.0  # a net with normalisation can learn with weights of any size
+        if value <= min(0.8 * first, best + (first - best) / 4):
             course.is_jolted = False
         has_lost = course.should_fall and value > max(RISE * best, (first + best) / 2, best + 5 * course.noise)
         course.bad = course.bad + 1 if course.is_jolted or course.explosion or has_lost else 0
@@ -194,8 +210,10 @@ class Watchdog:
         name = "loss" if course.has_loss else "size of the gradients"
         if course.bad >= patience and course.explosion:
             return Finding("collapse", f"the weights have grown {course.explosion:.3g}-fold in a few steps", course.lag)
-        if course.swings >= SWINGS + (not course.has_loss):  # gradients vary more
-            return Finding("oscillation", f"the {name} has fallen and doubled again {course.swings} times", course.lag)
+        if course.swings >= SWINGS:
+            return Finding("oscillation", f"the loss has fallen and doubled again {course.swings} times", course.lag)
+        if course.jolts >= JOLTS and not course.should_fall:
+            return Finding("oscillation", f"the weights and the {name} have jumped {course.jolts} times", course.lag)
         if course.bad >= patience:
             earlier = f"{course.best:.3g} at gradient {course.best_at:,}"
             return Finding("collapse", f"the {name} is {course.values[-1]:.3g}, and was {earlier}", course.lag)
