@@ -78,6 +78,12 @@ class SGD(Rule):
     """Stochastic gradient descent with momentum; ``torch.optim.SGD``.
 
     v <- momentum v + g + weight_decay x;   x <- x - lr v, or x - lr (g + momentum v) with ``nesterov``
+
+    Examples:
+        >>> rule, x = ob.SGD(lr=0.1), torch.ones(2)
+        >>> state, x = rule.step(rule.init(x), x, torch.tensor([1.0, -2.0]))
+        >>> x
+        tensor([0.9000, 1.2000])
     """
 
     lr: Rate = 0.05
@@ -118,7 +124,14 @@ class AdamState(NamedTuple):
 
 @dataclass(frozen=True)
 class Adam(Rule):
-    """Adam (Kingma & Ba 2015) with the L2 penalty inside the gradient; ``torch.optim.Adam``."""
+    """Adam (Kingma & Ba 2015) with the L2 penalty inside the gradient; ``torch.optim.Adam``.
+
+    Examples:
+        >>> rule, x = ob.Adam(lr=0.1), torch.ones(2)
+        >>> state, x = rule.step(rule.init(x), x, torch.tensor([1.0, -2.0]))
+        >>> x
+        tensor([0.9000, 1.1000])
+    """
 
     lr: Rate = 0.001
     """Learning rate (alpha), above 0, or a schedule of the steps taken."""
@@ -166,7 +179,14 @@ class Adam(Rule):
 
 @dataclass(frozen=True)
 class AdamW(Adam):
-    """Adam with decoupled weight decay (Loshchilov & Hutter 2019); ``torch.optim.AdamW``."""
+    """Adam with decoupled weight decay (Loshchilov & Hutter 2019); ``torch.optim.AdamW``.
+
+    Examples:
+        >>> rule, x = ob.AdamW(lr=0.1, weight_decay=0.5), torch.ones(2)
+        >>> state, x = rule.step(rule.init(x), x, torch.tensor([1.0, -2.0]))
+        >>> x
+        tensor([0.8500, 1.0500])
+    """
 
     weight_decay: float = 0.01
     """Decoupled decay: x <- x - lr weight_decay x before the step; at least 0."""

@@ -48,7 +48,12 @@ class Fragmentation(ABC):
 
 @dataclass(frozen=True)
 class Contiguous(Fragmentation):
-    """Consecutive parts of the flat vector, of equal length except at its end. Tensors at their borders are cut."""
+    """Consecutive parts of the flat vector, of equal length except at its end. Tensors at their borders are cut.
+
+    Examples:
+        >>> ob.StreamingDiLoCo(fragments=2, fragmentation=ob.Contiguous()).divide(10).sizes
+        [5, 5]
+    """
 
     def divide(self, tensors: Sequence[Piece], count: int) -> Fragments:
         length = -(-sum(tensor.size for tensor in tensors) // count)
@@ -57,7 +62,13 @@ class Contiguous(Fragmentation):
 
 @dataclass(frozen=True, repr=False)
 class Fragments(Fragmentation):
-    """The P fragments of one model of d parameters. As a rule, they divide this model in the same way again."""
+    """The P fragments of one model of d parameters. As a rule, they divide this model in the same way again.
+
+    Examples:
+        >>> fragments = ob.Fragments.of([[("bias", 4, 2)], [("weight", 0, 4)]])
+        >>> fragments.cut(torch.arange(6), 0)
+        tensor([4, 5])
+    """
 
     pieces: tuple[tuple[Piece, ...], ...]
     """The pieces of each fragment, in their order in its vector. A fragment may have none."""

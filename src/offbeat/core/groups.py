@@ -23,7 +23,14 @@ class Span(NamedTuple):
 
 @dataclass(frozen=True)
 class Grouped(Rule):
-    """One of `SGD`, `Adam` and `AdamW`, with other settings for each group of parameters, as in ``param_groups``."""
+    """One of `SGD`, `Adam` and `AdamW`, with other settings for each group of parameters, as in ``param_groups``.
+
+    Examples:
+        >>> rule, x = ob.Grouped(groups=(ob.SGD(0.1), ob.SGD(0.5)), spans=((1, 0), (1, 1))), torch.ones(2)
+        >>> state, x = rule.step(rule.init(x), x, torch.tensor([1.0, -2.0]))
+        >>> x
+        tensor([0.9000, 2.0000])
+    """
 
     lr: Rate = 1.0
     """A factor for the rates of all groups, above 0, or a schedule of the steps taken."""

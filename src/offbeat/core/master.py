@@ -81,7 +81,12 @@ class Correction(OldNames, ABC):
 
 @dataclass(frozen=True)
 class Uncorrected(Correction):
-    """No correction: the gradient plus weight decay."""
+    """No correction: the gradient plus weight decay.
+
+    Examples:
+        >>> ob.ASGD().correction
+        Uncorrected()
+    """
 
     def correct(self, memory: Any, mine: Any, stale: Stale) -> tuple[Tensor, Any, Any]:
         return stale.g + stale.decay if isinstance(stale.decay, Tensor) else stale.g, memory, mine

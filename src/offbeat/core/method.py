@@ -181,7 +181,14 @@ class RuleMethod(Averageable):
 
 @dataclass(frozen=True)
 class Local(RuleMethod):
-    """One worker with a descent rule and no messages: the baseline, and the inner method of others."""
+    """One worker with a descent rule and no messages: the baseline, and the inner method of others.
+
+    Examples:
+        >>> method = ob.Local(ob.Adam(lr=0.1))
+        >>> run = ob.simulate(method, ob.tasks.Quadratic(), ob.Cluster(workers=1), gradients=200)
+        >>> run.figures["loss"] < run.trace[0].loss
+        True
+    """
 
     def check(self, n: int) -> None:
         if n != 1:

@@ -81,7 +81,13 @@ def require_rate(owner: object, field: str) -> None:
 
 @dataclass(frozen=True)
 class Constant(Schedule):
-    """The same rate at every step."""
+    """The same rate at every step.
+
+    Examples:
+        >>> schedule = ob.Constant(0.1)
+        >>> [round(float(schedule(step)), 3) for step in range(5)]
+        [0.1, 0.1, 0.1, 0.1, 0.1]
+    """
 
     value: float
     """The rate; finite."""
@@ -101,6 +107,11 @@ class Warmup(Schedule):
     """A factor that rises linearly to 1 over the first ``steps`` steps, and then stays at 1 (Goyal et al. 2017).
 
     At step t it is ``start + (1 - start) * min(1, (t + 1) / steps)``: never 0, and 1 from step ``steps - 1`` on.
+
+    Examples:
+        >>> schedule = ob.Warmup(steps=4, start=0.0)
+        >>> [round(float(schedule(step)), 3) for step in range(5)]
+        [0.25, 0.5, 0.75, 1.0, 1.0]
     """
 
     steps: int
@@ -118,7 +129,13 @@ class Warmup(Schedule):
 
 @dataclass(frozen=True)
 class MultiStep(Schedule):
-    """A factor that is multiplied by ``factor`` at each milestone; ``torch.optim.lr_scheduler.MultiStepLR``."""
+    """A factor that is multiplied by ``factor`` at each milestone; ``torch.optim.lr_scheduler.MultiStepLR``.
+
+    Examples:
+        >>> schedule = ob.MultiStep(milestones=(2, 4), factor=0.1)
+        >>> [round(float(schedule(step)), 3) for step in range(5)]
+        [1.0, 1.0, 0.1, 0.1, 0.01]
+    """
 
     milestones: tuple[int, ...]
     """Steps at which the rate changes, in ascending order."""
@@ -140,6 +157,11 @@ class Cosine(Schedule):
     """A factor that falls from 1 to ``floor`` along half a cosine over ``steps`` steps, and then stays there.
 
     It equals ``torch.optim.lr_scheduler.CosineAnnealingLR`` with ``T_max = steps`` until that one begins to rise again.
+
+    Examples:
+        >>> schedule = 0.1 * ob.Cosine(steps=4)
+        >>> [round(float(schedule(step)), 3) for step in range(5)]
+        [0.1, 0.085, 0.05, 0.015, 0.0]
     """
 
     steps: int
@@ -158,10 +180,18 @@ class Cosine(Schedule):
 
 @dataclass(frozen=True)
 class Product(Schedule):
-    """The product of two schedules at every step."""
+    """The product of two schedules at every step.
+
+    Examples:
+        >>> schedule = ob.Warmup(steps=2, start=0.0) * ob.Cosine(steps=4)
+        >>> [round(float(schedule(step)), 3) for step in range(5)]
+        [0.5, 0.854, 0.5, 0.146, 0.0]
+    """
 
     left: Schedule
+    """The first factor."""
     right: Schedule
+    """The second factor."""
 
     def at(self, step: Tensor) -> Tensor:
         return self.left.at(step) * self.right.at(step)
@@ -172,12 +202,20 @@ class Product(Schedule):
 
 @dataclass(frozen=True)
 class Sequence(Schedule):
-    """``first`` for ``steps`` steps, and then ``then``, whose steps count from there."""
+    """``first`` for ``steps`` steps, and then ``then``, whose steps count from there.
+
+    Examples:
+        >>> schedule = ob.Sequence(ob.Constant(1.0), 2, ob.Cosine(steps=2))
+        >>> [round(float(schedule(step)), 3) for step in range(5)]
+        [1.0, 1.0, 1.0, 0.5, 0.0]
+    """
 
     first: Schedule
+    """The schedule of the first steps."""
     steps: int
     """Length of ``first`` in steps, at least 1."""
     then: Schedule
+    """The schedule after them."""
 
     def __post_init__(self) -> None:
         require_count(self, "steps")
@@ -189,7 +227,13 @@ class Sequence(Schedule):
 
 @dataclass(frozen=True)
 class Table(Schedule):
-    """A rate for each step. The last one stays."""
+    """A rate for each step. The last one stays.
+
+    Examples:
+        >>> schedule = ob.Table((0.3, 0.2, 0.1))
+        >>> [round(float(schedule(step)), 3) for step in range(5)]
+        [0.3, 0.2, 0.1, 0.1, 0.1]
+    """
 
     rates: tuple[float, ...]
     """The rates from step 0 on; finite, and at least one."""

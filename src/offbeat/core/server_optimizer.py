@@ -60,6 +60,12 @@ class ServerOptimizer(GradientServer):
     other workers only. With Nesterov momentum DANA keeps its own law. GEM gets Adam's scaled gradient, and has no such
     law. Decoupled weight decay is corrected like the gradient, so a penalty does not change the balance of the two.
     A parameter without a gradient counts as one with a gradient of 0.
+
+    Examples:
+        >>> method = ob.ServerOptimizer(ob.DanaZero(), ob.SGD(0.05, momentum=0.5))
+        >>> run = ob.simulate(method, ob.tasks.Quadratic(), ob.Cluster(workers=4), gradients=200)
+        >>> run.figures["loss"] < run.trace[0].loss
+        True
     """
 
     method: GradientServer

@@ -131,7 +131,12 @@ def _round(topology: Topology, members: Members, step: int, seed: int) -> Round:
 
 @dataclass(frozen=True)
 class Complete(Topology):
-    """Each node exchanges messages with all others. One round gives the exact mean."""
+    """Each node exchanges messages with all others. One round gives the exact mean.
+
+    Examples:
+        >>> ob.Complete().edges(4, step=0, seed=0)  # to whom each node sends
+        {0: (1, 2, 3), 1: (0, 2, 3), 2: (0, 1, 3), 3: (0, 1, 2)}
+    """
 
     def edges(self, n: int, step: int, seed: int) -> Edges:
         return {i: tuple(j for j in range(n) if j != i) for i in range(n)}
@@ -139,7 +144,12 @@ class Complete(Topology):
 
 @dataclass(frozen=True)
 class Ring(Topology):
-    """Each node exchanges messages with its two neighbours on a ring."""
+    """Each node exchanges messages with its two neighbours on a ring.
+
+    Examples:
+        >>> ob.Ring().edges(4, step=0, seed=0)  # to whom each node sends
+        {0: (1, 3), 1: (0, 2), 2: (1, 3), 3: (0, 2)}
+    """
 
     def edges(self, n: int, step: int, seed: int) -> Edges:
         return {i: tuple(sorted({(i - 1) % n, (i + 1) % n} - {i})) for i in range(n)}
@@ -150,6 +160,10 @@ class Exponential(Topology):
     """Each node sends to the nodes 1, 2, 4, ... places further on a ring. Directed and regular, so doubly stochastic.
 
     Assran, Loizou, Ballas, Rabbat. Stochastic Gradient Push for Distributed Deep Learning. ICML 2019. arXiv:1811.10792.
+
+    Examples:
+        >>> ob.Exponential().edges(4, step=0, seed=0)  # to whom each node sends
+        {0: (1, 2), 1: (2, 3), 2: (0, 3), 3: (0, 1)}
     """
 
     def edges(self, n: int, step: int, seed: int) -> Edges:
@@ -164,6 +178,10 @@ class OnePeerExponential(Topology):
     After the longest distance below n the next one is 1 again. If n is a power of 2, log2 n rounds give the exact mean.
 
     Assran, Loizou, Ballas, Rabbat. Stochastic Gradient Push for Distributed Deep Learning. ICML 2019. arXiv:1811.10792.
+
+    Examples:
+        >>> ob.OnePeerExponential().edges(4, step=0, seed=0)  # to whom each node sends
+        {0: (1,), 1: (2,), 2: (3,), 3: (0,)}
     """
 
     def cycle(self, n: int) -> int:
@@ -180,6 +198,10 @@ class RandomPeer(Topology):
 
     A node may receive several messages or none. So only push-sum conserves the mean exactly; other methods conserve it
     in expectation.
+
+    Examples:
+        >>> ob.RandomPeer().edges(4, step=0, seed=0)  # to whom each node sends
+        {0: (2,), 1: (3,), 2: (3,), 3: (0,)}
     """
 
     doubly_stochastic = False
@@ -195,7 +217,12 @@ class RandomPeer(Topology):
 
 @dataclass(frozen=True)
 class RandomPull(RandomPeer):
-    """Each node draws one other node uniformly, and receives its message: the edges of `RandomPeer`, reversed."""
+    """Each node draws one other node uniformly, and receives its message: the edges of `RandomPeer`, reversed.
+
+    Examples:
+        >>> ob.RandomPull().edges(4, step=0, seed=0)  # to whom each node sends
+        {0: (3,), 1: (), 2: (0,), 3: (1, 2)}
+    """
 
     def edges(self, n: int, step: int, seed: int) -> Edges:
         sends: dict[int, list[int]] = {i: [] for i in range(n)}
@@ -207,7 +234,12 @@ class RandomPull(RandomPeer):
 
 @dataclass(frozen=True)
 class RandomMatching(Topology):
-    """In each round the nodes form random pairs. If their number is odd, one node stays alone."""
+    """In each round the nodes form random pairs. If their number is odd, one node stays alone.
+
+    Examples:
+        >>> ob.RandomMatching().edges(4, step=0, seed=0)  # to whom each node sends
+        {0: (1,), 1: (0,), 2: (3,), 3: (2,)}
+    """
 
     def cycle(self, n: int) -> int:
         return 0
@@ -242,6 +274,10 @@ class Torus(_Undirected):
     """A grid whose opposite borders are connected, as square as the number of nodes allows, or with given rows.
 
     If nodes join or leave, and ``rows`` no longer divides their number, the grid is as for None.
+
+    Examples:
+        >>> ob.Torus(rows=2).edges(6, step=0, seed=0)  # to whom each node sends
+        {0: (1, 2, 3), 1: (0, 2, 4), 2: (0, 1, 5), 3: (0, 4, 5), 4: (1, 3, 5), 5: (2, 3, 4)}
     """
 
     rows: int | None = None
@@ -271,7 +307,12 @@ class Torus(_Undirected):
 
 @dataclass(frozen=True)
 class Star(_Undirected):
-    """Each node exchanges messages with the first living node only."""
+    """Each node exchanges messages with the first living node only.
+
+    Examples:
+        >>> ob.Star().edges(4, step=0, seed=0)  # to whom each node sends
+        {0: (1, 2, 3), 1: (0,), 2: (0,), 3: (0,)}
+    """
 
     def edges(self, n: int, step: int, seed: int) -> Edges:
         return {0: tuple(range(1, n)), **dict.fromkeys(range(1, n), (0,))}
@@ -283,6 +324,10 @@ class Graph(_Undirected):
 
     When a node dies, its edges are removed. Parts that are then no longer connected average separately. A node that
     joins later with a number of n or more is connected to all others.
+
+    Examples:
+        >>> ob.Graph(((0, 1), (1, 2))).edges(3, step=0, seed=0)  # to whom each node sends
+        {0: (1,), 1: (0, 2), 2: (1,)}
     """
 
     links: tuple[tuple[int, int], ...] = ((0, 1),)
@@ -373,6 +418,10 @@ class Mixing(Topology):
 
     Column i says how node i divides its mass. It must sum to 1, so that push-sum works. If the rows sum to 1 too, the
     matrix is doubly stochastic, as D-PSGD requires. The number of nodes is fixed: none may join or leave.
+
+    Examples:
+        >>> ob.Mixing(((0.75, 0.25), (0.25, 0.75))).spectral_gap(2) > 0
+        True
     """
 
     shares: tuple[tuple[float, ...], ...] = ((1.0,),)

@@ -27,8 +27,13 @@ class ByWorkers(float):
 
     n is the number of workers that are present at each visit. Anywhere else, such as in arithmetic, it is ``value``.
 
-    >>> ByWorkers(0.1, 8).among(32)
-    0.025
+    Args:
+        value: The rate for few workers.
+        workers: The most workers that get all of it, at least 1.
+
+    Examples:
+        >>> ob.ByWorkers(0.1, 8).among(32)
+        0.025
     """
 
     workers: float
