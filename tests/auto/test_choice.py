@@ -17,13 +17,13 @@ CASES = [
     (Conditions(*EVEN, 0.01, ADAM), "AllReduce()"),
     (Conditions([1.0], 1.0, 0.0, ADAM), "AllReduce()"),
     (Conditions(*EVEN, 0.01, ADAM, own_steps=True), "LocalSGD(period=1)"),
-    (Conditions(*UNEVEN, 0.01, ADAM), "ServerOptimizer(method=DanaGA(), gain=ByWorkers(1.0, 64))"),
-    (Conditions(*UNEVEN, 0.01, MOMENTUM), "ServerOptimizer(method=DanaGA(), gain=ByWorkers(1.0, 8))"),
-    (Conditions(*UNEVEN, 0.01, ob.SGD()), "ServerOptimizer(method=GapAware(), gain=ByWorkers(1.0, 8))"),
-    (Conditions(*UNEVEN, 0.01, None), "DiLoCo(seconds=24.0, outer_lr=1.0, outer_momentum=0.0)"),
-    (Conditions(*UNEVEN, 0.01, MOMENTUM, own_steps=True), "DiLoCo(seconds=24.0, outer_lr=1.0, outer_momentum=0.0)"),
+    (Conditions(*UNEVEN, 0.01, ADAM), "ServerOptimizer(method=DanaGA(), gain=ByWorkers(1.0, 64), warmup=32)"),
+    (Conditions(*UNEVEN, 0.01, MOMENTUM), "ServerOptimizer(method=DanaGA(), gain=ByWorkers(1.0, 8), warmup=4)"),
+    (Conditions(*UNEVEN, 0.01, ob.SGD()), "ServerOptimizer(method=GapAware(), gain=ByWorkers(1.0, 8), warmup=4)"),
+    (Conditions(*UNEVEN, 0.01, None), "DiLoCo(seconds=12.0, outer_lr=1.0, outer_momentum=0.0)"),
+    (Conditions(*UNEVEN, 0.01, MOMENTUM, own_steps=True), "DiLoCo(seconds=12.0, outer_lr=1.0, outer_momentum=0.0)"),
     (Conditions(*UNEVEN, 0.01, ADAM, server_fits=False), "DiLoCo(seconds=24.0, outer_lr=0.7, outer_momentum=0.8)"),
-    (Conditions(*EVEN, 100.0, ADAM), "DiLoCo(seconds=300.0, outer_lr=0.7, outer_momentum=0.8)"),
+    (Conditions(*EVEN, 100.0, ADAM), "DiLoCo(seconds=200.0, outer_lr=0.7, outer_momentum=0.8)"),
     (Conditions([1.0] * 99 + [4.0], 4.0, 0.1, ADAM), "DiLoCo(seconds=24.0, outer_lr=0.7, outer_momentum=0.8)"),
 ]
 
@@ -98,3 +98,11 @@ def test_a_run_that_diverges_at_every_gain_gives_up():
     with pytest.raises(ob.Diverged, match="not finite") as failure:
         ob.simulate(ob.Automatic(ob.SGD(1e100)), PROBLEM, ob.Cluster(4), gradients=2000)
     assert sum("training has diverged" in notice.text for notice in failure.value.trace.notices) == 4
+
+
+@pytest.mark.parametrize("at", [0.5, 1.5, 4.5])
+def test_a_crash_while_it_measures_neither_delays_nor_spoils_the_choice(at):
+    cluster = ob.Cluster(4, ob.Fixed((1, 1, 1, 3)), events=(ob.Crash(1, at=at), ob.Join(1, at=at + 3)))
+    (notice,) = ob.simulate(ob.Automatic(MOMENTUM), PROBLEM, cluster, gradients=100).trace.notices
+    assert "an exchange 0 ms" in notice.text
+    assert notice.seconds <= 13

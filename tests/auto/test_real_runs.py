@@ -64,7 +64,11 @@ def test_alone_it_is_the_optimizer_bit_for_bit():
     assert torch.equal(replica.model.weight, plain.weight)
 
 
-CHOICES = {"AllReduce": ob.AllReduce(), "ServerOptimizer": server(ob.SGD(momentum=0.5)), "DiLoCo": rounds(0.02, None)}
+CHOICES = {
+    "AllReduce": ob.AllReduce(),
+    "ServerOptimizer": server(ob.SGD(momentum=0.5), 2),
+    "DiLoCo": rounds(0.02, None),
+}
 
 
 @pytest.fixture

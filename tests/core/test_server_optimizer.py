@@ -123,6 +123,12 @@ def test_the_gain_follows_the_workers_that_are_present():
     assert moves == pytest.approx([0.5, 0.5, 1 / 3, 0.25, 0.5])
 
 
+def test_the_gain_rises_over_the_warm_up():
+    server = ParameterServer.start(ob.ServerOptimizer(ob.ASGD(), ob.SGD(1.0), warmup=4), torch.zeros(1))
+    server.join(0)
+    assert [float(server.x() - server.serve(0, torch.ones(1))) for _ in range(5)] == [0.25, 0.5, 0.75, 1, 1]
+
+
 @pytest.mark.parametrize("method", [ob.DanaGA(), ob.GEM()], ids=lambda method: method.name)
 def test_a_model_in_blocks_gets_the_same_numbers_and_is_never_copied_whole(method, monkeypatch):
     monkeypatch.setattr("offbeat.kernels.blocks.BLOCK", 8)

@@ -23,8 +23,8 @@ ADVANTAGE = 1.1
 """How many times as fast as all-reduce another method must promise to be. All-reduce is exact, and wins a tie."""
 VISIT = 2.0
 """What a visit costs a server, in times that the model takes through one link: it also computes."""
-ROUND_STEPS, ROUND_EXCHANGES = 24, 3
-"""A round lasts at least as long as so many usual steps, and as so many exchanges."""
+ROUND_STEPS, ADAPTIVE_STEPS, ROUND_EXCHANGES = 12, 24, 2
+"""A round lasts at least as long as so many usual steps, with an adaptive rule so many, and as so many exchanges."""
 ROUND_WORTH = 0.7
 """What a gradient is worth in rounds, if one is worth 1 with all-reduce or a server."""
 
@@ -88,7 +88,8 @@ def choose(conditions: Conditions) -> Choice:
     n, usual = len(steps), median(steps)
     together = n / (lockstep + exchange)
 
-    seconds = float(f"{max(ROUND_STEPS * usual, ROUND_EXCHANGES * exchange):.2g}")
+    least = ADAPTIVE_STEPS if rule is not None and rule.adaptive else ROUND_STEPS
+    seconds = float(f"{max(least * usual, ROUND_EXCHANGES * exchange):.2g}")
     busy = seconds / (seconds + exchange + usual / 2)
     options: list[tuple[float, Method, str]] = [
         (ADVANTAGE * together, LocalSGD(period=1) if own_steps else AllReduce(), "all-reduce loses little"),
@@ -101,7 +102,7 @@ def choose(conditions: Conditions) -> Choice:
     if rule is not None and server_fits and not own_steps and n > 1:
         transfer = exchange * n / (2 * (n - 1))  # of one model through one link
         rate = min(sum(1 / (step + 2 * transfer) for step in steps), 1 / max(VISIT * transfer, 1e-12))
-        options.append((rate, server(rule), "with a server no worker waits for another"))
+        options.append((rate, server(rule, n), "with a server no worker waits for another"))
     _, method, reason = max(options, key=lambda option: option[0])
     facts = (
         f"a step takes {_time(usual)} ({_time(min(steps))} to {_time(max(steps))}) and an exchange {_time(exchange)}, "
@@ -116,10 +117,12 @@ def rounds(seconds: float, rule: Rule | None, grace: float | None = None) -> DiL
     return DiLoCo(seconds=seconds, grace=grace, outer_lr=lr, outer_momentum=momentum)
 
 
-def server(rule: Rule) -> ServerOptimizer:
-    """A server with the gap penalty. Adam bounds its steps by itself, so its gain falls later than that of SGD."""
-    gain = ByWorkers(1.0, 64 if rule.adaptive else 8)
-    return ServerOptimizer(DanaGA() if has_momentum(rule) else GapAware(), gain=gain)
+def server(rule: Rule, workers: int) -> ServerOptimizer:
+    """A server with the gap penalty. Adam bounds its steps by itself, so its gain falls later than that of SGD. But its
+    first steps have the full length, however small the gradients are, so it warms up for longer."""
+    full_up_to, warmup = (64, 8) if rule.adaptive else (8, 1)
+    method = DanaGA() if has_momentum(rule) else GapAware()
+    return ServerOptimizer(method, gain=ByWorkers(1.0, full_up_to), warmup=warmup * workers)
 
 
 def safer(method: Method) -> Method:

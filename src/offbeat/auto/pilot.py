@@ -21,8 +21,6 @@ EXCHANGES, LONG = 4, 10.0
 """An automatic run measures so many exchanges. After so many seconds one is enough."""
 SHORTEST = 1e-6
 """The seconds of a round while it measures."""
-MISSING = 60.0
-"""Seconds after which it no longer waits for launched workers that have taken no step."""
 RETREATS, SHORT_PATIENCE = 4, 4
 """How often it goes back to a good model, and after how many bad windows of the watchdog: it loses little by that."""
 
@@ -69,6 +67,7 @@ class Pilot:
         self._measured: defaultdict[int, list[Event]] = defaultdict(
             list
         )  # the gradients of each worker while it probes
+        self._founders: set[int] | None = None  # the workers of the first round, once it is over
         self._is_probing = is_automatic and is_probe(method)
 
     def observe(self, event: Event, vitals: Vitals, objective: Objective = "fixed") -> Notice | None:
@@ -79,6 +78,12 @@ class Pilot:
         if finding is None or self.retreat(happened(finding)):
             return None
         return self._notice(event.seconds, "alarm", finding)
+
+    def remove(self, worker: int) -> None:
+        """Take note that a worker has left or crashed, so that no choice waits for its steps."""
+        self._measured.pop(worker, None)
+        if self._founders is not None:
+            self._founders.discard(worker)
 
     def retreat(self, reason: str) -> bool:
         """Decide to go back to a good model for this ``reason``, if the run may. Returns whether it does."""
@@ -129,17 +134,19 @@ class Pilot:
         return Notice(seconds, self.watchdog.gradients, what, diagnosis(finding, self.method))
 
     def _measure(self, event: Event) -> None:
-        """Choose, if the ``event`` completes the measurement. The first step of a worker does not count: it compiles and
-        allocates. The slowest workers take one step in a round, so all their waits include an exchange."""
+        """Choose, if the ``event`` completes the measurement.
+
+        The first step of a worker does not count: it compiles and allocates. A wait before a step includes an exchange
+        if the step begins a round. That holds for the first three steps of the founders, and for all of the slowest.
+        """
         if not (0 < event.compute < math.inf and 0 <= event.waited < math.inf):
             return
+        if self._founders is None and event.worker in self._measured:
+            self._founders = set(self._measured)
         self._measured[event.worker].append(event)
-        if len(self._measured) < self.watchdog.workers and event.seconds < MISSING:
+        if self._founders is None:
             return
-        now = self._measured[event.worker]
-        gone = now[-2].seconds if len(now) > 1 else -math.inf
-        # a worker that has crashed after its first step would hold up the choice
-        measured = [one[1:] for one in self._measured.values() if len(one) > 1 or one[0].seconds > gone - MISSING]
+        measured = [self._measured[worker][1:] for worker in sorted(self._founders or self._measured)]
         fewest = min(map(len, measured))
         if fewest < (EXCHANGES if event.seconds < LONG else 1):
             return
@@ -147,7 +154,7 @@ class Pilot:
             Conditions(
                 [fmean(step.compute for step in one) for one in measured],
                 fmean(max(step.compute for step in kth) for kth in zip(*measured, strict=False)),
-                min(step.waited for one in measured if len(one) == fewest for step in one),
+                min(step.waited for one in measured for step in (one if len(one) == fewest else one[:2])),
                 self.rule,
                 self.server_fits,
                 self.own_steps,

@@ -25,7 +25,7 @@ from .groups import Grouped, Settings, grouped
 from .master import Master, MasterState, Number, Stale, WorkerState
 from .method import GradientServer, Message, Method, only_sends_gradients
 from .schedule import rate
-from .values import require, require_kind
+from .values import require, require_count, require_kind
 
 M = TypeVar("M", bound=Method)
 Numbers = float | Tensor
@@ -75,11 +75,15 @@ class ServerOptimizer(GradientServer):
     _: KW_ONLY
     gain: float = 1.0
     """A factor for all rates, above 0. ``ByWorkers(1.0, 8)`` makes it fall with the number of workers from 8 on."""
+    warmup: int = 0
+    """Gradients over which the gain rises from 0, at least 0. The first gradients of all workers are taken at one point,
+    and no correction knows yet how long a step is."""
 
     def __post_init__(self) -> None:
         require_kind(self, "method", GradientServer, "DanaGA()")
         require_kind(self, "rule", Rule, "AdamW(0.001)")
         require(self, "gain", 0 < self.gain < math.inf, "must be a finite number above 0")
+        require_count(self, "warmup", least=0)
         self.method.for_optimizer(grouped(self.rule))
 
     @property
@@ -91,7 +95,7 @@ class ServerOptimizer(GradientServer):
         lrs, *others = zip(*(Settings.of(group, step) for group in rule.groups), strict=True)
         largest = max(lrs)
         share, momentum, *rest = (rule.spread(row, x) for row in ([lr / (largest or 1.0) for lr in lrs], *others))
-        lr = largest * self.gain * float(rate(rule.lr, step))
+        lr = largest * self.gain * float(rate(rule.lr, step)) * min(1.0, (float(step) + 1) / max(1, self.warmup))
         method = copy(self.method.for_optimizer(rule))
         vars(method).update(lr=lr, momentum=momentum, weight_decay=0.0)  # unchecked: the momentum may be a vector
         return _Step(method, lr, share, momentum, *rest)

@@ -387,6 +387,7 @@ class Simulation:
     def _remove(self, worker: SimulatedWorker, what: str, lost: int = 0, undone: int = 0) -> None:
         """Remove a worker that has ``left`` or ``crashed``, and answer the requests that waited for it."""
         self._end_loop(worker)
+        self.pilot.remove(worker.node.id)
         self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
         orderly = what == "left"
         self.one_way.return_all(worker, orderly)

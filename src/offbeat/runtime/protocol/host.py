@@ -439,7 +439,7 @@ class HostMachine(ABC, Generic[S]):
         admission, workers = self.admission, self.config.workers
         if (rule := admission.rule) is None:
             return Pilot(admission.served, workers, admission.automatic is not None)
-        served = with_server_rule(server(rule), rule)
+        served = with_server_rule(server(rule, workers), rule)
         needs = Needs.of(served, admission.parameters, admission.dtype, 2 * self.model_form.bytes)
         assert admission.method is not None
         return Pilot(admission.method, workers, True, rule, not needs.shortage(workers, self.memory_limit))
@@ -524,6 +524,8 @@ class HostMachine(ABC, Generic[S]):
         returned = self.leases.leave(session.worker)
         lost = 0 if orderly else min(returned, session.undelivered)
         self.records.trace(Incident(self.seconds, session.worker, "left" if orderly else "crashed", lost))
+        if self.records.pilot is not None:
+            self.records.pilot.remove(session.worker)
         self._on_leave(session, orderly)
         if not orderly:
             self.model_state.buffers.pop(session.worker, None)

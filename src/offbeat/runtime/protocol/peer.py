@@ -618,8 +618,9 @@ class PeerMachine:
                     self._transmit(f.Averaged(round, index))
             case f.MayLeave():
                 self.may_leave = True
-            case f.Refused(reason):
-                raise IncarnationLost(f"the coordinator refused the last message: {reason}")
+            case f.Refused(reason, code):
+                what = "has closed the connection" if code == "lost" else "refused the last message"
+                raise IncarnationLost(f"the coordinator {what}: {reason}")
 
     def _check_donor(self) -> None:
         """Report a donor that has left before its state arrived."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
 from torch import Tensor
 
+from ...kernels import heap, pages
 from ..protocol.admission import OtherKind
 from ..rendezvous import Rendezvous
 from .driver import Driver
@@ -39,17 +42,16 @@ class Switching:
 
     def step(self, g: Tensor, loss: float) -> None:
         """`Driver.step`. The gradient is lost with the old incarnation, and its minibatch goes back to the run."""
-        try:
+        with suppress(OtherKind):
             self._driver.step(g, loss)
-        except OtherKind:
-            self._switch()
+            return
+        self._switch()
 
     def _repeated(self, call: Callable[[], T]) -> T:
         while True:
-            try:
+            with suppress(OtherKind):
                 return call()
-            except OtherKind:
-                self._switch()
+            self._switch()
 
     def _entered(self, run: Rendezvous) -> Driver:
         try:
@@ -61,3 +63,6 @@ class Switching:
         new = self._entered(replace(self._run, worker=self._driver.terms.worker))
         new.succeed(self._driver)
         vars(self)["_driver"] = new
+        gc.collect()  # the old driver's state has vectors of the model's size, and is in cycles
+        pages.trim()
+        heap.trim()
