@@ -294,7 +294,7 @@ def _reporter(
         nonlocal reported, members
         with server.lock:
             run = server.machine
-            previous, members = members, (sorted(run.sessions), dict(run.joins), set(run.finished))
+            previous, members = members, (sorted(run.sessions), dict(run.joins), set(run.finished), server.ending)
         if members == previous and time.monotonic() - reported < 1.0:
             return
         reported = time.monotonic()

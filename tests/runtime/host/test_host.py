@@ -657,3 +657,16 @@ def test_a_coordinator_keeps_sums_and_no_model_for_each_peer() -> None:
 
 
 # the end
+
+
+def test_a_host_says_that_it_is_busy_before_a_snapshot_that_may_outlast_its_workers(serve: Serve) -> None:
+    """A launcher stops a host that says nothing for two seconds after the last worker."""
+    seen, runs = set[str](), list[ServerThread]()
+    runs.append(
+        serve(RunConfig(ob.ASGD(), workers=2, beat=0.05), watch=lambda: seen.update(r.server.ending for r in runs))
+    )
+    first, second = (connect_worker(runs[0].rendezvous(worker), PROBLEM) for worker in range(2))
+    first.leave(done=True)
+    wait_until(lambda: runs[0].server.archive.number, "the snapshot after the first worker")
+    assert "writing a snapshot" in seen
+    second.leave(done=True)

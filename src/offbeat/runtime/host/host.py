@@ -166,7 +166,10 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.flush()
             if self.snapshot_requested or (time.monotonic() >= snapshot_due and self.has_model_since(snapshot_due)):
                 self.snapshot_requested = False
-                snapshot_due = self._save_regularly()
+                if self.machine.finished:  # the others may end meanwhile, and a launcher must then wait for this host
+                    self.ending = "writing a snapshot"
+                    watch()
+                snapshot_due, self.ending = self._save_regularly(), ""
         self._await_models(watch)
 
     def _save_regularly(self) -> float:
@@ -374,7 +377,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.network.wake()
         if self.machine.running:
             complete = self._write_last(watch)
-            if not (self.stop_requested or self.must_end):
+            if self.machine.over or self.machine.trained:
                 self._judge()
             if evaluator is not None:
                 self._evaluate_last(evaluator, watch)
