@@ -30,6 +30,7 @@ from offbeat.experiment import Comparison, rerun
 from offbeat.names import method_of
 from offbeat.tasks import TASKS
 from offbeat.watch.status import RunStatus
+from offbeat.watch.view import View
 from tests.support.cases import matrix_except_every
 from tests.support.runs import ForkServer, wait_until
 
@@ -196,6 +197,19 @@ def test_a_run_that_diverges_keeps_its_trace(capsys: pytest.CaptureFixture[str])
     assert 0 < len(ob.Trace.read("x/trace.jsonl")) < 60
     assert json.loads(Path("x/summary.json").read_text())["failure"] == "Diverged"
     assert "diverged at worker" in Path("x/index.html").read_text()
+
+
+def test_a_run_that_collapses_is_no_success_in_terminal_summary_or_page(capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.main(["simulate", "--method", "nag-asgd", "--workers", "8", "--gradients", "500", "--out", "x"]) == 3
+    assert "training has collapsed" in " ".join(capsys.readouterr().err.split())
+    summary = json.loads(Path("x/summary.json").read_text())
+    assert (summary["failure"], summary["figures"]["failed"]) == ("Watchdog", 1)
+    assert "Likely cause: momentum" in summary["message"]
+    assert "Likely cause: momentum" in Path("x/index.html").read_text()
+    view = View()
+    for line in Path("x/trace.jsonl").read_text().splitlines():
+        view.take(json.loads(line))
+    assert [notice["what"] for notice in view.notices] == ["alarm", "failed"]
 
 
 def test_without_matplotlib_only_the_page_is_missing(

@@ -197,12 +197,12 @@ def test_one_worker_trains_like_the_plain_trainer(name: str, tmp_path: Path) -> 
         assert ours == plain
 
 
-def test_a_server_uses_the_learning_rate_and_schedule_of_the_trainer(tmp_path: Path) -> None:
-    """Adam at a server with one worker equals the Trainer's Adam."""
-    args = {"weight_decay": 0.0}
+@pytest.mark.parametrize("method", [ob.AsyncAdam(), ob.DanaGA(), None], ids=["async-adam", "dana-ga", "no method"])
+def test_one_worker_has_the_groups_and_the_schedule_of_the_trainers_adamw(tmp_path: Path, method: Any) -> None:
+    args = {"weight_decay": 0.5}
     plain, ours = trainer(tmp_path, **args), trainer(tmp_path, **args)
     plain.train()
-    distribute(ours, ob.methods.AsyncAdam()).train()
+    distribute(ours, method).train()
     torch.testing.assert_close(weights(ours), weights(plain), rtol=1e-4, atol=1e-6)
     rates = [[line["learning_rate"] for line in figures(t) if "learning_rate" in line] for t in (plain, ours)]
     assert rates[0] == rates[1]

@@ -255,11 +255,11 @@ def test_one_worker_trains_like_the_plain_trainer(name: str, tmp_path: Path) -> 
         assert ours == plain
 
 
-def test_a_server_uses_the_learning_rate_and_schedule_of_the_module(tmp_path: Path) -> None:
-    """Adam at a server with one worker equals the Trainer's Adam."""
-    plain, ours = (Module(lambda p: torch.optim.Adam(p, 0.01), linear) for _ in range(2))
+@pytest.mark.parametrize("method", [ob.AsyncAdam(), ob.DanaGA(), None], ids=["async-adam", "dana-ga", "no method"])
+def test_one_worker_has_the_settings_and_the_schedule_of_the_modules_adamw(tmp_path: Path, method: Any) -> None:
+    plain, ours = (Module(lambda p: torch.optim.AdamW(p, 0.01, (0.8, 0.9), weight_decay=0.5), linear) for _ in range(2))
     make_trainer(tmp_path).fit(plain, loader())
-    make_trainer(tmp_path, OffbeatStrategy(ob.methods.AsyncAdam())).fit(ours, loader())
+    make_trainer(tmp_path, OffbeatStrategy(method)).fit(ours, loader())
     torch.testing.assert_close(weights(ours), weights(plain), rtol=1e-4, atol=1e-6)
     assert ours.rates == plain.rates
 

@@ -467,6 +467,7 @@ def test_advise_separates_computed_reasons_from_rules_of_thumb(run: Path, capsys
     assert cli.main(["advise", "run", "--workers", "4", "--preset", "ethernet-10g"]) == 0
     output = capsys.readouterr().out
     assert " 1. " in output
+    assert "names no method would find: a step takes" in output
     assert output.count("computed:") == output.count("Rule of thumb:") == 10
     assert cli.main(["advise", "run/trace.jsonl"]) == 0
     assert "asgd  measured:" in capsys.readouterr().out

@@ -50,11 +50,12 @@ def distribute(
     default: Method | None = None,
     rendezvous: Rendezvous | None = None,
     buffers: Any = "fresh",
+    watchdog: bool = True,
 ) -> T:
     """Make ``trainer`` a worker of the run, and return it. The other arguments are those of `Replica`.
 
     - *Optimizer.* If the method lets workers step (DiLoCo, LocalSGD, ...), the trainer's optimizer takes the steps.
-      Otherwise the method (DANA, ASGD, ...) takes them, and uses only the learning rate of that optimizer.
+      Otherwise the method (DANA, ASGD, ...) takes them, with that optimizer's settings; if they do not fit, only its rate.
     - *Steps.* Epochs, ``max_steps``, the schedule, ``global_step``, and the intervals for logging, evaluating and
       saving count the steps of all workers together.
     - *Worker 0* logs, evaluates and saves, with the parameters that the run would ship. If it stops early, the run ends
@@ -87,6 +88,7 @@ def distribute(
         "default": default,
         "rendezvous": rendezvous or Rendezvous.read(),
         "buffers": buffers,
+        "watchdog": watchdog,
     }
     trainer.remove_callback(DefaultFlowCallback)
     extend(trainer.callback_handler, _Handler).callbacks.insert(0, _RunFlow(trainer))

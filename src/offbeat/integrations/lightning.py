@@ -47,9 +47,9 @@ class OffbeatStrategy(SingleDeviceStrategy):
     """Makes this process one worker of a run, on one device. The arguments are those of `Replica`.
 
     - *Optimizer.* If the method lets workers step (DiLoCo, LocalSGD, ...), the module's optimizer takes the steps.
-      Otherwise the method (DANA, ASGD, ...) takes them, and uses only the learning rate of that optimizer. A module
-      that steps several optimizers by hand, as a GAN does, needs a method of the first kind. Its worker exchanges after
-      each ``training_step``.
+      Otherwise the method (DANA, ASGD, ...) takes them, with that optimizer's settings; if they do not fit, only its rate.
+      A module that steps several optimizers by hand, as a GAN does, needs a method of the first kind. Its worker exchanges
+      after each ``training_step``.
     - *Steps.* Epochs, ``max_steps``, ``limit_train_batches``, ``val_check_interval`` and schedulers count the steps of all
       workers together. ``trainer.global_step``, and so the intervals for logging and saving, count those of this worker.
     - *Worker 0* validates, logs and saves, with the parameters that the run would ship. If it stops early, the run ends
@@ -70,6 +70,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         rendezvous: Rendezvous | None = None,
         buffers: Any = "fresh",
         device: str | torch.device | None = None,
+        watchdog: bool = True,
         **kwargs: Any,
     ) -> None:
         super().__init__("cpu" if device is None else device, **kwargs)
@@ -77,7 +78,13 @@ class OffbeatStrategy(SingleDeviceStrategy):
         if int(os.environ.get("SLURM_NTASKS", 1)) > 1 and "SLURM_NTASKS_PER_NODE" not in os.environ:
             self.cluster_environment = LightningEnvironment()  # that for SLURM would refuse the job
         self._rendezvous = rendezvous = rendezvous or Rendezvous.read()
-        self._replica_options = {"method": method, "default": default, "rendezvous": rendezvous, "buffers": buffers}
+        self._replica_options = {
+            "method": method,
+            "default": default,
+            "rendezvous": rendezvous,
+            "buffers": buffers,
+            "watchdog": watchdog,
+        }
         self._is_searching = False
         self.fit: Fit | None = None
         """This worker's part in the present call of ``fit``."""
