@@ -31,6 +31,7 @@ from ..watch.background import prepare_watcher
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import board, err, shown
 from .flags import ModuleNames, load
+from .invitation import invitation, plain_text_warning
 from .unblocked import drain, unblocked_output
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ class Serve(Command):
         from ..runtime.host.host import Host
         from ..runtime.io.network import any_host
         from ..runtime.protocol.config import RunConfig
-        from ..runtime.rendezvous import FILE, AddressFile, own_address
+        from ..runtime.rendezvous import FILE, INTERNET, AddressFile, own_address
         from ..runtime.shutdown import INCOMPLETE, LEAVING, stop_status
 
         if "OMP_NUM_THREADS" not in os.environ:
@@ -143,7 +144,10 @@ class Serve(Command):
                 _resume(server, folder, self.again)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: server.stop(LEAVING))
-        public_host = self.advertise or (own_address() if host in ("0.0.0.0", "::") else host)
+        everywhere = host in ("0.0.0.0", "::")
+        public_host = self.advertise or (own_address() if everywhere else host)
+        if not self.tls and (warning := plain_text_warning(public_host, own_address(INTERNET) if everywhere else host)):
+            SERVER.warning(warning)
         if not public_host:
             SERVER.warning(
                 "the address of this machine is unknown, so only its own processes can join: give it with --advertise"
@@ -166,6 +170,7 @@ class Serve(Command):
                     "offbeat: workers may join with OFFBEAT_SERVER="
                     f"{address if address_file is None else f'{FILE}{self.where}'}"
                 )
+                err.print(f"offbeat: {invitation(address, bool(token), self.where)}", markup=False, soft_wrap=True)
             complete = server.run(_reporter(server, show_status, forward_log), self.evaluations)
             is_over = not server.stop_requested
             _reporter(server, show_status, over=True)()  # tells a launcher which workers have left

@@ -25,6 +25,8 @@ Address = str | Callable[[], str]
 dialled, so the server may move."""
 FILE = "file:"
 """The prefix of ``OFFBEAT_SERVER`` if it names a file that contains the server's address."""
+INTERNET = "198.51.100.1"
+"""An address that stands for the internet when a route is looked up. It is reserved for documentation (RFC 5737)."""
 
 
 @dataclass(frozen=True)
@@ -186,8 +188,7 @@ def own_address(*others: str) -> str:
     ``others``, names or addresses of which the first suitable one counts. Without one it is the address of the
     machine's own name, or the one from which it reaches the internet.
     """
-    # the last address is reserved for documentation (RFC 5737), and stands for the internet
-    for other in filter(None, (*others, socket.gethostname(), "198.51.100.1")):
+    for other in filter(None, (*others, socket.gethostname(), INTERNET)):
         with contextlib.suppress(OSError, UnicodeError):
             for family, _, _, _, address in socket.getaddrinfo(other, 9, type=socket.SOCK_DGRAM):
                 with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
