@@ -421,6 +421,7 @@ def test_a_missing_script_or_module_is_refused(capsys: pytest.CaptureFixture[str
         ("--on ray --lr 0.1 train.py", "--lr needs --method NAME"),
         ("--on ray --seed 1 train.py", "LaunchCommand.seed = 1: is not supported with --on ray"),
         ("--on ray --timeout 9 train.py", "LaunchCommand.timeout = 9.0: is not supported with --on ray"),
+        ("--relay --transport shared train.py", "LaunchCommand.transport = 'shared': --relay needs tcp or auto"),
         ("--on ray --transport tcp train.py", "LaunchCommand.transport = 'tcp': is not supported with --on ray"),
         ("--on ray --show all train.py", "LaunchCommand.show = 'all': is not supported with --on ray"),
     ],
@@ -429,6 +430,13 @@ def test_flags_without_effect_on_a_script_are_refused(
     capsys: pytest.CaptureFixture[str], argv: str, message: str
 ) -> None:
     assert message in refused(capsys, "launch", *argv.split())
+
+
+def test_launch_passes_the_relay_on_to_its_server() -> None:
+    Path("train.py").touch()
+    launch: Any = cli.flags.parse(cli.launch.LaunchCommand, "launch", ["--relay", "train.py"])
+    server, _, _ = launch._commands(None)
+    assert cli.flags.parse(cli.run.Serve, "server", server[4:]).relay
 
 
 def test_a_script_may_have_flags_with_the_names_of_a_method(capsys: pytest.CaptureFixture[str]) -> None:

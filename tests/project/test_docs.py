@@ -34,7 +34,7 @@ from offbeat.runtime import io, protocol, rendezvous, shutdown
 from offbeat.runtime.protocol.frames import KINDS
 from offbeat.runtime.protocol.peer import PeerState
 from offbeat.runtime.protocol.sessions import DUE, State
-from offbeat.runtime.worker import driver, host_link, joining
+from offbeat.runtime.worker import driver, host_link, joining, routes
 from tests import ROOT
 
 DOCS = ROOT / "docs"
@@ -313,6 +313,7 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
         "joining": joining,
         "host_link": host_link,
         "rendezvous": rendezvous,
+        "routes": routes,
         "shutdown": shutdown,
     }
     for package in (protocol, io):

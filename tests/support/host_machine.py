@@ -25,7 +25,9 @@ from offbeat.runtime.protocol.events import (
     Opened,
     Received,
     Record,
+    Splice,
     Transmit,
+    Unsplice,
 )
 from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.host import HostMachine
@@ -75,6 +77,7 @@ class HostHarness:
         self.open_links: dict[Any, Decoder] = {}
         self.log: list[str] = []
         self.trace: list[Any] = []
+        self.splices: list[Splice | Unsplice] = []
 
     def handle(self, event: Event) -> None:
         """Pass an event to the machine, and record the effects."""
@@ -85,6 +88,8 @@ class HostHarness:
                     self.sent[link].append((f.decode(f.encode(frame)), data))
                 case Close(link):
                     self.open_links.pop(link, None)
+                case Splice() | Unsplice():
+                    self.splices.append(effect)
                 case Log(text):
                     self.log.append(text)
                 case Record(entry):

@@ -32,6 +32,7 @@ EXAMPLES = (
     f.PeerHello(1, 1), f.PeerWelcome(1, 1), f.PeerMessage(1, 0), f.FirstState(1, 0), f.Inherit(1), f.PeerVisit(1), f.Accepted(1), f.Declined(1), f.Answer(1), f.Settled(1),
     f.AveragePart(1, 0), f.PartsLost(), f.AskMean(1, 0, 0), f.Mean(1, "a", [0, 1]), f.SharedMemory((8, 8), 1),
     f.AskSums(), f.Sums([1.0]), f.AwaitEnd(1, "now"), f.EndReached(1.0, 30.0), f.EndRound(3, 0.5), f.RoundOver([0, 1]),
+    f.AskRelay(0, "it", 1, 1), f.Call(1, 1), f.TakeCall(0, "it", 1, 1), f.Relayed(),
 )  # fmt: skip
 """One valid frame of each kind."""
 assert [type(frame) for frame in EXAMPLES] == list(f.KINDS)
@@ -169,7 +170,7 @@ class FakeNetwork:
     def listen(self, *arguments: Any) -> FakeNetwork:
         return self
 
-    def dial(self, address: str, name: str, owner: Any, key: Any = None) -> None:
+    def dial(self, address: str, name: str, owner: Any, key: Any = None, **options: Any) -> None:
         link = FakeLink(self, owner, name, key)
         self.links.append(link)
         self.host.connect(link)

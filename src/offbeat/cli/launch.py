@@ -66,6 +66,8 @@ class LaunchCommand(Command):
     """Workers of a task that are slower than the others, as Straggler(worker, factor)."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
     """How payloads travel. On one machine, auto means shared memory."""
+    relay: bool = False
+    """Peers accept no connection, and reach each other through the host, as with offbeat server --relay."""
     shards: int = 1
     """Number of server processes, each with a part of the model; at least 1."""
     ranks: int = 1
@@ -103,6 +105,7 @@ class LaunchCommand(Command):
         for name in ("workers", "shards", "ranks", "evaluations"):
             require_count(self, name)
         require_count(self, "restarts", least=0)
+        require(self, "transport", not self.relay or self.transport != "shared", "--relay needs tcp or auto")
         require(self, "gpus", self.gpus >= 0, "must be 0 or more")
         require(self, "gpus", not self.gpus or self.on == "ray", "needs --on ray; here the script chooses its GPU")
         require(
@@ -152,7 +155,7 @@ class LaunchCommand(Command):
         from .on_ray import connect, train
 
         with usage_errors():
-            for name in ("shards", "ranks", "page", "track", "seed", "timeout", "transport", "show", "memory"):
+            for name in ("shards", "ranks", "page", "track", "seed", "timeout", "transport", "relay", "show", "memory"):
                 default = getattr(type(self), name)
                 require(self, name, getattr(self, name) == default, "is not supported with --on ray")
             if not self.script:
@@ -271,6 +274,7 @@ class LaunchCommand(Command):
         flags += ["--timeout", str(self.timeout), "--evaluations", str(self.evaluations)]
         flags += [] if self.every is None else ["--every", str(self.every)]
         flags += [] if self.memory is None else ["--memory", str(self.memory)]
+        flags += ["--relay"] if self.relay else []
         flags += ["--gradients", str(gradients)] if gradients else []
         modules = ["--import", *self.imports] if self.imports else []
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}

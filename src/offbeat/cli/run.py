@@ -58,6 +58,8 @@ class Serve(Command):
     """The address at which workers reach this machine, if the server listens at another one."""
     tls: bool = False
     """Encrypt connections. Workers join with OFFBEAT_SERVER=tls://HOST:PORT. Large messages then take longer."""
+    relay: bool = False
+    """Peers accept no connection, and reach each other through this process. Without it, only those do that must."""
     workers: int = 1
     """Number of workers that must end their loops before the run is over. More may join and leave."""
     gradients: int | None = None
@@ -130,6 +132,7 @@ class Serve(Command):
                 self.device,
                 self.linger,
                 self.memory,
+                self.relay,
             )
             default, stopped = Path("runs/server"), stop_status()
             folder, lock = claim(self.out, default, "server", writable, self.resume or self.again)

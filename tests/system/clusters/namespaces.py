@@ -79,6 +79,14 @@ class Machines:
                 command = ["tc", "-n", f"{self.tag}-{net}", "qdisc", "add", "dev", device, *shaping]
                 subprocess.run(command, check=True, capture_output=True, text=True)
 
+    def allow_only(self, name: str, port: int) -> None:
+        """Let a machine drop all TCP packets that do not come from this ``port``, as a firewall does."""
+        rule, arriving = ("-n", f"{self.tag}-{name}", "rule"), ("iif", "eth0", "ipproto", "tcp")
+        ip(*rule, "add", "priority", "1", *arriving, "sport", str(port), "lookup", "local")
+        ip(*rule, "add", "priority", "2", *arriving, "blackhole")
+        ip(*rule, "add", "priority", "3", "lookup", "local")
+        ip(*rule, "delete", "priority", "0")  # it would deliver them first
+
     def boot(self, name: str) -> None:
         """Start a machine."""
         ready = self.folder / f"ready-{name}"

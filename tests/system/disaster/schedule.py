@@ -218,7 +218,10 @@ class Run:
         self.passes = Random(f"{self.seed}, passes").choice([0, 0, 0, 2, 3])
         self.gradients = max(self.passes, 1) * self.gradients
         bound = None if self.passes else self.gradients
-        self.config = RunConfig(self.method, bound, self.workers, seed=1, timeout=12.0, beat=4.0)
+        # how many workers, the first ones, offer process groups for their averages
+        self.with_backend = Random(f"{self.seed}, backend").choice([0, 0, 0, 2, 9, 9])
+        relay = not self.with_backend and Random(f"{self.seed}, relay").random() < 0.3  # else only after a failed dial
+        self.config = RunConfig(self.method, bound, self.workers, seed=1, timeout=12.0, beat=4.0, relay=relay)
         self.hosts: list[Host] = []  # the last one is the present one
         self.host_crashed = False
         self.faulty: set[int] = set()  # nodes of which a handler raises an exception
@@ -226,8 +229,6 @@ class Run:
         self.asked_to_leave: set[int] = set()
         # seconds for which a script evaluates its model after its last step
         self.evaluation = Random(f"{self.seed}, evaluation").choice([0.0, 0.0, 5.0, 20.0])
-        # how many workers, the first ones, offer process groups for their averages
-        self.with_backend = Random(f"{self.seed}, backend").choice([0, 0, 0, 2, 9, 9])
         # seconds that the first gradient of worker 1 takes longer, as if it compiled its model
         self.compilation = Random(f"{self.seed}, compilation").choice([0.0] * 7 + [40.0])
         self.done: set[int] = set()  # workers whose scripts have ended before the run was over

@@ -19,6 +19,7 @@ import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 from torch import Tensor
 
+from offbeat.runtime.io.connection import CLOSE_TIMEOUT
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import (
     Closed,
@@ -227,6 +228,22 @@ class ByteLink(Link):
             self.process.handle(self.owner, PartReceived(self))
 
 
+class Forwarder:
+    """Owns one of two spliced connections of a host, and passes its frames on to the other one, ``sink``."""
+
+    def __init__(self, sink: Link) -> None:
+        self.sink = sink
+
+    def admit(self, link: Link, frame: Frame, length: int) -> None:
+        pass
+
+    def handle(self, event: Event) -> None:
+        if isinstance(event, Received):
+            self.sink.send(event.frame, event.payload)
+        elif isinstance(event, Closed):
+            self.sink.close()
+
+
 class Listener:
     def __init__(self, process: Process, owner: Any, port: int) -> None:
         self.process, self.owner, self.port = process, owner, port
@@ -286,6 +303,7 @@ class Process:
         self.lock = contextlib.nullcontext()
         self.timeout = 12.0
         self.links: list[Link] = []
+        self.splices: dict[tuple[int, int], tuple[Link, Link]] = {}
         self._awaited: tuple[Callable[[], bool], float] | None = None  # the condition and time-out of `wait`
         self._alarm = math.inf  # the time of the next call of `_on_alarm`
         self._run = run
@@ -342,7 +360,22 @@ class Process:
     def collectives(self, backend: str, device: torch.device, host: str, owner: Any) -> Collectives:
         return Collectives(self, owner)
 
-    def dial(self, address: str, name: str, owner: Any, key: Hashable = None) -> None:
+    def splice(self, links: tuple[Link, Link], workers: tuple[int, int]) -> None:
+        for link in self.splices.get(workers, ()):
+            link.close()
+        self.splices[workers] = links
+        for link, other in links, links[::-1]:
+            link.owner = Forwarder(other)
+
+    def unsplice(self, worker: int) -> None:
+        for link in [link for workers, links in self.splices.items() if worker in workers for link in links]:
+            self.world.at(self.world.now + CLOSE_TIMEOUT, link.close)
+
+    def begin_anew(self, link: Link, name: str, owner: Any, key: Hashable, encrypted: bool) -> None:
+        link.name, link.owner, link.key = name, owner, key
+        owner.handle(Opened(link, key))
+
+    def dial(self, address: str, name: str, owner: Any, key: Hashable = None, **options: Any) -> None:
         self.world.at(self.world.now + self.world.random_delay(), self._connect, address, name, owner, key)
 
     def _connect(self, address: str, name: str, owner: Any, key: Hashable) -> None:

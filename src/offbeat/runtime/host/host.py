@@ -155,7 +155,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 return
             if self.stop_requested:  # a worker that joined now would lose its connection at once
                 with self.network.locked():
-                    self.listener.close()
+                    if not self._is_relaying:
+                        self.listener.close()
             watch()
             evaluator.begin_if_due()
             with self.lock:
@@ -171,6 +172,11 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                     watch()
                 snapshot_due, self.ending = self._save_regularly(), ""
         self._await_models(watch)
+
+    @property
+    def _is_relaying(self) -> bool:
+        """Whether peers depend on this host's port. One that leaves may need it to hand its state over."""
+        return self.config.relay or bool(self.network.relay.splices)
 
     def _save_regularly(self) -> float:
         """Write a snapshot. Returns when the next one is due."""
@@ -205,7 +211,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
 
     def handle(self, event: Event) -> None:
         frame = event.frame if isinstance(event, Received) else None
-        if isinstance(event, Received) and event.payload.numel():
+        if isinstance(event, Received) and isinstance(frame, Hello) and self.stop_requested and self._is_relaying:
+            event.link.abort()
+        elif isinstance(event, Received) and event.payload.numel():
             self._handle_payload(event)
         else:
             super().handle(event)

@@ -9,7 +9,6 @@ from typing import Generic, Protocol, TypeVar
 from ...kernels.vector import settle
 from ..protocol.events import (
     Close,
-    Connect,
     Effect,
     Event,
     GroupSum,
@@ -19,8 +18,10 @@ from ..protocol.events import (
     Opened,
     Received,
     ShareMemory,
+    Splice,
     Store,
     Transmit,
+    Unsplice,
 )
 from ..protocol.frames import Corrupt, Frame
 from .collectives import Collectives
@@ -85,8 +86,10 @@ class Actor(Generic[M]):
                     settle(states)
                 case Close(link):
                     link.close()
-                case Connect(key, address, name):
-                    self.network.dial(address, name, self, key)
+                case Splice(links, workers):
+                    self.network.splice(links, workers)
+                case Unsplice(worker):
+                    self.network.unsplice(worker)
                 case Log(text, level):
                     self.log.log(level, text)
                 case GroupSum() if self.collectives is not None:

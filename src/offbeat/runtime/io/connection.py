@@ -75,6 +75,7 @@ class Connection:
         self.last_event = time.monotonic()  # when the owner last got `Received` or `PartReceived`
         self.sent_bytes = 0  # of payloads
         self.timeout = timeout
+        self.read_size: int | None = None  # the most bytes that are read at once; None: as many as there is room for
         self.is_local = sock.family == getattr(socket, "AF_UNIX", None)
         self.memory: Memory | None = None
         self._descriptors = array("i")  # received file descriptors that are not mapped yet
@@ -195,6 +196,35 @@ class Connection:
         else:
             self.release()
 
+    def detach(self) -> socket.socket:
+        """End the connection, and return its socket, which stays connected and is no longer encrypted. If the queued
+        frames cannot be sent at once, it is shut down. The owner gets no `Closed`."""
+        with contextlib.suppress(OSError):
+            self._send_some()
+        if self._outgoing:
+            with contextlib.suppress(OSError):
+                self.sock.shutdown(socket.SHUT_RDWR)
+        self._forget()
+        sock = socket.socket(fileno=self.sock.detach())
+        sock.setblocking(False)
+        return sock
+
+    def limit_connecting(self, seconds: float) -> None:
+        """Give up unless the other machine accepts the connection within ``seconds``. Its process may take longer."""
+
+        def check() -> None:
+            if self._connecting and not self.closed:
+                try:
+                    self.sock.getpeername()
+                except OSError:
+                    self._disconnect(f"cannot connect to {self._address_dialled} (no answer within {seconds:g} s)")
+
+        self.reactor.call_later(seconds, check)
+
+    @property
+    def _address_dialled(self) -> str:
+        return self.name.rpartition(" at ")[2]
+
     # called by the reactor
 
     def ready(self, events: int) -> None:
@@ -204,7 +234,7 @@ class Connection:
             if not error and not self.is_local and self.sock.getsockname() == self.sock.getpeername():
                 error = errno.ECONNREFUSED  # a local port without a listener can get connected to itself
             if error:
-                self._disconnect(f"cannot connect to {self.name.rpartition(' at ')[2]} ({os.strerror(error)})")
+                self._disconnect(f"cannot connect to {self._address_dialled} ({os.strerror(error)})")
                 return
             if not self._tls_pending:
                 self._begin_handshake()
@@ -266,7 +296,7 @@ class Connection:
             return
         budget = BUDGET
         while budget > 0 or (isinstance(self.sock, TlsSocket) and self.sock.pending()):
-            space = self._decoder.free_space()
+            space = self._decoder.free_space()[: self.read_size]
             try:
                 count = self._receive(space)
             except OSError as error:
@@ -479,13 +509,8 @@ class Connection:
 
     def _watch(self, events: int) -> None:
         """Have the reactor report these ``events``, but not READ while the decoder is blocked."""
-        events, selector = events & ~READ if self._decoder.blocked else events, self.reactor.selector
-        if events and not self._events:
-            selector.register(self.sock, events, self)
-        elif self._events and not events:
-            selector.unregister(self.sock)
-        elif events != self._events:
-            selector.modify(self.sock, events, self)
+        events = events & ~READ if self._decoder.blocked else events
+        self.reactor.watch(self.sock, self, self._events, events)
         self._events = events
 
     # closing
@@ -515,6 +540,13 @@ class Connection:
         """Close the socket at once, and drop queued frames. The owner gets no `Closed`."""
         if self.closed:
             return
+        self._forget()
+        with contextlib.suppress(OSError):
+            self.sock.shutdown(socket.SHUT_RDWR)
+        self.sock.close()
+
+    def _forget(self) -> None:
+        """Release all but the socket."""
         self.closed, self.open = True, False
         self.reactor.closing.discard(self)
         self.reactor.links.discard(self)
@@ -522,9 +554,6 @@ class Connection:
         self._cancel_timer()
         with contextlib.suppress(KeyError, ValueError):
             self.reactor.selector.unregister(self.sock)
-        with contextlib.suppress(OSError):
-            self.sock.shutdown(socket.SHUT_RDWR)
-        self.sock.close()
         self._close_descriptors()
         self._outgoing.clear()
         self._decoder.close()
@@ -553,6 +582,6 @@ def prepare(sock: socket.socket, timeout: float) -> None:
 
 
 def limit_silence(sock: socket.socket, seconds: float) -> None:
-    """Have the kernel close a connection whose other end has taken no data for so many ``seconds``."""
+    """Have the kernel close a connection whose other end has taken no data for so many ``seconds``; 0: never."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, min(int(1000 * seconds), 2**31 - 1))

@@ -23,6 +23,7 @@ from .collectives import Collectives, join
 from .connection import Connection
 from .memory import AVAILABLE
 from .reactor import Owner, Reactor
+from .relay import Relay
 from .tls import tls_context
 
 TLS = "tls://"
@@ -182,6 +183,7 @@ class ProcessNetwork(Reactor):
             tls_context(True)  # raises now, and not when the first worker dials
         super().__init__(urgent)
         self.token, self.timeout, self.local, self.encrypted = token, timeout, local, encrypted
+        self.relay = Relay(self)
         self._backend_threads: list[threading.Thread] = []
 
     def now(self) -> float:
@@ -217,18 +219,44 @@ class ProcessNetwork(Reactor):
         super().close()
         join(self._backend_threads, self.timeout)
 
-    def dial(self, address: str, name: str, owner: Owner, key: Hashable = None) -> None:
+    def splice(self, links: tuple[Connection, Connection], workers: tuple[int, int]) -> None:
+        """Carry out a `Splice`."""
+        self.relay.splice(links[0].detach(), links[1].detach(), workers)
+
+    def unsplice(self, worker: int) -> None:
+        """Carry out an `Unsplice`."""
+        self.relay.unsplice(worker)
+
+    def begin_anew(self, link: Connection, name: str, owner: Owner, key: Hashable, encrypted: bool) -> None:
+        """Make a new connection for ``owner`` on the socket of ``link``, which leads to the process ``name`` from now
+        on. With a ``key`` this is the dialling end, as after `dial`."""
+        Connection(
+            self, link.detach(), name, owner, self.token, self.timeout, key is not None, key, encrypted=encrypted
+        )
+
+    def dial(
+        self,
+        address: str,
+        name: str,
+        owner: Owner,
+        key: Hashable = None,
+        local: bool = True,
+        patience: float = math.inf,
+    ) -> None:
         """Connect to the process at ``address`` (HOST:PORT or tls://HOST:PORT), which messages call ``name``.
 
-        The addresses of a name are tried in turn. ``owner`` gets `Opened` or `Closed` with ``key``. Raises
-        ``ValueError`` for a malformed address.
+        The addresses of a name are tried in turn. ``owner`` gets `Opened` or `Closed` with ``key``. Without
+        ``local``, no local socket is used. ``patience``: see `Connection.limit_connecting`. Raises ``ValueError`` for a
+        malformed address.
         """
         host, _, port = address.removeprefix(TLS).rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65536:
             raise ValueError(
                 f"OFFBEAT_SERVER = {address!r}: must be HOST:PORT or tls://HOST:PORT, with a port from 1 to 65535"
             )
-        dialling = _Dialling(self, address, f"{name} at {address}", owner, key)
+        dialling = _Dialling(
+            self, address, f"{name} at {address}", owner, key, local and self.local and LOCAL, patience
+        )
         try:
             found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
         except OSError as error:
@@ -243,15 +271,25 @@ class _Dialling:
 
     deadline = math.inf
 
-    def __init__(self, network: ProcessNetwork, address: str, name: str, owner: Owner, key: Hashable) -> None:
+    def __init__(
+        self,
+        network: ProcessNetwork,
+        address: str,
+        name: str,
+        owner: Owner,
+        key: Hashable,
+        local: bool,
+        patience: float,
+    ) -> None:
         self.network, self.address, self.name, self.owner, self.key = network, address, name, owner, key
+        self.local, self.patience = local, patience
         self.admit = owner.admit
         self.targets: list[tuple[int, tuple[Any, ...]]] = []  # each with its family
 
     def try_next(self) -> None:
         network, (family, target) = self.network, self.targets.pop(0)
         try:
-            sock = (_connect_locally(family, target) if network.local and LOCAL else None) or _connect(family, target)
+            sock = (_connect_locally(family, target) if self.local else None) or _connect(family, target)
         except OSError as error:
             self.fail(error)
             return
@@ -261,6 +299,8 @@ class _Dialling:
                 network, sock, self.name, self, network.token, network.timeout, True, self.key, encrypted=encrypted
             )
             link.dialled_host = str(target[0]) if link.is_local else ""
+            if self.patience < network.timeout:
+                link.limit_connecting(self.patience)
 
     def fail(self, error: OSError) -> None:
         closed = Closed(None, f"cannot connect to {self.address} ({error.strerror or error})", self.key)

@@ -226,6 +226,15 @@ class Reactor:
         heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._serial), calls))
         return calls.clear
 
+    def watch(self, sock: Any, source: Any, before: int, events: int) -> None:
+        """Report these ``events`` of a socket to ``source``, instead of those ``before``; 0: none."""
+        if events and not before:
+            self.selector.register(sock, events, source)
+        elif before and not events:
+            self.selector.unregister(sock)
+        elif events != before:
+            self.selector.modify(sock, events, source)
+
     def flush_later(self, flush: Callable[[], None]) -> None:
         """Call ``flush`` after the present events are handled, so that frames that belong together are sent
         together."""

@@ -39,12 +39,15 @@ class RunConfig:
     """Seconds without a worker after which the run is over, if a training loop has ended and no minibatch is left."""
     memory: float | None = None
     """GB of main memory that the host may use; None: what its machine and its control groups allow."""
+    relay: bool = False
+    """Whether peers accept no connection, and reach each other through the host only."""
 
     def __post_init__(self) -> None:
         if self.gradients is not None:
             require_count(self, "gradients")
         require_count(self, "workers")
         require(self, "transport", self.transport in TRANSPORTS, f"choose one of {', '.join(TRANSPORTS)}")
+        require(self, "transport", not self.relay or self.transport != "shared", "the relay needs tcp or auto")
         require(self, "device", not self.device.startswith("mps"), "it has no float64 for counts: take cpu")
         require(self, "linger", self.linger >= 0, "must be 0 seconds or more")
         require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")

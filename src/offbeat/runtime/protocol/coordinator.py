@@ -189,13 +189,19 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             method.check(max(self.config.workers, 1))
         except ValueError as error:
             raise Refusal(str(error)) from None
+        if self.config.relay and hello.endpoint is not None:
+            raise Refusal(
+                f"OFFBEAT_BACKEND = {hello.endpoint.backend[:20]!r}: it needs connections between peers, and this run "
+                "has --relay; unset it"
+            )
         session.member = Member(
             session.worker, session.incarnation, _checked_address(hello.address), endpoint=hello.endpoint
         )
         training = self.running and bool(self.membership.participants)
         round = self._first_open_round() if self.running else 0
         step = self.records.steps.get(session.worker, 0)
-        return {"round": round, "running": training, "known": session.worker in self.joins, "step": step}
+        known = session.worker in self.joins
+        return {"round": round, "running": training, "known": known, "step": step, "relay": self.config.relay}
 
     def _first_open_round(self) -> int:
         """The first round that a worker could begin with if it joined now."""

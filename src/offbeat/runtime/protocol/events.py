@@ -112,6 +112,20 @@ class Close(Struct, frozen=True):
     link: Link
 
 
+class Splice(Struct, frozen=True):
+    """Pass all further bytes of each of two connections to the other one. No event of theirs follows."""
+
+    links: tuple[Link, Link]
+    workers: tuple[int, int]
+    """The caller and the callee. An earlier splice of the same two ends."""
+
+
+class Unsplice(Struct, frozen=True):
+    """End the spliced connections of a worker that has left."""
+
+    worker: int
+
+
 class Log(Struct, frozen=True):
     """Write ``text`` to the log."""
 
@@ -153,4 +167,6 @@ class KeepGroups(Struct, frozen=True):
     groups: frozenset[int]
 
 
-Effect = Connect | ShareMemory | Transmit | Close | Log | Record | Save | Store | GroupSum | KeepGroups
+Effect = (
+    Connect | ShareMemory | Transmit | Close | Splice | Unsplice | Log | Record | Save | Store | GroupSum | KeepGroups
+)

@@ -140,6 +140,8 @@ class Welcome(Frame, tag=3):
     """For a peer: whether it has joined before, as far as the coordinator knows."""
     step: Count = 0
     """For a peer: its gradients so far, in all its incarnations."""
+    relay: bool = False
+    """For a peer: whether it accepts no connection, and reaches all others by `AskRelay`."""
 
 
 class StateTensor(Frame, tag=4):
@@ -594,6 +596,48 @@ class RoundOver(Frame, tag=52):
 
     members: Members
     """The workers that take the average; none if this peer is left out."""
+
+
+# peers that reach each other through the coordinator
+
+
+class AskRelay(Frame, tag=53):
+    """Peer to coordinator, first on a separate connection: requests that this connection lead to another peer.
+    Answer: `Relayed` or `Refused`."""
+
+    worker: Count
+    process: Short
+    """The sender's `Hello.process`, which no other worker knows."""
+    callee: Count
+    """The number of the other peer, whose incarnation is ``incarnation``."""
+    incarnation: Count
+    failure: Short = ""
+    """Why the sender could not reach it directly; empty: it has not tried."""
+
+
+class Call(Frame, tag=54):
+    """Coordinator to peer, with each heartbeat until it is answered: another peer has sent `AskRelay` for this one.
+    Answer, on a separate connection: `TakeCall`."""
+
+    caller: Count
+    number: Count
+    """Identifies the call."""
+
+
+class TakeCall(Frame, tag=55):
+    """Peer to coordinator, first on a separate connection: the answer to a `Call`, whose fields it repeats.
+    Answer: `Relayed` or `Refused`."""
+
+    worker: Count
+    process: Short
+    """As in `AskRelay`."""
+    caller: Count
+    number: Count
+
+
+class Relayed(Frame, tag=56):
+    """Coordinator to both peers of a call, last on their separate connections: all further bytes are those of the other
+    peer. The two begin with a handshake, in which the caller is the dialling end."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -27,6 +27,7 @@ from ...core.tree import finite
 from ...trace import Incident
 from . import frames as f
 from .admission import Admission, NumberInUse, OtherKind, Parse, Refusal
+from .calls import Calls
 from .config import RunConfig
 from .events import (
     INFO,
@@ -89,6 +90,8 @@ class HostMachine(ABC, Generic[S]):
             end=partial(self._end_session, orderly=True),
             refuse=partial(self._dismiss, code="refused"),
         )
+        refuse = partial(self._dismiss, code="lost")
+        self.calls = Calls(self.links, self.sessions, self.records, self._emit, refuse, config.timeout)
         self.joins: dict[int, int] = {}  # how many incarnations each worker has had, with the current one
         self.finished: set[int] = set()  # workers whose training loops have ended
         self._last_passes: dict[int, int] = {}  # the last `COUNTED` pass of each of them, if it is known
@@ -250,7 +253,8 @@ class HostMachine(ABC, Generic[S]):
         session = self.links.get(link)
         if session is None:
             return
-        begins_anew = session.buffers is not None and isinstance(frame, f.Hello | f.OfferState | f.AwaitEnd)
+        is_opening = isinstance(frame, f.Hello | f.OfferState | f.AwaitEnd | f.AskRelay | f.TakeCall)
+        begins_anew = session.buffers is not None and is_opening
         session.require(type(frame) in DUE[session.state] and not begins_anew, f"sends {type(frame).__name__}")
         expected = 0
         if isinstance(frame, f.StateTensor):
@@ -270,8 +274,10 @@ class HostMachine(ABC, Generic[S]):
         """Send heartbeats, and end the sessions of workers that have timed out."""
         self._next_beat = self.now + self.config.beat
         for session in list(self.links.values()):
-            if session.state == State.QUEUED:
-                session.last_received = self.now  # it sends no heartbeats before its `Welcome`
+            if session.state == State.GONE:  # a call has ended with its peer
+                continue
+            if session.state in (State.QUEUED, State.CALLING):
+                session.last_received = self.now  # it sends no heartbeats before its `Welcome` or `Relayed`
             silence = self.now - session.last_received
             if silence > self.config.timeout:
                 self.records.warn(f"{session.name} was silent for {silence:.0f} s; state: {session.activity()}")
@@ -280,6 +286,7 @@ class HostMachine(ABC, Generic[S]):
             else:
                 self._send(session, f.Heartbeat())
                 self.records.log_quiet(session)
+        self.calls.on_beat(self.now)
         self.transfers.pass_on()
 
     def _guarded(self, session: S, act: Callable[[], None]) -> None:
@@ -333,6 +340,10 @@ class HostMachine(ABC, Generic[S]):
             case f.AwaitEnd(worker, stage):
                 session.require(self.running, "waits for the end of a run that has not begun")
                 session.state, session.ender, session.stage = State.ENDING, worker, stage
+            case f.AskRelay():
+                self.calls.on_ask(session, frame, self.now)
+            case f.TakeCall():
+                self.calls.on_take(session, frame)
             case f.AskModel():
                 self._send(session, f.Model(), self.model_form.pack(self.x()))
             case f.AskLeases(request) if session.state == State.ENDING:
@@ -515,6 +526,7 @@ class HostMachine(ABC, Generic[S]):
             return
         joining, session.state = session.state == State.JOINING, State.GONE
         self._emit(Close(session.link))
+        self.calls.on_end(session)
         if joining and not self.running:
             self._admit_queued()  # one of them becomes the first worker
         if self.sessions.get(session.worker) is not session:

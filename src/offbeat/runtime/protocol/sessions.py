@@ -25,6 +25,7 @@ class State(Enum):
     JOINING = "sends what its Welcome requests"
     LENDING = "sends frozen parameters for another worker"
     ENDING = "waits for the other workers, or saves the result"
+    CALLING = "waits for another peer to take its call"
     # workers of a server
     COMPUTING = "computes"
     HELD = "has not asked for the sums of its message"
@@ -46,12 +47,13 @@ Kinds = frozenset[type[f.Frame]]
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
 JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor}
 DUE: dict[State, Kinds] = {
-    State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd},
+    State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd, f.AskRelay, f.TakeCall},
     State.STAYING: ANYTIME,
     State.QUEUED: ANYTIME,
     State.JOINING: ANYTIME | {f.StateTensor, f.StateTaken, f.Model},
     State.LENDING: ANYTIME | {f.StateTensor},
     State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskLeases},
+    State.CALLING: frozenset(),
     State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskLeases, f.Model},
     State.HELD: ANYTIME | {f.AskSums},
     State.SUMMING: ANYTIME | {f.Sums},

@@ -18,7 +18,6 @@ from ...core.periodic import PeriodicMethod
 from ...errors import Diverged, LinkLost
 from ...kernels.vector import Vector
 from ...trace import Trace
-from ..io.actor import Actor
 from ..io.network import TLS, Listener, ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.events import Effect
@@ -31,6 +30,7 @@ from .driver import Driver, Terms
 from .host_link import HostLink
 from .joining import Applicant, agree_on_terms
 from .ranks import RankGroup
+from .routes import Router
 
 SWITCH = 3e-4
 """Python's thread switch interval, in seconds, while other peers visit this one. A thread answers them during the
@@ -58,7 +58,7 @@ class Peer(Driver):
         self.switch_interval = sys.getswitchinterval()
         self.scheme = TLS if resolve(run.servers[0]).startswith(TLS) else ""  # of the addresses of all peers
         self.network = network or ProcessNetwork(run.token, run.timeout, encrypted=bool(self.scheme))
-        self.actor = Actor[PeerMachine](self.network, log)
+        self.actor = Router(self.network, log, applicant.process)
         self.network.owners.append(self.actor)
         self.listener: Listener | None = None
         self._join()
@@ -145,6 +145,9 @@ class Peer(Driver):
                 host.send(f.Model(), Form.of(x0).pack(x0))
             cut = self.ranks.cut if self.ranks.size > 1 else None
             with self.network.locked():
+                if welcome.relay:
+                    self.listener.close()
+                self.actor.coordinator = host.address
                 self.actor.machine = PeerMachine(host.link, welcome, method, x0, self.network.now(), cut)
                 self.machine.reducer.backend_device = self.model.device
                 self.machine.reducer.narrow = str(torch.bfloat16) in hello.description.dtypes
