@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any
@@ -18,6 +19,8 @@ from offbeat.runtime.io.tls import TlsSocket
 from offbeat.runtime.protocol.events import Closed, Event, Opened, PartReceived, Received
 from offbeat.runtime.protocol.frames import Model
 from offbeat.runtime.protocol.handshake import NONCE, Handshake
+from offbeat.runtime.protocol.parcel import Parcel
+from tests.support.endpoints import Endpoint, serve_until
 from tests.support.peer_runs import PROBLEM, Run, start_run
 from tests.support.runs import wait_until
 
@@ -79,6 +82,33 @@ def test_encrypted_frames_arrive_unchanged(length: int) -> None:
         assert isinstance(received, Received)
         assert received.frame == Model(7)
         assert torch.equal(received.payload, data)
+
+
+def test_a_large_payload_is_encrypted_chunk_by_chunk(make_endpoint: Callable[..., Endpoint]) -> None:
+    """The sender takes a chunk only when the socket has room, and neither end copies one into bytes of Python."""
+    size, count, taken, arrived = 1 << 20, 96, list[int](), list[int]()
+    chunk = torch.randint(256, (size,), dtype=torch.uint8)
+
+    class Counted(Parcel):
+        def take(self) -> Iterator[torch.Tensor]:
+            for k in range(count):
+                taken.append(k - len(arrived))
+                yield chunk
+
+    a, b = make_endpoint(max_payload=size * count), make_endpoint()
+    a.network.encrypted = True
+    b.network.dial(f"tls://127.0.0.1:{a.network.listen('127.0.0.1', 0, a).port}", "the other", b)
+    serve_until(a, b, condition=lambda: a.links and b.links)
+    a.links[0].sinks[Model] = lambda index, data: arrived.append(torch.equal(data, chunk))
+    tracemalloc.start()
+    try:
+        b.links[0].send(Model(), Counted([], size * count))
+        serve_until(a, b, condition=lambda: a.frames)
+        assert tracemalloc.get_traced_memory()[1] < size
+    finally:
+        tracemalloc.stop()
+    assert arrived == [True] * count
+    assert max(taken) < count / 2, "chunks under way, which the kernel's buffers hold"
 
 
 @pytest.mark.parametrize(
