@@ -1,0 +1,193 @@
+"""One connection with and without TLS: what encryption costs, and how much of a link it fills at 100 ms of round trip.
+
+Two network namespaces have links of 100 Mbit/s and 1 Gbit/s. One end requests a payload that takes the link 4 s, and
+times it, less one round trip. A first transfer on each connection does not count. Distant links pass through
+a thread that delays their packets, which have 9,000 bytes. This benchmark needs root, `ip`, `tc` and `/dev/net/tun`.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+import os
+import select
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import repeat
+from pathlib import Path
+
+import torch
+
+from offbeat.runtime.io.network import TLS, Listener, ProcessNetwork
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.events import Closed, Event, Link, Opened, Received
+from offbeat.runtime.protocol.parcel import Parcel
+
+from .measure import Row
+from .slow_links import command
+
+RATES, ROUND_TRIP = (100, 1000), 0.1
+"""Mbit/s of the links, and seconds of the round trip of a distant one."""
+SECONDS, REPEATS = 4.0, 3
+CHUNK, TOKEN = 1 << 20, "the token of a benchmark"
+ENDS = tuple(f"offbeat-tls-{os.getpid()}-{end}" for end in ("sender", "receiver"))
+PORTS = {"": 5000, TLS: 5001}
+NETWORKS = {"near": "10.78.0", "distant": "10.78.1"}
+"""The two links, by the name of their devices."""
+TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+"""From linux/if_tun.h."""
+
+
+def run() -> list[Row]:
+    try:
+        with links(), started(ENDS[0], "send") as sender:
+            assert sender.stdout is not None
+            sender.stdout.readline()
+            return [row for link in NETWORKS for rate in RATES for row in measure(link, rate)]
+    except (OSError, subprocess.SubprocessError) as error:
+        return [Row("TLS", "%", (math.nan,), note=f"did not run: {error}")]
+
+
+def measure(link: str, rate: int) -> list[Row]:
+    """The rows of one link at ``rate`` Mbit/s."""
+    for end in ENDS:
+        shaping = "root", "tbf", "rate", f"{rate}mbit", "burst", "256kb", "latency", "100ms"
+        command("tc", "-n", end, "qdisc", "replace", "dev", link, *shaping)
+    chunks = max(2, round(SECONDS * rate * 1e6 / 8 / CHUNK))
+    with started(ENDS[1], "receive", f"{NETWORKS[link]}.1", str(chunks), str(REPEATS)) as receiver:
+        output, _ = receiver.communicate(timeout=600)
+    if receiver.returncode:
+        raise subprocess.CalledProcessError(receiver.returncode, "the receiver")
+    ideal, trip = 8e-6 * CHUNK * chunks / rate, ROUND_TRIP if link == "distant" else 0.0
+    plain, encrypted = (tuple(100 * ideal / (seconds - trip) for seconds in times) for times in json.loads(output))
+    group, note, aim = f"{rate:,} Mbit/s", "", None
+    if link == "distant":
+        most = int(Path("/proc/sys/net/ipv4/tcp_wmem").read_text().split()[2])
+        group, note, aim = f"{group}, {1e3 * ROUND_TRIP:g} ms", f"tcp_wmem up to {most / 2**20:g} MiB", 80.0
+    cost = tuple(100 * (a / b - 1) for a, b in zip(plain, encrypted, strict=True))
+    return [
+        Row("link filled without TLS", "%", plain, group, note, aim),
+        Row("link filled with TLS", "%", encrypted, group, aim=aim),
+        Row("time that TLS adds", "%", cost, group, aim=10.0, less=True),
+    ]
+
+
+@contextmanager
+def started(end: str, *words: str) -> Iterator[subprocess.Popen[str]]:
+    """A process that runs this module in the namespace ``end``."""
+    words = "ip", "netns", "exec", end, sys.executable, "-m", __spec__.name, *words
+    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[1]) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+# the links
+
+
+@contextmanager
+def links() -> Iterator[None]:
+    """Create the namespaces and their links. Remove them at the end."""
+    with ExitStack() as stack:
+        tunnels = []
+        for k, end in enumerate(ENDS):
+            command("ip", "netns", "add", end)
+            stack.callback(command, "ip", "netns", "delete", end)
+            tunnels.append(os.open("/dev/net/tun", os.O_RDWR))
+            stack.callback(os.close, tunnels[k])
+            name = f"obtls{os.getpid()}-{k}"
+            fcntl.ioctl(tunnels[k], TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TUN | IFF_NO_PI))
+            command("ip", "link", "set", name, "netns", end, "name", "distant", "mtu", "9000", "txqueuelen", "10000")
+        command("ip", "-n", ENDS[0], "link", "add", "near", "type", "veth", "peer", "name", "near", "netns", ENDS[1])
+        for k, end in enumerate(ENDS):
+            for link, network in NETWORKS.items():
+                command("ip", "-n", end, "address", "add", f"{network}.{k + 1}/24", "dev", link)
+                command("ip", "-n", end, "link", "set", link, "up")
+        stop = threading.Event()
+        thread = threading.Thread(target=delay, args=(*tunnels, stop))
+        thread.start()
+        stack.callback(thread.join)
+        stack.callback(stop.set)
+        yield
+
+
+def delay(a: int, b: int, stop: threading.Event) -> None:
+    """Pass each packet of one tunnel to the other one after half a round trip."""
+    packets: deque[tuple[float, int, bytes]] = deque()
+    while not stop.is_set():
+        pause = max(0.0, packets[0][0] - time.monotonic()) if packets else 0.1
+        for source in select.select([a, b], [], [], pause)[0]:
+            packets.append((time.monotonic() + ROUND_TRIP / 2, b if source == a else a, os.read(source, 1 << 16)))
+        while packets and packets[0][0] <= time.monotonic():
+            os.write(*packets.popleft()[1:])
+
+
+# the two processes
+
+
+class End:
+    """Owns connections. It answers a `BeginRound` with as many chunks as its round says, and keeps all other events."""
+
+    deadline = math.inf
+
+    def __init__(self) -> None:
+        self.network = ProcessNetwork(TOKEN, 60.0, local=False)
+        self.events: deque[Event] = deque()
+        self.chunk = torch.randint(256, (CHUNK,), dtype=torch.uint8)
+
+    def admit(self, link: Link, frame: f.Frame, length: int) -> None:
+        pass
+
+    def handle(self, event: Event) -> None:
+        if isinstance(event, Received) and isinstance(event.frame, f.BeginRound):
+            event.link.send(f.Model(), Parcel(repeat(self.chunk, event.frame.round), event.frame.round * CHUNK))
+        elif isinstance(event, Opened | Received | Closed):
+            self.events.append(event)
+
+    def next_link(self) -> Link:
+        """Wait until a connection is open or a frame has arrived. Raises ``ConnectionError`` if one ends."""
+        self.network.wait(lambda: bool(self.events))
+        event = self.events.popleft()
+        if not isinstance(event, Opened | Received):
+            raise ConnectionError(event)
+        return event.link
+
+
+def send() -> None:
+    end = End()
+    for scheme, port in PORTS.items():
+        Listener(end.network, "0.0.0.0", port, TOKEN, end, 60.0, local=False, encrypted=bool(scheme))
+    print("listening", flush=True)
+    end.network.wait(lambda: False)
+
+
+def receive(host: str, chunks: int, repeats: int) -> None:
+    """Print the seconds of each transfer without TLS, and with it. They take turns."""
+    end, times = End(), dict[Link, list[float]]()
+    for scheme, port in PORTS.items():
+        end.network.dial(f"{scheme}{host}:{port}", "the sender", end)
+        link = end.next_link()
+        link.sinks[f.Model], times[link] = lambda index, chunk: None, []
+    for _ in range(1 + repeats):
+        for link, values in times.items():
+            began = time.monotonic()
+            link.send(f.BeginRound(chunks))
+            end.next_link()
+            values.append(time.monotonic() - began)
+    print(json.dumps([values[1:] for values in times.values()]))
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    if sys.argv[1] == "send":
+        send()
+    else:
+        receive(sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))
