@@ -358,7 +358,8 @@ def test_server_handlers_are_pure_and_keep_the_shapes_of_states(cls: type[ob.Ser
     assert len(first) == 1
     assert len(visits) == len({fragment for fragment, *_ in visits}), "the messages of one fragment differ in shape"
     replies = {reply for *_, reply in visits}
-    assert first == replies or method.fragments > 1, "the first reply has another shape than later ones"
+    is_partial = method.fragments > 1 or method.differences
+    assert first == replies or is_partial, "the first reply has another shape than later ones"
 
 
 @each_server_method

@@ -43,7 +43,8 @@ each_method = pytest.mark.parametrize("cls", matrix_except_every(4, METHODS), id
 @cache
 def stable(cls: type[ob.Method]) -> ob.Method:
     """The method with its defaults, and a learning rate at which no method diverges."""
-    return with_rate(cls(), 0.01)
+    short = {"period": 4, "overtime": 0} if cls is ob.methods.SparseLoCo else {}  # else a run has hardly an exchange
+    return with_rate(cls(**short), 0.01)
 
 
 @cache

@@ -44,7 +44,8 @@ COSTLY = Network(
 
 def stable(cls: type[ob.Method]) -> ob.Method:
     """The method with its defaults, except for a learning rate at which no method diverges."""
-    return with_rate(cls(), 0.01)
+    short = {"period": 4, "overtime": 0} if cls is ob.methods.SparseLoCo else {}  # else a run has hardly an exchange
+    return with_rate(cls(**short), 0.01)
 
 
 def simulate(
@@ -484,6 +485,9 @@ def test_half_the_bytes_are_as_good_as_twice_the_bandwidth(cls: type[ob.Method])
     if cls in (ob.methods.Rounded, ob.methods.Compressed):  # their messages have a precision of their own
         assert half.trace.column("sent").equal(fast.trace.column("sent"))
         return
+    if cls is ob.methods.SparseLoCo:  # so have these, but the counters in replies change the order of events
+        assert half.trace.column("sent").unique().equal(fast.trace.column("sent").unique())
+        return
     assert [e._replace(sent=2 * e.sent) for e in half.trace] == list(fast.trace)
     assert torch.equal(half.x, fast.x)
 
@@ -579,7 +583,8 @@ def test_a_newcomer_waits_for_the_models_transfer(cls: type[ob.Method]) -> None:
     run = simulate(stable(cls), network, 2, 80, ob.Fixed(1.0), events=(Join(5, 3.5),))
     first = {worker: min((e for e in run.trace if e.worker == worker), key=lambda e: e.step) for worker in (0, 1, 5)}
     assert first[0].waited == first[1].waited == 0
-    assert first[5].waited >= 0.25 + 56 / 14
+    size = 24 if cls is ob.methods.SparseLoCo else 56  # it gets the changes of the first model: three counters so far
+    assert first[5].waited >= 0.25 + size / 14
     free = simulate(stable(cls), Network(), 2, 80, ob.Fixed(1.0), events=(Join(5, 3.5),))
     assert next(e for e in free.trace if e.worker == 5).waited == 0
 

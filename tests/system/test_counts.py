@@ -15,8 +15,9 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.core import compression
 from offbeat.names import read
-from offbeat.runtime.host.host import machine_kind
+from offbeat.runtime.host.host import Host, machine_kind
 from offbeat.runtime.io.connection import Connection
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
@@ -149,6 +150,23 @@ def test_a_method_holds_and_sends_what_its_formulas_say(
     for worker in workers:
         held = (worker.peak["cpu"] - plain.peak["cpu"]) / M
         assert 0 <= held <= case.worker + SLACK
+
+
+@pytest.mark.parametrize(("workers", "overlap"), matrix_except([(2, 0), (2, 1), (4, 1)], (2, 1)))
+def test_sparse_messages_take_no_copy_beyond_the_start_and_the_error(
+    workers: int, overlap: int, start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(compression, "CHUNK", D // BLOCKS)
+    method = methods.SparseLoCo(period=2, overlap=overlap, overtime=0, code=methods.SparseBins(16, block=512), log=4)
+    monkeypatch.setattr(Host, "_write_last", lambda *_: None)  # the file of so small a model is made in memory
+    links = all_connections(monkeypatch)
+    plain, parties, host, run = count(start_run, method, workers)
+    carried, messages = sum(link.sent_bytes for link in links), workers**2 * STEPS // 2  # each goes to all others
+    assert 0 <= carried - M - messages * method.packed(D) <= 0.01 * M
+    assert run.trace.wire_bytes == carried
+    assert 1 <= host.peak["cpu"] / M <= 1 + SLACK
+    for worker in parties:
+        assert 2 <= (worker.peak["cpu"] - plain.peak["cpu"]) / M <= 2 + SLACK
 
 
 @pytest.mark.parametrize("case", cases("local-sgd", "diloco"))

@@ -57,6 +57,16 @@ def test_a_run_survives_workers_killed_at_random_moments(processes: Processes) -
     assert trace.evaluations[-1].figures["loss"] < limit
 
 
+def test_sparse_rounds_by_the_clock_survive_a_killed_worker_and_are_replayed(processes: Processes) -> None:
+    run = Run(processes, "--method", "sparse-loco", "--period", "4", "--seconds", "0.05", gradients=400, workers=3)
+    run.kill_workers(1)
+    trace = run.wait()
+    problem = ob.tasks.Quadratic()
+    assert len(trace) == 400
+    assert [incident.what for incident in trace.incidents].count("crashed") == 1
+    assert trace.evaluations[-1].figures["loss"] < problem.evaluate(problem.x0())["loss"]
+
+
 @pytest.mark.matrix(shown="system/test_kills.py::test_a_run_survives_workers_killed_at_random_moments")
 def test_a_launcher_without_the_fork_server_restarts_a_killed_worker(processes: Processes) -> None:
     """Other tests fork processes that have imported everything. Here `python -m offbeat` starts from nothing."""

@@ -1,12 +1,21 @@
-"""Codes that compress vectors for messages."""
+"""Codes that compress vectors for messages, and their use on large vectors, one chunk after the other."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial, singledispatch
 
 import torch
 from torch import Tensor
+
+CHUNK = 1 << 18
+"""Numbers of a vector that `encoded` and `decoded` handle at once. Each chunk is encoded by itself."""
+
+
+class Malformed(ValueError):
+    """Packed numbers have a length or a position that no encoder makes. No state has changed."""
 
 
 @dataclass(frozen=True)
@@ -25,3 +34,48 @@ class Code(ABC):
     @abstractmethod
     def decode(self, data: Tensor, n: int, dtype: torch.dtype) -> Tensor:
         """Decode ``data`` to a vector [n] of ``dtype``."""
+
+
+def chunks(n: int) -> list[tuple[int, int]]:
+    """Where each chunk of a vector [n] starts and stops."""
+    return [(start, min(start + CHUNK, n)) for start in range(0, n, CHUNK)]
+
+
+@singledispatch
+def by_chunks(like: Tensor, chunk: Callable[[int, int], Tensor]) -> Tensor:
+    """A vector like ``like`` [n] that has the numbers ``chunk(start, stop)`` in each of its `chunks`.
+
+    If an engine keeps ``like`` in blocks, ``chunk`` is called whenever these numbers are needed, and they take no memory.
+    """
+    return torch.cat([like[:0], *(chunk(start, stop) for start, stop in chunks(len(like)))])
+
+
+def encoded_size(code: Code, n: int) -> int:
+    """The number of bytes that `encoded` makes of ``n`` numbers."""
+    whole, rest = divmod(n, CHUNK)
+    return whole * code.size(CHUNK) + (code.size(rest) if rest else 0)
+
+
+def encoded(code: Code, x: Tensor, serial: Tensor | int = 0) -> Tensor:
+    """``x`` [n] as ``uint8 Tensor[encoded_size(code, n)]``, without a copy of ``x``. For ``serial`` see `Code.encode`."""
+    data = torch.empty(encoded_size(code, len(x)), dtype=torch.uint8, device=x.device)
+    for start, stop in chunks(len(x)):
+        data[encoded_size(code, start) : encoded_size(code, stop)] = code.encode(_copied(x[start:stop]), serial)
+    return data
+
+
+def decoded(code: Code, data: Tensor, like: Tensor) -> Tensor:
+    """The vector like ``like`` [n] that was `encoded` as ``data``: see `by_chunks`. It may raise `Malformed`."""
+    if len(data) != (due := encoded_size(code, len(like))):
+        raise Malformed(f"{len(data):,} bytes for {len(like):,} numbers, where {due:,} are due")
+    return by_chunks(like, partial(decoded_chunk, code, data, like.dtype))
+
+
+def decoded_chunk(code: Code, data: Tensor, dtype: torch.dtype, start: int, stop: int) -> Tensor:
+    """One of the `chunks` of the vector that was `encoded` as ``data``. [stop - start]"""
+    return code.decode(_copied(data[encoded_size(code, start) : encoded_size(code, stop)]), stop - start, dtype)
+
+
+def _copied(part: Tensor) -> Tensor:
+    """``part`` [n] as an ordinary tensor. Any other use of a slice might copy the whole of a vector in blocks."""
+    return torch.empty(len(part), dtype=part.dtype, device=part.device).copy_(part)

@@ -257,6 +257,23 @@ class ServerMethod(Method):
         """Whether `packed` changes the length of messages."""
         return self.packed(1001) != 1001  # some codes keep even lengths
 
+    differences: ClassVar[bool] = False
+    """Whether a reply may have changes to what the worker holds, in place of parameters. All replies have the structure
+    and dtypes of the first one, but their vectors may have any length, and are not rounded on the way."""
+
+    def held(self, w: Any) -> tuple[int, Tensor] | None:
+        """The version of the server's point that the worker has, and that point [d]; None if it is of no use when the
+        worker joins again. Version 0 is the point at which the run began."""
+        return None
+
+    def shortened(self, s: Any, reply: Message, version: int) -> Message:
+        """The first ``reply``, for a worker that has this ``version`` of the server's point: see `held`."""
+        return reply
+
+    def completed(self, reply: Message, x: Tensor) -> Message:
+        """The first reply that was `shortened` to ``reply``, for a worker that has ``x`` [d]."""
+        return reply
+
     @property
     def elementwise(self) -> bool:
         """Whether an engine may call `serve` block by block. The vectors of all states and messages are then as long

@@ -111,9 +111,12 @@ class ParameterServer:
         method = method.for_model(len(x), shapes)
         return cls(method, method.init_server(x), handler=handler)
 
-    def join(self, worker: int) -> Message:
-        """Add ``worker`` and return its first reply. Raises ``ValueError`` if the first worker's states contain anything
-        else than tensors: snapshots would keep the first value of a Python number."""
+    def join(self, worker: int, held: int | None = None) -> Message:
+        """Add ``worker`` and return its first reply, which is `ServerMethod.shortened` if it has the version ``held``.
+
+        Raises ``ValueError`` if the first worker's states contain anything else than tensors: snapshots would keep the
+        first value of a Python number.
+        """
         if worker in self.own:
             raise ValueError(f"worker {worker} has already joined: it must leave before it joins again")
         state, own, reply = self.method.admit(self.state)
@@ -124,7 +127,7 @@ class ParameterServer:
         self._count_workers()
         self.base_version[worker] = self.reply_version[worker] = self.version
         self.clock[worker] = min(self.clock.values(), default=0) if self.method.gated else 0
-        return reply
+        return reply if held is None else self.method.shortened(self.state, reply, held)
 
     def leave(self, worker: int) -> dict[int, Message]:
         """Remove ``worker``. Returns the replies that may be sent as a result, like `visit`."""

@@ -10,7 +10,7 @@ from torch import Tensor
 from .fragments import Fragmentation, Fragments
 from .method import Message, ServerMethod
 from .shares import KeepsShare, StopsWaiting, for_share, sends_shares, stop_waiting
-from .values import require_kind
+from .values import require, require_kind
 
 
 @dataclass(frozen=True)
@@ -22,6 +22,9 @@ class MethodWrapper(KeepsShare, StopsWaiting):
 
     def __post_init__(self) -> None:
         require_kind(self, "method", ServerMethod, "ASGD()")
+        require(
+            self, "method", not self.method.differences, "must not reply with differences: use it without a wrapper"
+        )
 
     @property
     def period(self) -> int:  # type: ignore[override]

@@ -12,7 +12,7 @@ import math
 import operator
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import reduce
+from functools import partial, reduce
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from ..core.compression import by_chunks, chunks
 from ..core.tree import leaves, rebuild
 from . import blocks as b
 from . import bounds
@@ -180,6 +181,12 @@ class Vector(Tensor):
                 tree_map_only(Vector, Vector._pin, values.get(argument.name))
         ordinary = tree_map_only(Vector, lambda v: dense(v) if v._viewed() is None else v._viewed(), (args, kwargs))
         return func(*ordinary[0], **ordinary[1])
+
+
+@by_chunks.register(Vector)
+def _by_chunks(like: Vector, chunk: Callable[[int, int], Tensor]) -> Vector:
+    parts = [Block(Formula(partial(chunk, start, stop), ()), stop - start) for start, stop in chunks(len(like))]
+    return Vector(b.regrid([(part, 0, part.size) for part in parts], like.dtype), len(like), like.dtype)
 
 
 # what an engine does with vectors

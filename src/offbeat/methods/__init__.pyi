@@ -61,6 +61,9 @@ from .sgp import OSGP as OSGP
 from .sgp import SGP as SGP
 from .slowmo import SlowMo as SlowMo
 from .slowmo import SlowMoNoAverage as SlowMoNoAverage
+from .sparse_loco import SenderMean as SenderMean
+from .sparse_loco import SparseBins as SparseBins
+from .sparse_loco import SparseLoCo as SparseLoCo
 from .ssp import SSP as SSP
 from .staleness_aware import StalenessAware as StalenessAware
 from .staleness_aware import StalenessPenalty as StalenessPenalty
@@ -124,8 +127,11 @@ __all__ = [
     "Rounded",
     "SGP",
     "SSP",
+    "SenderMean",
     "SlowMo",
     "SlowMoNoAverage",
+    "SparseBins",
+    "SparseLoCo",
     "StalenessAware",
     "StalenessPenalty",
     "StreamingDiLoCo",

@@ -58,6 +58,10 @@ class Population(ABC):
     def changed(self, node: Node) -> None:
         """Handle a possible change of the node's state."""
 
+    def download(self, x0: Tensor) -> Message:
+        """What the node that has just entered is sent, if it has the first model ``x0`` [d]. Only its size matters."""
+        return x0
+
     def lag(self, node: Node) -> int:
         """Updates of the server since the node's last reply; 0 without a server."""
         return 0
@@ -77,13 +81,19 @@ class ServerPopulation(Population):
     def __init__(self, method: ServerMethod, x0: Tensor) -> None:
         super().__init__(method, x0)
         self.server = ParameterServer.start(method, x0, lambda method: method.serve)
+        self._first_reply: Message = None  # of the last newcomer, if the method replies with differences
 
     def x(self) -> Tensor:
         return self.server.x()
 
     def enter(self, node: Node) -> int | None:
-        node.state = node.method.init(self.server.join(node.id))
+        reply = self.server.join(node.id)
+        node.state, self._first_reply = node.method.init(reply), reply if self.server.method.differences else None
         return SERVER
+
+    def download(self, x0: Tensor) -> Message:
+        server = self.server
+        return x0 if self._first_reply is None else server.method.shortened(server.state, self._first_reply, 0)
 
     def leave(self, node: Node, orderly: bool) -> dict[int, Message]:
         return self.server.leave(node.id)

@@ -341,7 +341,7 @@ class Simulation:
         if source == node.id:
             self._resume(worker, None)
         else:
-            self.transport.send(source, node.id, self.x0, self._resume, worker, None)
+            self.transport.send(source, node.id, self.population.download(self.x0), self._resume, worker, None)
 
     def _on_member(self, event: MemberEvent) -> None:
         """Let a worker join, leave or crash."""

@@ -66,6 +66,11 @@ def test_the_state_of_each_method_is_a_number_of_models(cls: type[ob.Method]) ->
     assert needs.shared % needs.model == needs.per_worker % needs.model == 0
 
 
+def test_a_log_of_packed_messages_counts_with_the_messages() -> None:
+    needs = Needs.of(ob.methods.SparseLoCo(log=64), 2**30, torch.float32, 2**33)
+    assert (needs.shared, needs.per_worker, needs.staging - 2**33) == (2**32, 0, 0.625 * 2**32)
+
+
 def test_a_worker_for_which_there_is_no_room_is_refused_and_the_run_goes_on(serve: Callable[..., ServerThread]) -> None:
     run = serve(RunConfig(DANA, memory=(PROCESS + MIN_STAGING + 3.5 * PROBLEM.x0().nbytes) / 1e9))
     first = connect_worker(run.rendezvous(0), PROBLEM)

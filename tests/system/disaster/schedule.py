@@ -50,6 +50,8 @@ METHODS: dict[str, Callable[[], ob.Method]] = {
     "server, quorum": lambda: M.DecoupledDiLoCo(ob.SGD(0.05), period=2, fragments=2, quorum=2),
     "server, late moves": lambda: M.DecoupledDiLoCo(ob.SGD(0.05), period=3, fragments=3),
     "server, blocks": lambda: M.AsyncLocalSGD(ob.SGD(0.05), period=3),
+    "server, sparse": lambda: M.SparseLoCo(ob.SGD(0.05), period=2, overtime=1, log=6),
+    "server, sparse by the clock": lambda: M.SparseLoCo(ob.SGD(0.05), period=2, seconds=3.0, overtime=1, clip=2.0),
     "rounds": lambda: M.DPSGD(topology=Ring()),
     "rounds, push-sum": lambda: M.SGP(),
     "rounds, overlapped": lambda: M.OSGP(),
@@ -64,6 +66,8 @@ METHODS: dict[str, Callable[[], ob.Method]] = {
 """One method of each kind."""
 ADDED_LATER = "server, fragments", "server, quorum", "server, blocks", "server, late moves"
 """Kinds that were added later. They share the seeds of "server, overlapped"; other seeds keep their schedules."""
+SPARSE = "server, sparse", "server, sparse by the clock"
+"""Kinds that share the seeds of "server, some wait" in the same way. Their replies are differences."""
 TIMED = "rounds by the clock"
 """A kind that shares the seeds of "blocks" in the same way."""
 WITH_WEIGHTS = "rounds, push-sum", "rounds, overlapped", "pushes"
@@ -199,11 +203,13 @@ class Run:
 
     def __post_init__(self) -> None:
         rng = self.rng = Random(self.seed)
-        self.kind = rng.choice([kind for kind in METHODS if kind not in (*ADDED_LATER, TIMED)])
+        self.kind = rng.choice([kind for kind in METHODS if kind not in (*ADDED_LATER, *SPARSE, TIMED)])
         if self.kind == "blocks":
             self.kind = Random(f"{self.seed}, which blocks").choice([self.kind, TIMED])
         if self.kind == "server, overlapped":
             self.kind = Random(f"{self.seed}, which server").choice([self.kind, *ADDED_LATER])
+        if self.kind == "server, some wait":
+            self.kind = Random(f"{self.seed}, which wait").choice([self.kind, self.kind, *SPARSE])
         self.method = METHODS[self.kind]()
         self.workers, self.gradients = rng.randint(2, 4), rng.randint(6, 16)
         self.gradients *= 3 if self.kind == TIMED else 1  # so that late workers come back before the end
@@ -349,7 +355,8 @@ class Run:
 
     def _train(self, process: Process, worker: int) -> None:
         """The training script of a worker."""
-        problem, pace = Slope(7 if self.in_blocks else 2), self.rng.uniform(0.3, 2.0)
+        size = 24 if self.kind in SPARSE else 7 if self.in_blocks else 2  # some messages must be shorter than the model
+        problem, pace = Slope(size), self.rng.uniform(0.3, 2.0)
         self.asked_to_leave.discard(worker)
         backend = "nccl" if worker < self.with_backend and isinstance(self.method, ob.PeriodicMethod) else ""
         rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=100.0, timeout=12.0, backend=backend)

@@ -54,6 +54,14 @@ class Form:
         """The form of ``message``."""
         return cls(rebuild(message, [torch.empty(t.shape, dtype=t.dtype, device="meta") for t in leaves(message)]))
 
+    def with_lengths(self, lengths: Sequence[int]) -> Form:
+        """The form whose vectors have these ``lengths``. Raises `Corrupt` unless there is one for each."""
+        tensors, rest = leaves(self.like), iter(lengths)
+        if len(lengths) != (due := sum(t.dim() for t in tensors)):
+            raise Corrupt(f"the lengths of {len(lengths)} vectors where {due} are due")
+        tensors = [torch.empty(next(rest), dtype=t.dtype, device="meta") if t.dim() else t for t in tensors]
+        return Form(rebuild(self.like, tensors), self.narrow)
+
     @cached_property
     def parts(self) -> list[Part]:
         """Its tensors, in order."""

@@ -48,6 +48,10 @@ class Heartbeat(Frame, tag=0):
     """Of a peer: whether its script has the next step to do, so that the peer waits for nobody."""
 
 
+History = tuple[Count, Count]
+"""A sequence of models: the epoch of the host, and how often the run has begun there."""
+
+
 class Hello(Frame, tag=1):
     """Worker to host, first on a connection: the process requests to join the run. Answer: `Welcome` or `Refused`."""
 
@@ -87,6 +91,8 @@ class Hello(Frame, tag=1):
     blocks: list[int] = []
     """The digests of the blocks of the trainable parameters that the worker has. The host leaves equal ones out of the
     first model that it sends."""
+    held: tuple[History, Count] | None = None
+    """For a worker that joins again: the `Reply.history` and the version of the server's point that it still has."""
     loopback: bool = False
     """Whether the worker has dialled a loopback address, so that it is probably on the host's machine."""
 
@@ -258,6 +264,10 @@ class Reply(Frame, tag=12):
     """The number of messages that the server has applied, from all workers."""
     leases: Grant = Grant()
     """The next minibatches."""
+    lengths: list[Annotated[int, Meta(ge=0, lt=1 << 48)]] = []
+    """The length of each vector of the payload, if the method replies with differences."""
+    history: History = (0, 0)
+    """The sequence of models that the method's versions count: see `ServerMethod.held`."""
 
 
 class AskLeases(Frame, tag=13):

@@ -25,7 +25,7 @@ class Needs(NamedTuple):
     """The state that does not depend on the number of workers."""
     per_worker: int
     staging: int
-    """Payloads that are under way."""
+    """Payloads that are under way, and packed messages that the method keeps."""
 
     @classmethod
     def of(cls, method: Method, parameters: int, dtype: torch.dtype, staging: int) -> Needs:
@@ -37,7 +37,8 @@ class Needs(NamedTuple):
         small, large = _state_bytes(method, size, dtype), _state_bytes(method, 2 * size, dtype)
         # the difference leaves out what does not grow with the model, such as counters
         shared, per_worker = ((b - a) * parameters // size for a, b in zip(small, large, strict=True))
-        return cls(model, shared, per_worker, staging)
+        kept = sum(t.dtype is torch.uint8 for t in leaves(method.for_probe(size).init_server(torch.zeros(size))))
+        return cls(model, shared, per_worker, staging + kept * method.packed(parameters))
 
     def total(self, workers: int) -> int:
         """All that the host needs for so many ``workers``."""
@@ -73,10 +74,12 @@ class Needs(NamedTuple):
 
 
 def _state_bytes(method: ServerMethod, size: int, dtype: torch.dtype) -> tuple[int, int]:
-    """The bytes of the shared state, and of that for one worker, for a model of ``size`` parameters."""
+    """The bytes of the shared state, and of that for one worker, for a model of ``size`` parameters. Packed
+    numbers do not count, because their size is not proportional to that of a small model."""
     method = method.for_probe(size)
     shared, own, _ = method.admit(method.init_server(torch.zeros(size, dtype=dtype)))
-    return sum(t.nbytes for t in leaves(shared)), sum(t.nbytes for t in leaves(own))
+    first, second = (sum(t.nbytes for t in leaves(state) if t.dtype is not torch.uint8) for state in (shared, own))
+    return first, second
 
 
 def amount(count: float) -> str:

@@ -76,6 +76,6 @@ def digest(values: Tensor) -> int:
     return int.from_bytes(hashlib.sha256(view(aligned_bytes(wide))).digest()[:8]) >> 1
 
 
-def digests(x: Tensor) -> list[int]:
-    """The `digest` of each block of a model ``x`` [d]; none for a model that is sent as a whole."""
-    return [digest(values) for (values,) in peeked(Vector.of(x))] if x.nbytes > max_whole() else []
+def digests(x: Tensor, always: bool = False) -> list[int]:
+    """The `digest` of each block of a model ``x`` [d]; none for a model that is sent as a whole, unless ``always``."""
+    return [digest(values) for (values,) in peeked(Vector.of(x))] if always or x.nbytes > max_whole() else []

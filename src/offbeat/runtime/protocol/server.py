@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ...core.compression import Malformed
 from ...core.fragments import Fragments
 from ...core.groups import Grouped
 from ...core.method import GradientServer, Message, Method, ServerMethod
@@ -40,7 +41,7 @@ from .events import INFO, Link, ShareMemory, Store
 from .form import Form
 from .host import HostMachine, NotFiniteRefusal
 from .leases import Grant
-from .parcel import Payload, max_whole
+from .parcel import Payload, digests, max_whole
 from .sessions import Session, State
 
 GAP_SAMPLE = 1 << 16
@@ -53,7 +54,7 @@ class VisitForms(NamedTuple):
     push: list[Form]
     """The form of a worker's message, for each fragment."""
     reply: list[Form]
-    """The form of the reply to it."""
+    """The form of the reply to it. If the method replies with differences, `Reply.lengths` change it."""
     first_reply: Form
     """The form of the first reply, which has the whole model."""
 
@@ -113,6 +114,9 @@ def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype, weight
 
     sizes = fragments.sizes
     pushes = [scaled(push, method.packed(size)) for size in sizes]
+    if method.differences:
+        whole = Form.of(reply).with_lengths([sum(sizes) if len(t) else 0 for t in leaves(reply) if t.dim()])
+        return VisitForms(pushes, [whole] * len(sizes), whole)
     return VisitForms(pushes, [scaled(reply, size) for size in sizes], scaled(reply, sum(sizes)))
 
 
@@ -130,6 +134,8 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._replies: list[Message] = []  # that follow from the visit of this event
         self._askers: deque[WorkerSession] = deque()  # those whose `AskSums` is not answered
         self._summing: tuple[WorkerSession, float] | None = None  # the one that was answered last, and when
+        self._history = epoch, 0  # see `Reply.history`
+        self._first_blocks: list[int] | None = None  # the digests of version 0, if the method has a use for them
 
     @property
     def _vector_device(self) -> torch.device | None:
@@ -163,6 +169,8 @@ class ServerMachine(HostMachine[WorkerSession]):
 
     def _begin_run(self, x: Tensor) -> None:
         self.server = ParameterServer.start(self._for_part(), self._placed(x), self.handler)
+        self._history = self._history[0], self._history[1] + 1
+        self._first_blocks = digests(x, always=True) if self.server.method.differences else None
 
     def _for_part(self) -> ServerMethod:
         """The method that serves this host's part of the model."""
@@ -195,9 +203,11 @@ class ServerMachine(HostMachine[WorkerSession]):
         assert self.server is not None
         assert session.hello is not None
         known, session.hello.blocks = session.hello.blocks, []  # the worker has these until it gets its first reply
+        held, session.hello.held = session.hello.held, None
+        version = held[1] if held and held[0] == self._history else 0 if known == self._first_blocks else None
         session.grant, session.reply_form = None, session.forms.first_reply
         self._send_replies(self.server.elapse(self.seconds))
-        self._send_reply(session, self.server.join(session.worker), known)
+        self._send_reply(session, self.server.join(session.worker, version), known)
 
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
         assert self.server is not None
@@ -331,6 +341,8 @@ class ServerMachine(HostMachine[WorkerSession]):
         except NotFinite as error:
             self.records.add_failures(session, report.used)
             raise NotFiniteRefusal(self.records.add_divergence(session, push.step, str(error), report.used)) from None
+        except Malformed as error:
+            raise f.Corrupt(f"worker {worker} sends {error}") from None
         session.visits += 1
         session.lag, session.gap, session.stamp = lag, gap, push.stamp
         first = next(iter(leaves(message)), None)
@@ -399,18 +411,20 @@ class ServerMachine(HostMachine[WorkerSession]):
         method, server = self.admission.method, self.server
         assert isinstance(method, ServerMethod)
         assert server is not None
-        payload, session.point = session.reply_form.pack(reply, known), None
+        lengths = [len(t) for t in leaves(reply) if t.dim()] if method.differences else []
+        form = session.reply_form.with_lengths(lengths) if lengths else session.reply_form
+        payload, session.point = form.pack(reply, known), None
         if isinstance(method, GradientServer) and self._is_measured(session):
             point = method.params(method.init(reply))
             session.point = sample(point, GAP_SAMPLE) if is_large(point.numel()) else point
         if type(method).length is ServerMethod.length:
             session.length = method.period // method.fragments
-        elif self.config.shard[1] == 1:  # if there are several servers, the first one's reply determines the length
+        elif self.config.shard[1] == 1 and not method.differences:  # else this reply alone does not tell the length
             session.length = method.length(method.init(_one_parameter(reply)))
         session.state = State.COMPUTING
         grant, session.grant = session.grant, None
         step = self.records.steps.get(session.worker, 0)
-        self._send(session, f.Reply(step, server.version, grant or Grant()), payload)
+        self._send(session, f.Reply(step, server.version, grant or Grant(), lengths, self._history), payload)
 
     def content(self) -> Callable[[], dict[str, Any]]:
         assert self.server is not None

@@ -100,6 +100,11 @@ def enter(
             raise ValueError(
                 "method = None: a worker of several ranks must know it; give one, or --method to the launcher"
             )
+        if isinstance(method, ServerMethod) and method.differences:
+            raise ValueError(
+                f"{method!r} replies with differences, which is for workers of one rank, not {ranks.size}; "
+                "take Compressed(DecoupledDiLoCo())"
+            )
         if ranks.whole and isinstance(method, ServerMethod) and not sends_shares(method):
             raise ValueError(
                 f"{method!r} packs its messages so that they cannot be cut into parts, so the ranks of a worker cannot "

@@ -12,6 +12,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from ...core.compression import Malformed
 from ...core.fragments import Fragments
 from ...core.method import Message, ServerMethod, only_sends_gradients
 from ...core.shares import slice_of
@@ -24,7 +25,7 @@ from ..io.network import ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest
-from ..protocol.parcel import digests
+from ..protocol.parcel import Payload, digests
 from ..protocol.server import VisitForms, forms, needs_sums
 from .driver import Terms
 from .host_link import HostLink
@@ -38,6 +39,10 @@ class Exchange(Protocol):
     def join(self) -> Terms:
         """Join the run, for the first time or again."""
         ...
+
+    def hold(self, held: tuple[int, Tensor] | None) -> None:
+        """Let the next `join` build on what the worker has of the server's point: see `ServerMethod.held`."""
+        return
 
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
         """Send a message, and the report on its gradients. Raises `LinkLost` if the connection is lost.
@@ -126,13 +131,19 @@ class RemoteServer(Exchange):
         self.network = network or ProcessNetwork(run.token, run.timeout)
         self.servers: list[_ServerLink] = []
         self.pushed, self.fragment = 0, 0  # the number of gradients in the last message, and its fragment
+        self.history: f.History = 0, 0  # of the last first reply
+        self.held: tuple[int, Tensor] | None = None  # see `hold`
         self.network.show_progress = applicant.log.info
 
     def join(self) -> Terms:
         """Connect to all servers, agree on the terms with each, and receive its first reply."""
         terms = self.applicant.join_with_retries(self._join, self._disconnect, self.network)
+        self.held = None
         self.network.background()
         return terms
+
+    def hold(self, held: tuple[int, Tensor] | None) -> None:
+        self.held = held
 
     def _join(self) -> Terms:
         self._disconnect()  # of the previous incarnation
@@ -144,7 +155,7 @@ class RemoteServer(Exchange):
             place = (self.rank or (i, k)) if self.divided else (0, 1)
             is_known = i or self.rank  # else the run's method says how the model is cut
             share = x0 if not self.divided else self.fragments.share(x0, *place) if is_known else None
-            welcome, method = self._agree_on_terms(host, i, k, [] if share is None else digests(share))
+            welcome, method = self._agree_on_terms(host, i, k, [] if share is None else digests(share, always=True))
             if i == 0:
                 terms, self.applicant.worker = welcome, welcome.worker  # the first server assigns the number
                 self.method, self.fragments = (
@@ -164,16 +175,31 @@ class RemoteServer(Exchange):
             self.servers.append(server)
             if welcome.first:
                 host.send(f.Model(), server.model.pack(share))
-            frame, payload = host.receive(f.Reply, "its first reply", server.forms.first_reply.bytes)
+            frame, payload, form = self._receive_reply(host, "its first reply", server.forms.first_reply)
             server.step, self.stamp = frame.step, self.stamp if i else frame.version
-            replies.append(server.forms.first_reply.unpack(payload, self.model.state_device, share))
+            reply = form.unpack(payload, self.model.state_device, share)
+            try:
+                reply = method.completed(reply, self.held[1] if self.held and frame.history == self.history else share)
+            except Malformed as error:
+                raise f.Corrupt(f"{host.name} sends {error}") from None
+            replies.append(reply)
+        self.history = frame.history
         first = self._combined(replies, self._united)
         return Terms(terms.worker, method, terms.seed, terms.workers, self.servers[0].step, first)
+
+    def _receive_reply(self, host: HostLink, what: str, form: Form) -> tuple[f.Reply, Payload, Form]:
+        """`HostLink.receive` for a reply of this ``form``. Also returns the form with the reply's own lengths."""
+        if self.method.differences:
+            self.network.wait(host.readable)
+            if host.frames and isinstance(frame := host.frames[0][0], f.Reply):
+                form = form.with_lengths(frame.lengths)
+        return *host.receive(f.Reply, what, form.bytes), form
 
     def _agree_on_terms(self, host: HostLink, i: int, k: int, known: list[int]) -> tuple[f.Welcome, ServerMethod]:
         """Agree on the terms of the run with server ``i`` of ``k``. ``known``: see `Hello.blocks`."""
         applicant = self.applicant
-        hello = applicant.hello(self.rank or (i, k), whole=self.divided, blocks=known)
+        held = self.held and (self.history, self.held[0])
+        hello = applicant.hello(self.rank or (i, k), whole=self.divided, blocks=known, held=held)
         try:
             welcome = agree_on_terms(host, hello, applicant.parse, None if i else applicant.frozen)
             method = applicant.parse(welcome.method)
@@ -230,8 +256,7 @@ class RemoteServer(Exchange):
         replies, frames = [], []
         with self._translated_errors():
             for server in self.servers:
-                form = server.forms.reply[self.fragment]
-                frame, payload = server.host.receive(f.Reply, "its reply", form.bytes)
+                frame, payload, form = self._receive_reply(server.host, "its reply", server.forms.reply[self.fragment])
                 server.step += self.pushed
                 own = self.model.read() if server.host.link.sinks.pop(f.Reply, None) else None
                 replies.append(form.unpack(payload, self.model.state_device, own))
@@ -263,10 +288,9 @@ class RemoteServer(Exchange):
             return None
         with self._translated_errors():
             server.host.send(f.Model(), server.model.pack(x))
-            first = server.forms.first_reply
-            return first.unpack(
-                server.host.receive(f.Reply, "the first reply", first.bytes)[1], self.model.state_device
-            )
+            frame, payload, form = self._receive_reply(server.host, "the first reply", server.forms.first_reply)
+            self.history = frame.history
+            return form.unpack(payload, self.model.state_device)
 
     def exclusive(self) -> AbstractContextManager[None]:
         return self.network.locked()

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 
 from torch import Tensor
 
+from ...core.compression import Malformed
 from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, last_messages, loop
 from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...errors import LinkLost
@@ -119,6 +120,8 @@ class Worker(Driver):
                 request = self.loop.send(self._answer(request))
         except LinkLost as lost:
             self._rejoin(lost)
+        except Malformed as error:
+            self._rejoin(LinkLost(f"the server sends {error}"))
         else:
             self.request = request
         self._begin_gradient()
@@ -209,4 +212,5 @@ class Worker(Driver):
         except LinkLost:
             self.exchange.leave(False, Progress())
             raise
+        self.exchange.hold(self.method.held(self.node.state))
         self._begin_incarnation(self.exchange.join())

@@ -1,0 +1,465 @@
+"""SparseLoCo: learners send only the largest numbers of their moves, in two bits, and get those of the others.
+
+learner r, after H steps:    v = beta e_r + Delta_r;   send s_r = Q(largest k of each block of v);   e_r <- v - s_r
+server, when all have sent:  theta <- theta - outer_lr merge(s_1, ..., s_N);   reply with the s of the others
+learner r:                   the same step, on its own copy of theta
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import KW_ONLY, dataclass
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from ..core.compression import Code, Malformed, by_chunks, decoded, decoded_chunk, encoded, encoded_size
+from ..core.descent import AdamW, Rule, count
+from ..core.merge import Merge, Offers
+from ..core.method import ServerMethod
+from ..core.schedule import Rate, rate, require_rate
+from ..core.tree import unused
+from ..core.values import require, require_count, require_kind
+
+BINS = 4
+"""Values that the kept numbers of a block can have. Each is sent as float32."""
+
+
+class _Blocks(NamedTuple):
+    """``rows`` blocks of ``width`` numbers, of which `SparseBins` keeps ``keep`` each.
+
+    The bytes of a block are its `BINS` values, and then bits. The ascending positions are in the code of Elias and
+    Fano: each kept number has 2 bits for its bin and the `low` bits of its position. Then the i-th one sets bit
+    ``i + (position >> low)`` among the `marks`.
+    """
+
+    rows: int
+    width: int
+    keep: int
+
+    @property
+    def low(self) -> int:
+        return (self.width // self.keep).bit_length() - 1
+
+    @property
+    def marks(self) -> int:
+        return self.keep + ((self.width - 1) >> self.low)
+
+    @property
+    def bytes(self) -> int:
+        return self.rows * (4 * BINS + -(-(self.keep * (2 + self.low) + self.marks) // 8))
+
+    def encode(self, x: Tensor) -> Tensor:
+        """``x`` [rows * width] as ``uint8 Tensor[bytes]``."""
+        blocks = x.to(torch.promote_types(x.dtype, torch.float32)).reshape(self.rows, self.width)
+        positions = blocks.abs().topk(self.keep, 1, sorted=False).indices.sort(1).values
+        bins, values = _binned(blocks.gather(1, positions))
+        marks = torch.zeros(self.rows, self.marks, dtype=torch.int64, device=x.device)
+        marks.scatter_(1, (positions >> self.low) + torch.arange(self.keep, device=x.device), 1)
+        bits = torch.cat((_bits(positions << 2 | bins, 2 + self.low), marks), 1)
+        packed = _numbers(pad(bits, (0, -bits.shape[1] % 8)), 8).to(torch.uint8)
+        return torch.cat((values.float().view(torch.uint8), packed), 1).view(-1)
+
+    def decode(self, data: Tensor, dtype: torch.dtype) -> Tensor:
+        """The numbers [rows * width] in ``data``. Raises `Malformed` for positions that `encode` cannot have made."""
+        data, border = data.view(self.rows, -1), self.keep * (2 + self.low)
+        values = data[:, : 4 * BINS].flatten().clone().view(torch.float32).view(self.rows, BINS)
+        bits = _bits(data[:, 4 * BINS :].long(), 8)
+        fields, marks = _numbers(bits[:, :border], 2 + self.low), bits[:, border : border + self.marks]
+        if (marks.sum(1) != self.keep).any():
+            raise Malformed(f"a block that does not have {self.keep} positions")
+        high = marks.nonzero()[:, 1].view(self.rows, self.keep) - torch.arange(self.keep, device=data.device)
+        positions = high << self.low | fields >> 2
+        if (positions.diff() <= 0).any() or (positions[:, -1] >= self.width).any():
+            raise Malformed(f"a block whose positions do not ascend from 0 to at most {self.width - 1}")
+        blocks = torch.zeros(self.rows, self.width, dtype=dtype, device=data.device)
+        return blocks.scatter_(1, positions, values.to(dtype).gather(1, fields & 3)).view(-1)
+
+
+def _binned(kept: Tensor) -> tuple[Tensor, Tensor]:
+    """The bin of each number of ``kept`` [rows, k], and the mean of each bin [rows, BINS]."""
+    centred = kept - kept.mean(1, keepdim=True)
+    deviation = torch.linalg.vector_norm(centred, dim=1, keepdim=True) / math.sqrt(max(1, kept.shape[1] - 1))
+    width = torch.where(deviation > 0, 6 * deviation / BINS, 1.0)
+    bins = (centred / width + BINS // 2).round().clamp(0, BINS - 1).nan_to_num().long()
+    is_member = bins[:, None] == torch.arange(BINS, device=kept.device)[:, None]
+    return bins, (kept[:, None] * is_member).sum(2) / is_member.sum(2).clamp(min=1)
+
+
+def _bits(numbers: Tensor, width: int) -> Tensor:
+    """The lowest ``width`` bits of each of ``numbers`` [rows, n], the lowest first. [rows, n * width]"""
+    return (numbers[:, :, None] >> torch.arange(width, device=numbers.device) & 1).flatten(1)
+
+
+def _numbers(bits: Tensor, width: int) -> Tensor:
+    """The inverse of `_bits`."""
+    return (bits.reshape(len(bits), -1, width) << torch.arange(width, device=bits.device)).sum(2)
+
+
+@dataclass(frozen=True)
+class SparseBins(Code):
+    """The largest numbers of each block, in two bits each. By default that takes 0.31 bits for each number of a vector.
+
+    Sarfi et al. Communication Efficient LLM Pre-training with SparseLoCo. arXiv:2508.15706.
+    As in the authors' programs, the four bins are 1.5 standard deviations wide, and each stands for the mean of its
+    members. So the sum of the kept numbers stays. A position takes about 2 + log2(block / keep) bits.
+    """
+
+    keep: int = 128
+    """Numbers of a block that are sent (k), at least 1 and at most ``block``. A shorter last block sends as many."""
+    _: KW_ONLY
+    block: int = 4096
+    """Numbers in a block, at least 1."""
+
+    def __post_init__(self) -> None:
+        require_count(self, "keep")
+        require_count(self, "block")
+        require(self, "keep", self.keep <= self.block, f"must be at most block = {self.block}")
+
+    def size(self, n: int) -> int:
+        return sum(blocks.bytes for blocks in self._blocks(n))
+
+    def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
+        kinds = self._blocks(len(x))
+        return torch.cat(list(map(_Blocks.encode, kinds, torch.split(x, [b.rows * b.width for b in kinds]))))
+
+    def decode(self, data: Tensor, n: int, dtype: torch.dtype) -> Tensor:
+        if len(data) != self.size(n):
+            raise Malformed(f"{len(data):,} bytes for {n:,} numbers, where {self.size(n):,} are due")
+        kinds = self._blocks(n)
+        parts = [b.decode(t, dtype) for b, t in zip(kinds, torch.split(data, [b.bytes for b in kinds]), strict=True)]
+        return parts[0] if len(parts) == 1 else torch.cat(parts)
+
+    def _blocks(self, n: int) -> list[_Blocks]:
+        """The whole blocks of ``n`` numbers, and the rest."""
+        shapes = (n // self.block, self.block), (1, n % self.block)
+        return [_Blocks(rows, width, min(self.keep, width)) for rows, width in shapes if rows and width]
+
+
+@dataclass(frozen=True)
+class SenderMean(Merge):
+    """For each parameter, the mean over the learners that have moved it.
+
+    Sarfi et al. Communication Efficient LLM Pre-training with SparseLoCo. arXiv:2508.15706, as in its programs. Where
+    only one of N sparse moves has a number, the result is N times their plain mean.
+    """
+
+    def begin(self, x: Tensor, sizes: Tensor) -> Offers:
+        return super().begin(x, sizes)._replace(length=torch.zeros_like(x))  # the weight of each parameter
+
+    def add(self, offers: Offers, delta: Tensor, weight: Tensor) -> Offers:
+        own = weight.to(delta.dtype)
+        return Offers(
+            offers.sum + own * delta, offers.weight + weight, offers.length + own * (delta != 0), offers.sizes
+        )
+
+    def mean(self, offers: Offers) -> Tensor:
+        return offers.sum / torch.where(offers.length > 0, offers.length, 1.0)
+
+
+class SparseLearner(NamedTuple):
+    start: Tensor  # the server's point as last received (theta) [d]
+    x: Tensor  # local parameters [d]
+    rule: Any  # the inner rule's own state
+    error: Tensor  # what the next message is made of, without start - x; beta e at the start of a round [d]
+    sent: Tensor  # its last message, which the reply leaves out, uint8 [packed]
+    version: Tensor  # rounds that ``start`` contains, 0-dim
+    steps: Tensor  # steps between two messages, 0-dim
+    taken: Tensor  # steps since its last message, 0-dim
+    fresh: Tensor  # steps since its last reply, 0-dim
+
+
+class MoveLog(NamedTuple):
+    """The last L messages, the oldest first."""
+
+    moves: tuple[Tensor, ...]  # uint8 [packed] each
+    rounds: Tensor  # the round of each; -1: the place is empty [L]
+    factors: Tensor  # by which each was multiplied in its merge; until then its norm [L]
+    oldest: Tensor  # the first round of which no message is dropped, 0-dim
+    received: Tensor  # messages so far, 0-dim
+
+
+class SparseServer(NamedTuple):
+    x: Tensor  # parameters (theta) [d]
+    log: MoveLog
+    version: Tensor  # rounds that are merged, and so the number of the present one, 0-dim
+    workers: Tensor  # learners present, 0-dim
+    waiting: Tensor  # those of them that have sent a message in this round, 0-dim
+    step: Tensor  # the mean of the learners' steps, 0-dim
+    now: Tensor  # seconds that the run has lasted, 0-dim
+    began: Tensor  # when this round began, in seconds of the run, 0-dim
+    first: Tensor  # when its first message arrived, 0-dim
+
+
+class Member(NamedTuple):
+    version: Tensor  # rounds that the learner has received, 0-dim
+    round: Tensor  # the round of its last message; -1: it has sent none, 0-dim
+    serial: Tensor  # messages of all learners before that one, 0-dim
+    steps: Tensor  # `SparseLearner.steps` in its next reply, 0-dim
+    replied: Tensor  # when it got its last reply, in seconds of the run, 0-dim
+
+
+class Update(NamedTuple):
+    """A reply. It has the model, or the n messages that lead to it from the version that the learner holds."""
+
+    x: Tensor  # parameters [d], or nothing [0]
+    moves: tuple[Tensor, ...]  # L places, of which the first n count; an empty one is the learner's own message
+    rounds: Tensor  # `MoveLog.rounds` [n]
+    factors: Tensor  # `MoveLog.factors` [n]
+    version: Tensor  # `SparseServer.version`, 0-dim
+    step: Tensor  # `SparseServer.step`, 0-dim
+    steps: Tensor  # `SparseLearner.steps`, 0-dim
+
+
+Move = tuple[Tensor, Tensor, Tensor]  # the packed numbers, `SparseLearner.taken` and `SparseLearner.fresh` as int64
+
+
+@dataclass(frozen=True)
+class SparseLoCo(ServerMethod, name="sparse-loco"):
+    """Local steps with sparse messages in both directions. Error feedback takes the place of DiLoCo's outer momentum.
+
+    Sarfi et al. Communication Efficient LLM Pre-training with SparseLoCo. arXiv:2508.15706.
+    Differences from the paper: its formula divides the sum of the messages by their number. Its two programs, the
+    research code and templar, divide each parameter by the number of learners that have sent it. We follow the programs;
+    ``merge=WeightedMean()`` is the formula. The research code applies the outer rate twice; we apply it once, as templar
+    does. templar clips each tensor to the median norm; ``clip=1`` does so for whole messages. The programs cut matrices
+    into squares of 64 by 64, and have bins for each tensor. Here blocks are consecutive numbers, with bins of their own.
+    The paper's learners wait for the exchange, as with ``overlap=0``. Here they train on. When the reply arrives, these
+    steps move from the model into the error buffer, which takes no further copy. A server relays the messages. It sends
+    the model instead if that is shorter, or if its log no longer has them all.
+    Weight decay is part of the inner rule. Evaluation uses the server's point. Inner schedules count the mean of the
+    learners' steps. A learner whose script has ended sends a last message. Its error buffer is lost when it leaves.
+    """
+
+    gated = timed = hands_in = differences = True
+    rule: Rule = AdamW(0.001)
+    """How one gradient moves a learner's local parameters."""
+    _: KW_ONLY
+    period: int = 15  # type: ignore[misc]
+    """Steps between two messages (H), at least 1. With ``seconds`` it holds until a learner's pace is known."""
+    seconds: float | None = None
+    """Length of a round by the clock, above 0: each learner is asked for the steps that fit. None: rounds by steps."""
+    grace: float | None = None
+    """Seconds for which a round by the clock waits for late learners, at least 0; None: half a round. A message that
+    comes later belongs to the next round."""
+    overlap: int = 1
+    """Steps that a learner takes during an exchange, at least 0 (it waits), at most until its next message."""
+    overtime: int = 15  # type: ignore[misc]
+    """The most steps that a learner adds to an ``overlap`` above 0 while the reply has not arrived, at least 0."""
+    code: Code = SparseBins()
+    """How a message is encoded."""
+    error_decay: float = 0.95
+    """Share of the error buffer that is kept from one round to the next (beta), in [0, 1]."""
+    outer_lr: Rate = 1.0
+    """Outer learning rate (alpha), above 0, or a schedule over the rounds."""
+    merge: Merge = SenderMean()
+    """How the messages of a round are merged into one. Server and learners apply it to one chunk after the other."""
+    clip: float | None = None
+    """Makes the merge robust: no message is longer than so many times the median of its round, above 0. None: all stay."""
+    log: int = 64
+    """Messages that the server keeps, at least 1. A round ends at the latest when it has so many."""
+
+    def __post_init__(self) -> None:
+        require_kind(self, "rule", Rule, "SGD(0.05)")
+        require_kind(self, "code", Code, "SparseBins(128)")
+        require_kind(self, "merge", Merge, "SenderMean()")
+        require_count(self, "period")
+        require_count(self, "overlap", 0)
+        require_count(self, "overtime", 0)
+        require_count(self, "log")
+        require_rate(self, "outer_lr")
+        require(self, "seconds", self.seconds is None or 0 < self.seconds < math.inf, "must be above 0, or None")
+        require(self, "grace", self.grace is None or 0 <= self.grace < math.inf, "must be at least 0, or None")
+        require(self, "grace", self.grace is None or self.seconds is not None, "must be None without seconds")
+        require(self, "error_decay", 0 <= self.error_decay <= 1, "must be in [0, 1]")
+        require(self, "clip", self.clip is None or 0 < self.clip < math.inf, "must be above 0, or None")
+
+    @property
+    def late(self) -> int:  # type: ignore[override]
+        return self.overlap
+
+    def packed(self, size: int) -> int:
+        return encoded_size(self.code, size)
+
+    def horizon(self, gradients: int, workers: int) -> int:
+        return max(1, gradients // workers)
+
+    # the outer step, which server and learners take alike
+
+    def _stepped(self, x: Tensor, moves: list[tuple[float, Tensor]]) -> Tensor:
+        """``x`` [d] after a round of ``moves``, each with its factor."""
+        return x - by_chunks(x, partial(self._merged, moves, x.dtype))
+
+    def _merged(self, moves: list[tuple[float, Tensor]], dtype: torch.dtype, start: int, stop: int) -> Tensor:
+        """One chunk of the merged ``moves``. [stop - start]"""
+        zeros = torch.zeros(stop - start, dtype=dtype, device=moves[0][1].device)
+        offers = self.merge.begin(zeros, count(zeros)[None] + len(zeros))
+        for factor, data in moves:
+            offers = self.merge.add(
+                offers, factor * decoded_chunk(self.code, data, dtype, start, stop), count(zeros) + 1
+            )
+        return self.merge.mean(offers).to(dtype)
+
+    def _caught_up(self, x: Tensor, reply: Update, own: Tensor) -> Tensor:
+        """The server's point [d], for a learner that holds ``x`` [d], and whose last message was ``own``."""
+        if len(reply.x):
+            if len(reply.x) != len(x):
+                raise Malformed(f"a model of {len(reply.x):,} parameters, where {len(x):,} are due")
+            return reply.x
+        moves = [data if len(data) else own for data in reply.moves[: len(reply.rounds)]]
+        if [len(data) for data in moves] != [self.packed(len(x))] * len(reply.factors) or len(moves) < len(
+            reply.rounds
+        ):
+            raise Malformed(f"a reply that does not consist of {len(reply.rounds)} messages and their factors")
+        for _, entries in groupby(
+            zip(reply.rounds.tolist(), reply.factors.tolist(), moves, strict=True), itemgetter(0)
+        ):
+            x = self._stepped(x, [entry[1:] for entry in entries])
+        return x
+
+    # learner
+
+    def init(self, start: Update) -> SparseLearner:
+        x, zero = start.x, count(start.x)
+        rule = self.rule.init(x)._replace(step=start.step.round())
+        return SparseLearner(x, x, rule, torch.zeros_like(x), self._no_move(x), start.version, start.steps, zero, zero)
+
+    def _no_move(self, x: Tensor) -> Tensor:
+        """Bytes that take no memory, as many as a message about ``x`` [d] has."""
+        return unused(torch.empty((), dtype=torch.uint8, device=x.device).expand(self.packed(len(x))))
+
+    def params(self, w: SparseLearner) -> Tensor:
+        return w.x
+
+    def length(self, w: SparseLearner) -> int:
+        return int(w.steps)
+
+    def local(self, w: SparseLearner, g: Tensor) -> SparseLearner:
+        rule, x = self.rule.step(w.rule, w.x, g)
+        return w._replace(x=x, rule=rule, taken=w.taken + 1, fresh=w.fresh + 1)
+
+    def moved(self, w: SparseLearner, x: Tensor, begins: bool) -> SparseLearner:
+        return w._replace(x=x)  # the next message includes this move, as it includes the learner's steps
+
+    def push(self, w: SparseLearner) -> Move:
+        return encoded(self.code, w.error + (w.start - w.x), w.version.long()), w.taken.long(), w.fresh.long()
+
+    def pull(self, w: SparseLearner, reply: Update | None) -> SparseLearner:
+        sent, move = self.push(w)[0], w.start - w.x
+        error = self.error_decay * (w.error + move - decoded(self.code, sent, move))
+        w = w._replace(sent=sent, taken=torch.zeros_like(w.taken))
+        if reply is None:  # the learner goes on from x, so ``move`` stays in start - x
+            return w._replace(error=error - move)
+        return self._restarted(w._replace(error=error), reply)
+
+    def arrived(self, w: SparseLearner, reply: Update) -> SparseLearner:
+        return self._restarted(w._replace(error=w.error + (w.start - w.x)), reply)
+
+    def _restarted(self, w: SparseLearner, reply: Update) -> SparseLearner:
+        """The learner at the server's point."""
+        x, rule = self._caught_up(w.start, reply, w.sent), w.rule._replace(step=reply.step.round() + w.taken)
+        fresh = torch.zeros_like(w.fresh)
+        return w._replace(start=x, x=x, rule=rule, version=reply.version, steps=reply.steps, fresh=fresh)
+
+    def held(self, w: SparseLearner) -> tuple[int, Tensor]:
+        return int(w.version), w.start
+
+    def completed(self, reply: Update, x: Tensor) -> Update:
+        return self._whole(reply, self._caught_up(x, reply, reply.moves[0][:0]))
+
+    # server
+
+    def init_server(self, x: Tensor) -> SparseServer:
+        zero = count(x)
+        log = MoveLog((self._no_move(x),) * self.log, zero.new_full((self.log,), -1), x.new_zeros(self.log), zero, zero)
+        return SparseServer(x, log, zero, zero, zero, zero, zero, zero, zero)
+
+    def admit(self, s: SparseServer) -> tuple[SparseServer, Member, Update]:
+        own = Member(s.version, count(s.x) - 1, count(s.x) - 1, count(s.x) + self.period, s.now)
+        return s._replace(workers=s.workers + 1), own, self._reply(s, own.steps, -1)
+
+    def shortened(self, s: SparseServer, reply: Update, version: int) -> Update:
+        return self._reply(s, reply.steps, version)
+
+    def leave(self, s: SparseServer, own: Member) -> SparseServer:
+        return s._replace(workers=s.workers - 1, waiting=s.waiting - (own.round == s.version).to(s.waiting.dtype))
+
+    def serve(self, s: SparseServer, own: Member, msg: Move) -> tuple[SparseServer, Member, Update]:
+        (data, taken, fresh), log = msg, s.log
+        move = decoded(self.code, data, s.x)
+        norm = torch.dot(move, move).sqrt()  # a message that is malformed or not finite shows here
+        s = s._replace(
+            log=MoveLog(
+                (*log.moves[1:], data.clone()),
+                torch.cat((log.rounds[1:], s.version[None])),
+                torch.cat((log.factors[1:], norm[None])),
+                torch.maximum(log.oldest, log.rounds[0] + 1),
+                log.received + 1,
+            ),
+            waiting=s.waiting + (own.round < s.version),
+            step=s.step + taken.clamp(min=0) / s.workers,
+            first=s.first if self._pending(s) else s.now,
+        )
+        own = own._replace(round=s.version, serial=log.received, steps=self._paced(own, fresh, s.now - own.replied))
+        return s, own, self._reply(s, own.steps, int(s.version))  # `refresh` makes the reply that is sent
+
+    def _paced(self, own: Member, fresh: Tensor, seconds: Tensor) -> Tensor:
+        """The steps that fit into a round, if ``fresh`` steps and the exchange have taken ``seconds``. 0-dim each"""
+        if self.seconds is None or seconds <= 0:
+            return own.steps
+        return self.overlap + (fresh.clamp(min=1) * (self.seconds / seconds)).round().clamp(min=1)
+
+    def ready(self, s: SparseServer, own: Member, clock: int, slowest: int) -> bool:
+        return bool(s.version > own.round)
+
+    def refresh(self, s: SparseServer, own: Member, reply: Update) -> tuple[Member, Update]:
+        reply = self._reply(s, own.steps, int(own.version), self.log - int(s.log.received - own.serial))
+        return own._replace(version=s.version, replied=s.began), reply
+
+    def _reply(self, s: SparseServer, steps: Tensor, version: int, own: int = -1) -> Update:
+        """The reply for a learner that holds ``version``, and has the message at the place ``own`` of the log."""
+        log, nothing = s.log, torch.empty(0, dtype=torch.uint8, device=s.x.device)
+        places = ((log.rounds >= version) & (log.rounds < s.version)).nonzero().flatten()
+        moves = [nothing if k == own else log.moves[k] for k in places.tolist()]
+        padded = (*moves, *(nothing,) * (self.log - len(moves)))
+        reply = Update(s.x.new_zeros(0), padded, log.rounds[places], log.factors[places], s.version, s.step, steps)
+        is_shorter = sum(map(len, moves)) + reply.rounds.nbytes + reply.factors.nbytes < s.x.nbytes
+        return reply if is_shorter and log.oldest <= version <= s.version else self._whole(reply, s.x)
+
+    def _whole(self, reply: Update, x: Tensor) -> Update:
+        """``reply`` with the model ``x`` [d] in place of messages."""
+        moves = (torch.empty(0, dtype=torch.uint8, device=x.device),) * self.log
+        return reply._replace(x=x, moves=moves, rounds=reply.rounds[:0], factors=reply.factors[:0])
+
+    def _pending(self, s: SparseServer) -> int:
+        """The number of messages in this round. They are the last ones of the log."""
+        return int((s.log.rounds == s.version).sum())
+
+    def due(self, s: SparseServer) -> float:
+        if self.seconds is None or not self._pending(s):
+            return math.inf
+        grace = self.seconds / 2 if self.grace is None else self.grace
+        return max(float(s.began) + self.seconds, float(s.first)) + grace
+
+    def elapse(self, s: SparseServer, seconds: float) -> SparseServer:
+        s, pending, due = s._replace(now=s.now.clamp(min=seconds)), self._pending(s), self.due(s)
+        if not pending or (s.waiting < s.workers and pending < self.log and s.now < due):
+            return s
+        norms = s.log.factors[-pending:]
+        limit = math.inf if self.clip is None else self.clip * norms.median()
+        factors = (rate(self.outer_lr, s.version) * torch.where(norms > limit, limit / norms, 1.0)).to(norms.dtype)
+        return s._replace(
+            x=self._stepped(s.x, list(zip(factors.tolist(), s.log.moves[-pending:], strict=True))),
+            log=s.log._replace(factors=torch.cat((s.log.factors[:-pending], factors))),
+            version=s.version + 1,
+            waiting=torch.zeros_like(s.waiting),
+            began=s.now.clamp(max=due),  # an engine may call later than is due, and a replay later still
+        )
+
+    def master(self, s: SparseServer) -> Tensor:
+        return s.x

@@ -1,0 +1,124 @@
+"""Replies as differences on real connections: what travels, and what a worker gets when it joins."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.methods import SparseBins, SparseLoCo
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.leases import LeaseRequest
+from offbeat.runtime.worker.worker import Worker
+from offbeat.simulator.replay import replay
+from tests.support.runs import ServerThread, connect_worker, wait_until
+from tests.support.small import Serve, config
+
+PROBLEM = ob.tasks.Quadratic(d=300, noise=0.3)
+METHOD = SparseLoCo(ob.SGD(0.05), period=1, overlap=0, code=SparseBins(8, block=100))
+MOVE = METHOD.packed(PROBLEM.d)
+
+
+def train(worker: Worker, steps: int) -> None:
+    for _ in range(steps):
+        g, loss = PROBLEM.grad(worker.x, worker.terms.worker, worker.node.step)
+        worker.step(g, float(loss))
+
+
+@pytest.fixture
+def replies(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
+    """For each reply that a host sends: its parameters, and the bytes of its packed messages."""
+    sent, init = [], f.Reply
+
+    def record(*args: Any) -> f.Reply:
+        frame = init(*args)
+        sent.append((frame.lengths[0], sum(frame.lengths[1:-2])))
+        return frame
+
+    class Frames:
+        Reply = staticmethod(record)
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(f, name)
+
+    monkeypatch.setattr("offbeat.runtime.protocol.server.f", Frames())
+    return sent
+
+
+def start(serve: Serve, **other: Any) -> ServerThread:
+    return serve(config(METHOD, None, workers=1, **other))
+
+
+@pytest.mark.usefixtures("each_size")
+def test_newcomers_and_returning_workers_catch_up_from_the_log(serve: Serve, replies: list[tuple[int, int]]) -> None:
+    run = start(serve)
+    first = connect_worker(run.rendezvous(0), PROBLEM)
+    train(first, 3)
+    assert replies == [(0, 0)] * 4  # it has the first model, and its own messages
+    run.cut(0)
+    wait_until(lambda: not run.machine.sessions, "the loss of the connection")
+
+    second = connect_worker(run.rendezvous(1), PROBLEM)
+    assert replies[-1] == (0, 3 * MOVE)
+    assert torch.equal(second.x, run.x())
+    train(second, 2)
+    second.leave(False)
+
+    train(first, 1)  # it notices the loss, and joins again
+    assert (first.joins, replies[-1]) == (2, (0, 2 * MOVE))
+    assert torch.equal(first.x, run.x())
+    train(first, 2)
+    first.leave(False)
+    run.stop()
+    assert torch.equal(replay(run.trace(), METHOD, PROBLEM).x, run.x())
+
+
+def test_a_worker_with_other_weights_or_of_another_host_gets_the_model(
+    serve: Serve, replies: list[tuple[int, int]]
+) -> None:
+    run = start(serve)
+    worker = connect_worker(run.rendezvous(0), PROBLEM)
+    train(worker, 2)
+    exchange: Any = worker.exchange
+    exchange.history, exchange.model.source = (1, 1), PROBLEM.x0() + 1
+    run.cut(0)
+    train(worker, 1)
+    assert (worker.joins, replies[-1]) == (2, (PROBLEM.d, 0))
+    assert torch.equal(worker.x, run.x())
+    worker.leave(False)
+
+
+def test_a_host_refuses_a_malformed_message_and_goes_on(serve: Serve) -> None:
+    run = start(serve)
+    worker = connect_worker(run.rendezvous(0), PROBLEM)
+    train(worker, 1)
+    x, (data, *counts) = run.x(), METHOD.push(worker.node.state)
+    report = f.Progress(losses=[1.0], compute=[0.0], waited=[0.0], rates=[None])
+    worker.exchange.push((torch.zeros_like(data), *counts), report, LeaseRequest())
+    with pytest.raises(ob.LinkLost, match="worker 0 sends a block that does not have 8 positions"):
+        worker.exchange.reply()
+    assert (run.machine.server.version, int(run.machine.server.state.log.received)) == (1, 1)
+    assert torch.equal(run.x(), x)
+    train(worker, 2)
+    assert (worker.joins, run.machine.server.version) == (2, 2)
+    worker.leave(False)
+
+
+@pytest.mark.parametrize("lengths", [[], [0] * 66, [0, 1 << 40, *[0] * 65], [5, *[0] * 66]], ids=len)
+def test_a_worker_joins_again_after_a_reply_with_wrong_lengths(serve: Serve, lengths: list[int]) -> None:
+    run = start(serve)
+    worker = connect_worker(run.rendezvous(0), PROBLEM)
+    send = run.machine._send
+
+    def damaged(session: Any, frame: f.Frame, *payload: Any) -> None:
+        if isinstance(frame, f.Reply):
+            frame.lengths, run.machine._send = lengths, send
+        send(session, frame, *payload)
+
+    run.machine._send = damaged
+    train(worker, 1)
+    assert worker.joins == 2
+    assert torch.equal(worker.x, run.x())
+    worker.leave(False)
