@@ -114,7 +114,7 @@ def invented_outcome(key: Key, failed: bool) -> Outcome:
     if failed:
         return Outcome({}, "Diverged", {"seconds": [1.0], "loss": [math.inf], "gap": [0.5]}, [])
     value = 1 / (2 + len(key.label) % 7 + key.seed)
-    figures = ("accuracy", "loss", "train_loss", "mean_gap", "seconds", "gradients_per_second")
+    figures = ("accuracy", "loss", "train_loss", "mean_gap", "seconds", "gradients_per_second", "wire_megabytes")
     curve = [value + 1 / (1 + i) for i in range(100)]
     evaluations = [{"seconds": float(i), "loss": 1 / (1 + i), "accuracy": 1 - value / (1 + i)} for i in range(5)]
     curves = {"seconds": [float(i) for i in range(100)], "loss": curve, "gap": curve}

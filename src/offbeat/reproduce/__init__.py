@@ -17,6 +17,7 @@ from .outer_rate import OuterRate
 from .results import Results, reproduce
 from .scaling import Scaling
 from .slowmo import SlowMoStudy
+from .sparse import Sparse
 from .straggler import StragglerStudy
 from .study import Finding, Outcome, Published, Scale, Study, texts
 
@@ -34,6 +35,7 @@ STUDIES: dict[str, Study] = {
         Goodput(),
         Decoupled(),
         OuterRate(),
+        Sparse(),
         Ablation(),
         AutoStudy(),
         DefaultsStudy(),

@@ -49,7 +49,8 @@ class Results:
     def keep(self, grid: Grid, cell: Cell) -> Outcome:
         """Write the result of a run, completely or not at all, and return it."""
         evaluations = [{"seconds": e.seconds, **e.figures} for e in cell.trace.evaluations]
-        outcome = Outcome(cell.figures, cell.failure, curves(cell.trace), evaluations)
+        figures = cell.figures and cell.figures | {"wire_megabytes": cell.trace.wire_bytes / 1e6}
+        outcome = Outcome(figures, cell.failure, curves(cell.trace), evaluations)
         replace_text(self._path(grid, cell.key), dumps({**about(grid, cell.key), **outcome._asdict()}) + "\n")
         return outcome
 

@@ -24,7 +24,7 @@ class Outcome(NamedTuple):
     """The stored result of a run."""
 
     figures: dict[str, float]
-    """`Run.summary`; empty if the run failed."""
+    """`Run.summary`, and `Trace.wire_bytes` as ``wire_megabytes``; empty if the run failed."""
     failure: str
     """The name of the `Failure` that ended it; empty if none did."""
     curves: dict[str, list[float]]

@@ -1,0 +1,99 @@
+"""SparseLoCo: the loss over the bytes that travel in both directions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import product
+from typing import TYPE_CHECKING, ClassVar
+
+from ..core.descent import AdamW
+from ..core.method import Local, Method
+from ..core.problem import Problem
+from ..experiment import Grid, Key
+from ..methods import AsyncLocalSGD, DiLoCo, HeLoCo, LookAhead, SparseBins, SparseLoCo
+from ..simulator.faults import Crashes, Straggler
+from ..tasks import TinyShakespeare, WikiText103
+from .decoupled import inner
+from .study import Finding, Outcome, Scale, Study, as_they_are, each, finding, over_seeds, ratio
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+TASKS: dict[Scale, Problem] = {
+    "laptop": TinyShakespeare(dim=64, layers=2, context=64, batch=16),
+    "paper": WikiText103(),
+}
+CLUSTERS = {"": (), ", one slow": (Straggler(0, 4.0),), ", crashes": (Crashes(1 / 200, 20.0),)}
+WORKERS = 4, 8
+PERIOD = 15
+KEPT = 256, 128, 64, 32, 16
+"""Numbers that SparseLoCo sends of each 4,096."""
+DENSE, BY_THE_CLOCK = "DiLoCo", "SparseLoCo by the clock"
+BYTES = "wire_megabytes"
+
+
+def sparse(keep: int) -> str:
+    return f"SparseLoCo, {keep} of 4,096"
+
+
+def methods(rule: AdamW) -> dict[str, Method]:
+    """The methods for each cluster, with the inner rule ``rule``. A gradient takes one second."""
+    return {
+        DENSE: DiLoCo(Local(rule), period=PERIOD, outer_lr=0.7, outer_momentum=0.8),
+        sparse(128): SparseLoCo(rule, period=PERIOD),
+        BY_THE_CLOCK: SparseLoCo(rule, period=PERIOD, seconds=PERIOD),
+    }
+
+
+class Sparse(Study):
+    name = "sparse"
+    paper = "Sarfi et al., 'Communication Efficient LLM Pre-training with SparseLoCo', arXiv:2508.15706"
+    claim = "learners that exchange only the largest numbers of their moves, in two bits, reach the loss of DiLoCo"
+    setting: ClassVar[dict[Scale, str]] = {
+        "laptop": "Tiny Shakespeare, a transformer of two blocks and 0.1 million parameters, AdamW with learning rate "
+        "0.004, 750 gradients for each learner, an exchange every 15 steps; 4 and 8 learners, which are equal, or one "
+        "is four times slower, or each crashes once in 200 gradients on average",
+        "paper": "the same with WikiText-103, learning rate 0.001 and 10,000 gradients for each learner",
+    }
+
+    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
+        steps, grids = 750 if scale == "laptop" else 10_000, []
+        for n, (suffix, faults) in product(WORKERS, CLUSTERS.items()):
+            rule, shared = inner(scale, steps), inner(scale, n * steps)  # the second counts all learners' gradients
+            lineup = methods(rule)
+            lineup |= {kind.__name__: kind(rule=shared, period=PERIOD) for kind in (AsyncLocalSGD, LookAhead, HeLoCo)}
+            if not faults:
+                lineup |= {sparse(k): SparseLoCo(rule, period=PERIOD, code=SparseBins(k)) for k in KEPT}
+            labelled = {label + suffix: method for label, method in lineup.items()}
+            grids.append(as_they_are(labelled, TASKS[scale], n, seeds, n * steps, faults=faults))
+        return grids
+
+    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+        rows = over_seeds(results, "loss")
+        for label, n in product(map(sparse, KEPT), WORKERS):
+            pairs = zip(each(results, label, n, "loss"), each(results, DENSE, n, "loss"), strict=True)
+            saved = each(results, DENSE, n, BYTES), each(results, label, n, BYTES)
+            rows.append(finding(f"{label}: loss above DiLoCo's", n, "loss", (ours - dense for ours, dense in pairs)))
+            rows.append(ratio(f"{label}: times fewer bytes than DiLoCo", n, *saved))
+        return rows
+
+    def draw(self, results: dict[Key, Outcome]) -> Figure:
+        from ..report import canvas, styles
+
+        curves = {"SparseLoCo": list(map(sparse, KEPT))}
+        curves |= {label: [label] for label in (DENSE, "AsyncLocalSGD", "LookAhead", "HeLoCo")}
+        figure, looks = canvas(11, 4.4), styles(curves)
+        panels = figure.subplots(1, len(WORKERS), sharey=True)
+        for axes, n in zip(panels, WORKERS, strict=True):
+            for name, labels in curves.items():
+                means = [[finding(at, n, of, each(results, at, n, of)).mean for of in (BYTES, "loss")] for at in labels]
+                if points := [point for point in means if all(map(math.isfinite, point))]:
+                    look = looks[name]
+                    axes.plot(*zip(*points, strict=True), color=look.color, marker=look.marker, lw=1.8, label=name)
+            axes.grid(axis="y")
+            axes.set(xscale="log", xlabel="megabytes in both directions", title=f"{n} equal learners")
+        panels[0].set_ylabel("final test loss")
+        if panels[0].lines:
+            panels[0].legend(frameon=False)
+        return figure
