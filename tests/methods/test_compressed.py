@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from itertools import pairwise
 
 import pytest
 import torch
 
 import offbeat as ob
+from offbeat.core.server import ParameterServer
 from offbeat.methods import ASGD, AsyncLocalSGD, Compressed, DecoupledDiLoCo, Largest, Levels, Rounded
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.needs import Needs
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.cases import matrix_except
-from tests.support.runs import ServerThread, connect_worker, wait_until
+from tests.support.runs import ServerThread, connect_worker, run_workers, wait_until
 
 BOWL = ob.tasks.Quadratic(d=200, noise=0.1)
 X = (10 ** (4 * torch.rand(1001, generator=torch.Generator().manual_seed(1)) - 2)).neg_()
@@ -146,3 +149,64 @@ def test_stochastic_rounding_has_no_bias(bits: int) -> None:
     assert stochastic.mean(0).abs().max() < 0.1
     assert errors(Levels(bits, block=64)).mean(0).abs().max() > 0.4
     assert torch.equal(stochastic, errors(Levels(bits, block=64, stochastic=True)))
+
+
+# ---------------------------------------------------------------- replies
+
+FAMILY = [
+    AsyncLocalSGD(ob.SGD(0.05), period=4),
+    ob.methods.StreamingDiLoCo(ob.SGD(0.05), period=6, fragments=3),
+    DecoupledDiLoCo(ob.SGD(0.05), period=6, fragments=3),
+]
+
+
+@pytest.mark.parametrize("method", FAMILY, ids=lambda m: m.name)
+def test_replies_of_4_bits_take_an_eighth_of_the_bytes_of_float32_and_cost_little(method: ob.ServerMethod) -> None:
+    cluster = ob.Cluster(3, ob.Gamma(cv=0.3), (ob.Crash(0, 20.0), ob.Join(0, 30.0)))
+    whole, lossless, short = (
+        ob.simulate(Compressed(method, code=Largest(1.0), replies=code), BOWL, cluster, gradients=600)
+        for code in (None, Largest(1.0), Levels(4))
+    )
+    torch.testing.assert_close(lossless.x, whole.x, rtol=0, atol=1e-5)  # it rounds differences to float32
+    assert short.figures["loss"] < 1.1 * whole.figures["loss"]
+    received = [sum(note.received for note in run.trace.traffic) for run in (short, whole)]
+    assert received[0] < 0.15 * received[1]  # with the counters, and the model of the newcomer
+
+
+def test_the_error_of_a_reply_is_a_part_of_the_next_one() -> None:
+    """So a worker closes in on a model that stays as it is. The server knows the worker's bits."""
+    method = Compressed(AsyncLocalSGD(ob.SGD(0.05), period=1), code=Largest(1.0), replies=Levels(4))
+    server = ParameterServer.start(method, BOWL.x0())
+    still, mover = (method.init(server.join(i)) for i in range(2))
+    server.visit(1, method.push(method.local(mover, X[: BOWL.d].to(BOWL.x0().dtype))))
+    errors = [float((method.params(still) - server.x()).abs().max())]
+    for _ in range(4):
+        reply = server.visit(0, method.push(still))[0]
+        assert torch.equal(server.own[0].held, method.params(still))
+        still = method.pull(still, reply)
+        errors.append(float((method.params(still) - server.x()).abs().max()))
+    assert all(0 < after <= before / 13 for before, after in pairwise(errors)), errors
+
+
+def test_compressed_replies_cost_the_server_one_vector_for_each_worker() -> None:
+    needs = Needs.of(Compressed(DecoupledDiLoCo(), replies=Levels(8)), 10**9, torch.float32, 0)
+    assert (needs.shared, needs.per_worker) == (5 * needs.model, needs.model)
+
+
+@pytest.mark.usefixtures("each_size")
+@pytest.mark.parametrize("method", matrix_except(FAMILY, FAMILY[2]), ids=lambda m: m.name)
+def test_real_replies_are_as_short_and_their_run_can_be_replayed(
+    serve: Callable[..., ServerThread], method: ob.ServerMethod
+) -> None:
+    method = Compressed(method, replies=Levels(8))
+    run = serve(RunConfig(method, 60, 2, beat=0.05, timeout=20.0))
+    run_workers([run.rendezvous(i) for i in range(2)], BOWL)
+    wait_until(run.server.over, "the end")
+    run.stop()
+    trace = run.trace()
+    visits, received = (
+        int(trace.column("sent").count_nonzero()),
+        sum(n.received for n in trace.traffic if n.worker >= 0),
+    )
+    assert received <= 2 * (BOWL.x0().nbytes + 32) + visits * (-(-BOWL.d // method.fragments) + 40)
+    assert same(replay(trace, method, BOWL).x, run.x())

@@ -1,6 +1,7 @@
 """Compressed messages: workers send 8 or 4 bits per number, or only the largest numbers, with error feedback.
 
 v <- message + e;   send C(v);   e <- v - C(v)
+with compressed replies:   the server sends R(theta - y);   both set y <- y + R(theta - y);   the worker continues from y
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ..core.compression import Code
+from ..core.compression import Code, decoded, encoded
 from ..core.descent import SGD, count
 from ..core.fragments import Fragments
 from ..core.method import Message, ServerMethod
@@ -122,6 +123,24 @@ class CompressedWorker(NamedTuple):
     state: Any  # the inner method's state
     error: Tensor  # error of the messages so far, to be sent with later ones (e) [d]; a rank keeps only its share
     sent: Tensor  # messages so far, 0-dim
+    held: Tensor  # with compressed replies, the parameters that they have led to (y) [d]; else nothing [0]
+
+
+class Difference(NamedTuple):
+    """A compressed reply."""
+
+    reply: Message  # the inner method's; except in a first reply its parameters are left out [0]
+    data: Tensor  # R(theta - y) for one fragment, uint8; nothing [0] in a first reply
+    fragment: Tensor  # int64, 0-dim
+
+
+class Recipient(NamedTuple):
+    """What the server keeps for a worker whose replies are compressed."""
+
+    own: Any  # the inner method's
+    held: Tensor  # y before the last reply, which may still be renewed [d]
+    last: Difference
+    served: Tensor  # messages so far, int64, 0-dim
 
 
 class CompressedState(NamedTuple):
@@ -136,8 +155,9 @@ class Compressed(StatefulWrapper):
 
     Seide, Fu, Droppo, Li, Yu. 1-Bit Stochastic Gradient Descent and its Application to Data-Parallel Distributed
     Training of Speech DNNs. INTERSPEECH 2014.
-    Differences from the paper: any `Code` can be used. Replies are not compressed; wrap the method in `Rounded` to
-    halve them. When a worker leaves, the error that it has not sent yet is lost.
+    Differences from the paper: any `Code` can be used. With ``replies``, a worker gets the compressed difference from
+    the parameters that it holds, so the error of one reply is a part of the next. The worker and the server then keep
+    one more vector for each worker. When a worker leaves, the error that it has not sent yet is lost.
     Weight decay, evaluation and the state kept for each worker are those of the inner method.
     """
 
@@ -146,12 +166,20 @@ class Compressed(StatefulWrapper):
     _: KW_ONLY
     code: Code = Levels()
     """How vectors are encoded."""
+    replies: Code | None = None
+    """How replies are encoded, such as Levels(8); None: they are not compressed."""
     additive = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
         require_kind(self, "code", Code, "Levels(4)")
         require(self, "method", self.method.additive, "must send gradients or moves, as ASGD() and AsyncLocalSGD() do")
+        if self.replies is not None:
+            require_kind(self, "replies", Code, "Levels(8)")
+
+    @property
+    def differences(self) -> bool:  # type: ignore[override]
+        return self.replies is not None
 
     def packed(self, size: int) -> int:
         return self.code.size(size)
@@ -163,9 +191,10 @@ class Compressed(StatefulWrapper):
     # worker
 
     def init(self, start: Message) -> CompressedWorker:
-        state = self.method.init(start)
+        state = self.method.init(start.reply if self.differences else start)
         x = self.method.params(state)
-        return CompressedWorker(state, torch.zeros_like(self._kept(x)), count(x))
+        held = _vector_of(start.reply) if self.differences else x.new_zeros(0)
+        return CompressedWorker(state, torch.zeros_like(self._kept(x)), count(x), held)
 
     def push(self, w: CompressedWorker) -> Message:
         return self._compressed(w)[0]
@@ -176,18 +205,29 @@ class Compressed(StatefulWrapper):
     def _compressed(self, w: CompressedWorker) -> tuple[Message, Tensor]:
         """The compressed message, and the vector that it stands for before compression. [d / fragments]"""
         msg, fragments = self.method.push(w.state), self._fragments(w)
-        k, vector = self.fragment(msg), next(t for t in leaves(msg) if t.dim())
+        k, vector = self.fragment(msg), _vector_of(msg)
         exact = self._kept_slice(fragments, k, vector) + self._kept_fragments(fragments).cut(w.error, k)
         return rebuild(msg, [self.code.encode(exact, w.sent.long()) if t.dim() else t for t in leaves(msg)]), exact
 
     def pull(self, w: CompressedWorker, reply: Message | None) -> CompressedWorker:
         msg, exact = self._compressed(w)
-        sent = self.code.decode(next(t for t in leaves(msg) if t.dim()), len(exact), exact.dtype)
+        sent = self.code.decode(_vector_of(msg), len(exact), exact.dtype)
         error = self._kept_fragments(self._fragments(w)).paste(w.error, self.fragment(msg), exact - sent)
-        return CompressedWorker(self.method.pull(w.state, reply), error, w.sent + 1)
+        held, reply = self._received(w.held, reply)
+        return CompressedWorker(self.method.pull(w.state, reply), error, w.sent + 1, held)
 
     def arrived(self, w: CompressedWorker, reply: Message) -> CompressedWorker:
-        return w._replace(state=self.method.arrived(w.state, reply))
+        held, reply = self._received(w.held, reply)
+        return w._replace(state=self.method.arrived(w.state, reply), held=held)
+
+    def _received(self, held: Tensor, reply: Message | None) -> tuple[Tensor, Message | None]:
+        """What a worker holds [d] after ``reply``, and that reply as the inner method expects it."""
+        if self.replies is None or reply is None:
+            return held, reply
+        fragments, k = self.divide(len(held)), int(reply.fragment) % self.fragments
+        before = fragments.cut(held, k)
+        after = before + decoded(self.replies, reply.data, before)
+        return fragments.paste(held, k, after), _with_vector(reply.reply, after)
 
     # server
 
@@ -196,14 +236,43 @@ class Compressed(StatefulWrapper):
 
     def admit(self, s: CompressedState) -> tuple[CompressedState, Any, Message]:
         state, own, reply = self.method.admit(s.state)
+        if self.differences:
+            x, zero = _vector_of(reply), s.zero.long()
+            reply = Difference(reply, torch.empty(0, dtype=torch.uint8, device=x.device), zero)
+            own = Recipient(own, x, reply._replace(reply=()), zero)
         return s._replace(state=state), own, reply
+
+    def _inner(self, own: Any) -> Any:
+        """The inner method's state for a worker."""
+        return own.own if self.differences else own
+
+    def _replied(self, own: Recipient, reply: Message, k: int) -> tuple[Recipient, Difference]:
+        """The state for a worker and its compressed reply, if the inner method replies about fragment ``k``."""
+        assert self.replies is not None
+        x = _vector_of(reply)
+        data = encoded(self.replies, x - self.divide(len(own.held)).cut(own.held, k), own.served)
+        last = Difference(_with_vector(reply, x.new_zeros(0)), data, torch.full_like(own.served, k))
+        return own._replace(last=last), last
+
+    def leave(self, s: CompressedState, own: Any) -> Any:
+        return super().leave(s, self._inner(own))
+
+    def ready(self, s: CompressedState, own: Any, clock: int, slowest: int) -> bool:
+        return super().ready(s, self._inner(own), clock, slowest)
+
+    def stop_waiting(self, s: CompressedState, own: Any) -> Any:
+        return super().stop_waiting(s, self._inner(own))
 
     def sums(self, s: CompressedState, own: Any, msg: Message) -> tuple[Tensor, ...]:
-        return self.method.sums(s.state, own, self._decoded(s, msg))
+        return self.method.sums(s.state, self._inner(own), self._decoded(s, msg))
 
     def serve(self, s: CompressedState, own: Any, msg: Message, *sums: Tensor) -> tuple[CompressedState, Any, Message]:
-        state, own, reply = self.method.serve(s.state, own, self._decoded(s, msg), *sums)
-        return s._replace(state=state), own, reply
+        state, inner, reply = self.method.serve(s.state, self._inner(own), self._decoded(s, msg), *sums)
+        if not self.differences:
+            return s._replace(state=state), inner, reply
+        held = self._received(own.held, own.last)[0] if own.served else own.held
+        own = Recipient(inner, held, own.last, own.served + 1)
+        return s._replace(state=state), *self._replied(own, reply, self.fragment(msg))
 
     def _decoded(self, s: CompressedState, msg: Message) -> Message:
         """The message as the inner method expects it."""
@@ -211,7 +280,21 @@ class Compressed(StatefulWrapper):
         return rebuild(msg, [self.code.decode(t, size, dtype) if t.dim() else t for t in leaves(msg)])
 
     def refresh(self, s: CompressedState, own: Any, reply: Message) -> tuple[Any, Message]:
-        return self.method.refresh(s.state, own, reply)
+        if not self.differences:
+            return self.method.refresh(s.state, own, reply)
+        inner, renewed = self.method.refresh(s.state, own.own, self._received(own.held, reply)[1])
+        return self._replied(own._replace(own=inner), renewed, int(reply.fragment))
 
     def measure(self, s: CompressedState, own: Any, msg: Message) -> dict[str, Tensor]:
-        return self.method.measure(s.state, own, self._decoded(s, msg))
+        return self.method.measure(s.state, self._inner(own), self._decoded(s, msg))
+
+
+def _vector_of(message: Message) -> Tensor:
+    """The first vector of ``message``."""
+    return next(t for t in leaves(message) if t.dim())
+
+
+def _with_vector(message: Message, vector: Tensor) -> Message:
+    """``message`` with ``vector`` in place of its first one."""
+    first = _vector_of(message)
+    return rebuild(message, [vector if t is first else t for t in leaves(message)])
