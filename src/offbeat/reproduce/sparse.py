@@ -38,9 +38,12 @@ def sparse(keep: int) -> str:
 
 
 def methods(rule: AdamW) -> dict[str, Method]:
-    """The methods for each cluster, with the inner rule ``rule``. A gradient takes one second."""
+    """The methods for each cluster, with the inner rule ``rule``. A gradient takes one second.
+
+    DiLoCo's outer step is the best of five at laptop scale with 4 learners and seed 0.
+    """
     return {
-        DENSE: DiLoCo(Local(rule), period=PERIOD, outer_lr=0.7, outer_momentum=0.8),
+        DENSE: DiLoCo(Local(rule), period=PERIOD, outer_lr=0.7, outer_momentum=0.6),
         sparse(128): SparseLoCo(rule, period=PERIOD),
         BY_THE_CLOCK: SparseLoCo(rule, period=PERIOD, seconds=PERIOD),
     }
