@@ -92,6 +92,11 @@ def test_the_repr_has_every_hyper_parameter(cls: type[ob.Method]) -> None:
 
 
 @each_method
+def test_the_first_argument_is_the_rate_or_what_the_method_is_built_on(cls: type[ob.Method]) -> None:
+    assert next(iter(inspect.signature(cls).parameters)) in ("lr", "rule", "inner", "method")
+
+
+@each_method
 def test_every_method_has_a_name_on_the_command_line(cls: type[ob.Method]) -> None:
     """The name is unique and in kebab case. The method is found by it and by the name of its class."""
     assert re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", cls.name)

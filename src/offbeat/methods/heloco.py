@@ -14,7 +14,7 @@ strongly the larger q = |Delta| / (|Delta| + kappa |m|) is:
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 import torch
 from torch import Tensor
@@ -42,6 +42,7 @@ class LookAhead(AsyncLocalSGD):
     no vector for a worker.
     """
 
+    _: KW_ONLY
     outer_lr: Rate = 0.7
     """Outer learning rate (eta), above 0, or a schedule over the moves applied."""
     outer_momentum: float = 0.9
@@ -80,6 +81,7 @@ class HeLoCo(LookAhead, name="heloco"):
     Weight decay is part of the inner rule. Evaluation uses the server's point theta.
     """
 
+    _: KW_ONLY
     aligned: float = 0.2
     """The cosine from which a tensor stays as it is (c_ok), in [0, 1]."""
     shrinking: float = 0.5
