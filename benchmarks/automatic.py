@@ -26,6 +26,7 @@ from .systems import SCRIPTS, Failed, last_line
 
 STEP, SLOWER = 0.03, 4
 GOAL, MEAN_OF, LIMIT = 0.2, 100, 240.0
+SCRIPT = "ours_automatic.py"
 SLOW_WORKER, SLOW_LINKS = "loopback, one slow worker", "links of 20 Mbit/s"
 METHODS = {
     "automatic": "auto",
@@ -59,7 +60,7 @@ def measure(method: str, case: str) -> tuple[float, str]:
     }
     server = ["-m", "offbeat", "server", "--host", host, "--port", PORT, "--workers", str(LEARNERS), "--method", method]
     steps = [STEP * (SLOWER if case == SLOW_WORKER and not k else 1) for k in range(LEARNERS)]
-    commands = [*([str(SCRIPTS / "ours_automatic.py"), str(step)] for step in steps), [*server, "--out", "run"]]
+    commands = [*([str(SCRIPTS / SCRIPT), str(step)] for step in steps), [*server, "--out", "run"]]
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder, processes = Path(name), []
         for k, words in enumerate(commands):

@@ -48,14 +48,17 @@ def served(method, kind):
     return [dense(t) for t in leaves((server.state, server.own, states))]
 
 
-@pytest.mark.parametrize("cls", SERVER, ids=lambda cls: cls.name)
+WITH_SUMS = [ob.DanaZero(correction=ob.methods.GlobalGapPenalty()), ob.HeLoCo()]
+
+
+@pytest.mark.parametrize("cls", [cls for cls in SERVER if cls() not in WITH_SUMS], ids=lambda cls: cls.name)
 def test_visits_in_blocks_give_the_bits_of_ordinary_tensors(cls, small_blocks):
     for ours, plain in zip(served(cls(), Vector.of), served(cls(), lambda t: t), strict=True):
         assert torch.equal(ours, plain)
 
 
-def test_sums_in_blocks_differ_only_by_rounding(small_blocks):
-    method = ob.DanaZero(correction=ob.methods.GlobalGapPenalty())
+@pytest.mark.parametrize("method", WITH_SUMS, ids=lambda method: method.name)
+def test_sums_in_blocks_differ_only_by_rounding(method, small_blocks):
     torch.testing.assert_close(served(method, Vector.of), served(method, lambda t: t))
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import offbeat as ob
-from benchmarks import exchanges, gpu, page, slow_links, stacks, steps, systems
+from benchmarks import automatic, exchanges, gpu, page, slow_links, stacks, steps, systems
 from benchmarks.__main__ import benchmarks, main
 from benchmarks.measure import Row, over
 from benchmarks.picture import draw
@@ -138,7 +138,7 @@ def test_all_compared_pairs_and_scripts_exist() -> None:
         assert {ours, theirs} <= names
     assert {system.name for system in listed if not system.ours} == {theirs for _, theirs in steps.PAIRS}
     scripts = {system.script for groups in (steps.GROUPS, exchanges.GROUPS) for g in groups.values() for system in g}
-    scripts |= {system.script for system in slow_links.SYSTEMS}
+    scripts |= {system.script for system in slow_links.SYSTEMS} | {automatic.SCRIPT}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
     shared = {"work.py", "learner.py", "stack.py", "torchft_manager.py"}
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}

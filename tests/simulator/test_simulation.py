@@ -19,7 +19,22 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.core import loops as protocol
-from offbeat.core.loops import Ask, Begin, Collect, Gradient, Inbox, Loop, Node, Post, Recv, Reduce, Request, Send
+from offbeat.core.loops import (
+    Ask,
+    Begin,
+    Collect,
+    EndRound,
+    Gradient,
+    Inbox,
+    Loop,
+    Node,
+    Post,
+    Recv,
+    Reduce,
+    Request,
+    Send,
+    StepFits,
+)
 from offbeat.methods import ASGD, GEM, DanaZero, Downpour
 from tests.support.bowl import Bowl, same
 
@@ -625,8 +640,8 @@ def test_a_method_without_a_loop_is_refused() -> None:
         simulate(ob.Cluster(1), 10, Kindless())
 
 
-def test_there_are_nine_requests() -> None:
-    assert set(Request.__args__) == {Gradient, Begin, Ask, Post, Collect, Send, Recv, Inbox, Reduce}
+def test_there_are_eleven_requests() -> None:
+    assert set(Request.__args__) == {Gradient, Begin, Ask, Post, Collect, Send, Recv, Inbox, Reduce, StepFits, EndRound}
 
 
 # ---------------------------------------------------------------- traces
