@@ -26,10 +26,7 @@ class ByWorkers(float):
     """A rate at a server that is ``value`` for up to ``workers`` workers, and ``value * workers / n`` for n above that.
 
     n is the number of workers that are present at each visit. Anywhere else, such as in arithmetic, it is ``value``.
-
-    Args:
-        value: The rate for few workers.
-        workers: The most workers that get all of it, at least 1.
+    ``workers`` is at least 1.
 
     Examples:
         >>> ob.ByWorkers(0.1, 8).among(32)
