@@ -26,7 +26,10 @@ class ByWorkers(float):
     """A rate at a server that is ``value`` for up to ``workers`` workers, and ``value * workers / n`` for n above that.
 
     n is the number of workers that are present at each visit. Anywhere else, such as in arithmetic, it is ``value``.
-    ``workers`` is at least 1.
+
+    Args:
+        value: The rate for few workers.
+        workers: The most workers that get all of it, at least 1.
 
     Examples:
         >>> ob.ByWorkers(0.1, 8).among(32)
@@ -36,11 +39,12 @@ class ByWorkers(float):
     workers: float
 
     def __new__(cls, value: float, workers: float) -> ByWorkers:
+        return super().__new__(cls, value)
+
+    def __init__(self, value: float, workers: float) -> None:
         if not 1 <= workers < math.inf:
             raise ValueError(f"ByWorkers.workers = {workers!r}: must be a finite number, at least 1")
-        self = super().__new__(cls, value)
         self.workers = _python_numbers(workers)
-        return self
 
     def share(self, n: int) -> float:
         """The factor for ``n`` workers, in (0, 1]."""
