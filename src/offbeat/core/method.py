@@ -263,7 +263,7 @@ class ServerMethod(Method):
 
     def held(self, w: Any) -> tuple[int, Tensor] | None:
         """The version of the server's point that the worker has, and that point [d]; None if it is of no use when the
-        worker joins again. Version 0 is the point at which the run began."""
+        worker joins again or asks for the `master`, which must be that point. Version 0 is the run's first point."""
         return None
 
     def shortened(self, s: Any, reply: Message, version: int) -> Message:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -73,6 +74,31 @@ def test_newcomers_and_returning_workers_catch_up_from_the_log(serve: Serve, rep
     first.leave(False)
     run.stop()
     assert torch.equal(replay(run.trace(), METHOD, PROBLEM).x, run.x())
+
+
+@pytest.mark.usefixtures("each_size")
+def test_the_shipped_model_comes_from_the_log(serve: Serve, replies: list[tuple[int, int]]) -> None:
+    run = serve(config(replace(METHOD, seconds=1e-3, grace=0.0), None, workers=1))  # nobody waits for the other
+    first, second = (connect_worker(run.rendezvous(k), PROBLEM) for k in range(2))
+    train(first, 1)
+    before = first.x.clone()
+    assert torch.equal(first.master(), run.x())
+    assert replies[-1] == (0, 0)
+
+    train(second, 1)
+    assert torch.equal(first.master(), run.x())
+    assert replies[-1] == (0, MOVE)
+    assert torch.equal(first.x, before)
+    assert not torch.equal(before, run.x())
+
+    exchange: Any = first.exchange
+    exchange.history = 9, 9
+    assert torch.equal(first.master(), run.x())
+    assert replies[-1] == (PROBLEM.d, 0)
+    train(first, 1)
+    assert (first.joins, torch.equal(first.x, run.x())) == (1, True)
+    first.leave(False)
+    second.leave(False)
 
 
 def test_a_worker_with_other_weights_or_of_another_host_gets_the_model(

@@ -198,7 +198,10 @@ class Model(Frame, tag=8):
 
 class AskModel(Frame, tag=9):
     """Worker to server, or to any host after `AwaitEnd`: requests the model that would be shipped now.
-    Answer: `Model`."""
+    Answer: `Model`, or `Reply` if there is ``held``."""
+
+    held: tuple[History, Count] | None = None
+    """As in `Hello`. The answer is then like a first reply, and leads on from this version if it can."""
 
 
 class Progress(Frame, tag=10):

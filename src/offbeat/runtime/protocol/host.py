@@ -345,12 +345,16 @@ class HostMachine(ABC, Generic[S]):
             case f.TakeCall():
                 self.calls.on_take(session, frame)
             case f.AskModel():
-                self._send(session, f.Model(), self.model_form.pack(self.x()))
+                self._on_ask_model(session, frame)
             case f.AskLeases(request) if session.state == State.ENDING:
                 session.require(request.note is not None, "requests minibatches")
                 self._send(session, f.LeaseAnswer(self.leases.handle(-1, LeaseRequest(note=request.note))))
             case _:
                 self._on_worker_frame(session, frame, payload)
+
+    def _on_ask_model(self, session: S, ask: f.AskModel) -> None:
+        session.require(ask.held is None, "requests a difference, which this method does not have")
+        self._send(session, f.Model(), self.model_form.pack(self.x()))
 
     # joining
 

@@ -223,6 +223,19 @@ class ServerMachine(HostMachine[WorkerSession]):
             raise f.Corrupt(f"worker {session.worker} sends fragment {frame.fragment} of a model of {len(pushes)}")
         return pushes[frame.fragment].bytes
 
+    def _on_ask_model(self, session: WorkerSession, ask: f.AskModel) -> None:
+        server = self.server
+        assert server is not None
+        if ask.held is None or not server.method.differences or session.state != State.COMPUTING:
+            super()._on_ask_model(session, ask)
+            return
+        reply, (history, version) = server.method.admit(server.state)[2], ask.held
+        if history == self._history:
+            reply = server.method.shortened(server.state, reply, version)
+        lengths = _lengths(reply)
+        payload = session.forms.first_reply.with_lengths(lengths).pack(reply)
+        self._send(session, f.Reply(0, server.version, Grant(), lengths, self._history), payload)
+
     def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Payload) -> None:
         match frame:
             case f.Push():
@@ -411,7 +424,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         method, server = self.admission.method, self.server
         assert isinstance(method, ServerMethod)
         assert server is not None
-        lengths = [len(t) for t in leaves(reply) if t.dim()] if method.differences else []
+        lengths = _lengths(reply) if method.differences else []
         form = session.reply_form.with_lengths(lengths) if lengths else session.reply_form
         payload, session.point = form.pack(reply, known), None
         if isinstance(method, GradientServer) and self._is_measured(session):
@@ -468,6 +481,11 @@ def needs_sums(method: ServerMethod) -> bool:
     x, method = torch.ones(3), method.for_probe(3)
     s, own, reply = method.admit(method.init_server(x))
     return bool(method.sums(s, own, method.push(method.local(method.init(reply), x))))
+
+
+def _lengths(reply: Message) -> list[int]:
+    """See `Reply.lengths`."""
+    return [len(t) for t in leaves(reply) if t.dim()]
 
 
 def _one_parameter(message: Message) -> Message:

@@ -20,7 +20,7 @@ from ...core.tree import leaves, rebuild
 from ...errors import LinkLost, MessageRejected
 from ...kernels import blocks
 from ...kernels.home import Home
-from ...kernels.vector import Vector
+from ...kernels.vector import Vector, dense
 from ..io.network import ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.form import Form
@@ -41,7 +41,7 @@ class Exchange(Protocol):
         ...
 
     def hold(self, held: tuple[int, Tensor] | None) -> None:
-        """Let the next `join` build on what the worker has of the server's point: see `ServerMethod.held`."""
+        """Let the next `join` or `master` build on what the worker has of the server's point: see `ServerMethod.held`."""
         return
 
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
@@ -178,11 +178,8 @@ class RemoteServer(Exchange):
             frame, payload, form = self._receive_reply(host, "its first reply", server.forms.first_reply)
             server.step, self.stamp = frame.step, self.stamp if i else frame.version
             reply = form.unpack(payload, self.model.state_device, share)
-            try:
-                reply = method.completed(reply, self.held[1] if self.held and frame.history == self.history else share)
-            except Malformed as error:
-                raise f.Corrupt(f"{host.name} sends {error}") from None
-            replies.append(reply)
+            base = self.held[1] if self.held and frame.history == self.history else share
+            replies.append(self._completed(host, reply, base))
         self.history = frame.history
         first = self._combined(replies, self._united)
         return Terms(terms.worker, method, terms.seed, terms.workers, self.servers[0].step, first)
@@ -194,6 +191,13 @@ class RemoteServer(Exchange):
             if host.frames and isinstance(frame := host.frames[0][0], f.Reply):
                 form = form.with_lengths(frame.lengths)
         return *host.receive(f.Reply, what, form.bytes), form
+
+    def _completed(self, host: HostLink, reply: Message, x: Tensor) -> Message:
+        """See `ServerMethod.completed`. Raises `Corrupt` if the reply does not fit ``x`` [d]."""
+        try:
+            return self.method.completed(reply, x)
+        except Malformed as error:
+            raise f.Corrupt(f"{host.name} sends {error}") from None
 
     def _agree_on_terms(self, host: HostLink, i: int, k: int, known: list[int]) -> tuple[f.Welcome, ServerMethod]:
         """Agree on the terms of the run with server ``i`` of ``k``. ``known``: see `Hello.blocks`."""
@@ -274,13 +278,25 @@ class RemoteServer(Exchange):
             return host.receive(f.LeaseAnswer, "minibatches")[0].grant
 
     def master(self) -> Tensor:
-        shares = []
+        shares, held, self.held = [], self.held, None
         with self._translated_errors():
+            if held is not None:
+                return self._caught_up(*held)
             for server in self.servers:
                 server.host.send(f.AskModel())
                 payload = server.host.receive(f.Model, "the model", server.model.bytes)[1]
                 shares.append(server.model.unpack(payload, self.model.state_device))
         return self._united(shares)
+
+    def _caught_up(self, version: int, x: Tensor) -> Tensor:
+        """The server's point [d] in memory of its own, from the changes since ``x`` [d], which is this ``version``."""
+        (server,) = self.servers
+        server.host.send(f.AskModel((self.history, version)))
+        _, payload, form = self._receive_reply(server.host, "the model", server.forms.first_reply)
+        reply = self._completed(server.host, form.unpack(payload, self.model.state_device), x)
+        held = self.method.held(self.method.init(reply))
+        assert held is not None
+        return Vector.of(dense(held[1])) if isinstance(held[1], Vector) else held[1].clone()
 
     def offer_initial(self, x: Tensor) -> Message | None:
         server = self.servers[0]

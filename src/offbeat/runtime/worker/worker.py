@@ -162,6 +162,7 @@ class Worker(Driver):
     def master(self) -> Tensor:
         def call() -> Tensor:
             self._await_reply()
+            self.exchange.hold(self.method.held(self.node.state))
             return self.exchange.master()
 
         return self._retry(call)
