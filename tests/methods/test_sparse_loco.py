@@ -14,6 +14,7 @@ from torch import Tensor
 import offbeat as ob
 from offbeat.core import compression
 from offbeat.core.compression import Code, Malformed, decoded, encoded, encoded_size
+from offbeat.core.merge import Merge
 from offbeat.core.server import NotFinite, ParameterServer
 from offbeat.core.tree import leaves
 from offbeat.kernels.vector import Vector, dense
@@ -87,6 +88,44 @@ def test_the_largest_numbers_of_each_block_keep_their_places_and_their_sum(keep:
         assert abs(ours.sum() - exact[places].sum()) <= 2**-24 * exact[places].abs().sum()  # bins are float32
 
 
+@pytest.mark.parametrize("levels", [0, 2, 30, 1e9])
+def test_among_equal_numbers_those_are_kept_that_topk_finds(levels: float) -> None:
+    code, x = SparseBins(4, block=256), (levels * random(256 * 40)).round()
+    places = code.entries(code.encode(x)[None], len(x), x.dtype).places.view(40, 4) % 256
+    assert torch.equal(places, x.view(40, 256).abs().topk(4, sorted=False).indices.sort().values)
+
+
+@pytest.mark.parametrize(("keep", "block", "n"), [(128, 4096, 4100), (5, 37, 100), (1, 5000, 5000), (8, 8, 8)])
+def test_the_bits_of_a_block_are_fields_and_then_marks(keep: int, block: int, n: int) -> None:
+    code, x = SparseBins(keep, block=block), random(n)
+    data, low = code.encode(x)[: code.size(block)], (block // keep).bit_length() - 1
+    positions = x[:block].abs().topk(keep).indices.sort().values.tolist()
+    values, ours = data[:16].clone().view(torch.float32).tolist(), code.decode(data, block, x.dtype).tolist()
+    bits = sum((p % 2**low * 4 + values.index(ours[p])) << i * (2 + low) for i, p in enumerate(positions))
+    bits += sum(1 << keep * (2 + low) + i + (p >> low) for i, p in enumerate(positions))
+    assert int.from_bytes(data[16:].tolist(), "little") == bits
+
+
+def test_the_sparse_merge_has_the_bits_of_the_dense_one() -> None:
+    moves = [random(D, seed).float() * (torch.arange(D) > 70 * seed) for seed in range(4)]  # some kept numbers are 0
+    offers = CODE.entries(torch.stack([CODE.encode(move) for move in moves]), D, torch.float32)
+    assert torch.equal(SenderMean().of_entries(offers, D), Merge.of_entries(SenderMean(), offers, D))
+
+
+@pytest.mark.parametrize("overlap", [0, 1])
+def test_a_learner_encodes_each_message_once(overlap: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    encode, lengths = SparseBins.encode, list[int]()
+    monkeypatch.setattr(SparseBins, "encode", lambda code, x, serial: lengths.append(len(x)) or encode(code, x))
+    model = torch.nn.ParameterList([BOWL.x0()])
+    replica = ob.Replica(model, replace(METHOD, overlap=overlap))
+    for step in range(8):
+        model[0].grad = random(D, step)
+        replica.step()
+    assert lengths.count(D) == 2
+    replica.finish()
+    assert lengths.count(D) == 3
+
+
 def test_bins_are_those_of_the_published_programs() -> None:
     """The centre is 1 and the deviation 1.9, so the borders of the bins are at -3.3, -0.4 and 2.4."""
     x = torch.tensor([-4.0, -1.0, 0.0, 1.0, 1.0, 1.0, 1.0, 1.0, 2.0, 2.0, 3.0, 3.0, 3.0], dtype=torch.float64)
@@ -149,7 +188,7 @@ def test_vectors_in_blocks_have_the_same_bytes_and_numbers(small_blocks: None, m
     data = CODE.encode(x)
     monkeypatch.setattr(compression, "CHUNK", 128)
     assert torch.equal(encoded(CODE, Vector.of(x)), data)
-    lazy = decoded(CODE, data, Vector.of(x))
+    lazy = decoded(CODE, Vector.of(data), Vector.of(x))
     assert isinstance(lazy, Vector)
     assert torch.equal(dense(lazy), CODE.decode(data, D, x.dtype))
 

@@ -355,6 +355,35 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.parametrize("has_optimizer", [True, False])
+def test_sparse_messages_are_encoded_on_the_device_chunk_by_chunk(
+    has_optimizer: bool, small_blocks: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The method's state is in main memory."""
+    encode, seen = ob.methods.SparseBins.encode, list[tuple[torch.device, int]]()
+
+    def recorded(code: Any, x: Tensor, serial: Any) -> Tensor:
+        seen.append((x.device, len(x)))
+        return encode(code, x)
+
+    def trained(device: torch.device) -> Tensor:
+        model = net(device)
+        method = ob.methods.SparseLoCo(ob.SGD(0.05), period=2, code=ob.methods.SparseBins(2, block=16))
+        optimizer = OPTIMIZERS["SGD"](model.parameters()) if has_optimizer else None
+        with ob.Replica(model, method, optimizer=optimizer, rendezvous=Rendezvous()) as replica:
+            seen.clear()
+            for step in range(6):
+                x, y = data(device, step)
+                (model(x) - y[:, None]).square().mean().backward()
+                replica.step()
+            assert seen == [(device, 32), (device, 31)] * 3
+        return vector(model)
+
+    monkeypatch.setattr("offbeat.core.compression.CHUNK", 32)
+    monkeypatch.setattr(ob.methods.SparseBins, "encode", recorded)
+    assert same(trained(DEVICE), trained(CPU))
+
+
 @pytest.mark.parametrize(("optimizer", "buffering"), matrix_pairs(OPTIMIZERS, ["maintain", "reset", "average"]))
 def test_scripts_with_their_own_optimizers_equal_those_on_the_cpu(
     optimizer: str, buffering: str, start_on_device: Callable[..., DeviceRun]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial, singledispatch
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,6 +17,13 @@ CHUNK = 1 << 18
 
 class Malformed(ValueError):
     """Packed numbers have a length or a position that no encoder makes. No state has changed."""
+
+
+class Entries(NamedTuple):
+    """m sparse vectors, one in each row. Their other numbers are 0."""
+
+    places: Tensor  # no two in a row are equal, int64 [m, k]
+    values: Tensor  # [m, k]
 
 
 @dataclass(frozen=True)
@@ -35,6 +43,11 @@ class Code(ABC):
     def decode(self, data: Tensor, n: int, dtype: torch.dtype) -> Tensor:
         """Decode ``data`` to a vector [n] of ``dtype``."""
 
+    def entries(self, data: Tensor, n: int, dtype: torch.dtype) -> Entries:
+        """What `decode` makes of each row of ``data`` [m, size(n)]. A code may leave out the numbers that it drops."""
+        values = torch.stack([self.decode(row, n, dtype) for row in data])
+        return Entries(torch.arange(n, device=data.device).expand_as(values), values)
+
 
 def chunks(n: int) -> list[tuple[int, int]]:
     """Where each chunk of a vector [n] starts and stops."""
@@ -50,6 +63,15 @@ def by_chunks(like: Tensor, chunk: Callable[[int, int], Tensor]) -> Tensor:
     return torch.cat([like[:0], *(chunk(start, stop) for start, stop in chunks(len(like)))])
 
 
+@singledispatch
+def chunk_of(x: Tensor, start: int, stop: int) -> Tensor:
+    """``x[start:stop]`` as an ordinary tensor, which must not be changed.
+
+    If an engine keeps ``x`` in blocks, it is on the model's device whenever ``x`` is computed from numbers there.
+    """
+    return x[start:stop]
+
+
 def encoded_size(code: Code, n: int) -> int:
     """The number of bytes that `encoded` makes of ``n`` numbers."""
     whole, rest = divmod(n, CHUNK)
@@ -60,7 +82,7 @@ def encoded(code: Code, x: Tensor, serial: Tensor | int = 0) -> Tensor:
     """``x`` [n] as ``uint8 Tensor[encoded_size(code, n)]``, without a copy of ``x``. For ``serial`` see `Code.encode`."""
     data = torch.empty(encoded_size(code, len(x)), dtype=torch.uint8, device=x.device)
     for start, stop in chunks(len(x)):
-        data[encoded_size(code, start) : encoded_size(code, stop)] = code.encode(_copied(x[start:stop]), serial)
+        data[encoded_size(code, start) : encoded_size(code, stop)] = code.encode(chunk_of(x, start, stop), serial)
     return data
 
 
@@ -68,14 +90,14 @@ def decoded(code: Code, data: Tensor, like: Tensor) -> Tensor:
     """The vector like ``like`` [n] that was `encoded` as ``data``: see `by_chunks`. It may raise `Malformed`."""
     if len(data) != (due := encoded_size(code, len(like))):
         raise Malformed(f"{len(data):,} bytes for {len(like):,} numbers, where {due:,} are due")
-    return by_chunks(like, partial(decoded_chunk, code, data, like.dtype))
+    return by_chunks(like, partial(_decoded_chunk, code, data, like.dtype))
 
 
-def decoded_chunk(code: Code, data: Tensor, dtype: torch.dtype, start: int, stop: int) -> Tensor:
-    """One of the `chunks` of the vector that was `encoded` as ``data``. [stop - start]"""
-    return code.decode(_copied(data[encoded_size(code, start) : encoded_size(code, stop)]), stop - start, dtype)
+def chunk_entries(code: Code, messages: Sequence[Tensor], dtype: torch.dtype, start: int, stop: int) -> Entries:
+    """One of the `chunks` of the vectors that were `encoded` as ``messages``, with places from 0 on."""
+    first, end = encoded_size(code, start), encoded_size(code, stop)
+    return code.entries(torch.stack([chunk_of(data, first, end) for data in messages]), stop - start, dtype)
 
 
-def _copied(part: Tensor) -> Tensor:
-    """``part`` [n] as an ordinary tensor. Any other use of a slice might copy the whole of a vector in blocks."""
-    return torch.empty(len(part), dtype=part.dtype, device=part.device).copy_(part)
+def _decoded_chunk(code: Code, data: Tensor, dtype: torch.dtype, start: int, stop: int) -> Tensor:
+    return code.decode(chunk_of(data, encoded_size(code, start), encoded_size(code, stop)), stop - start, dtype)

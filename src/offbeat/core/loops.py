@@ -177,9 +177,10 @@ def _server_loop(method: ServerMethod, node: Node) -> Loop:
                 yield from _step(method, node, k == 0)
                 node.step += 1
         under_way = method.late > 0
-        reply = yield (Post if under_way else Ask)(SERVER, method.push(node.state))
-        node.state = method.pull(node.state, reply)
-        del reply
+        msg = method.push(node.state)
+        reply = yield (Post if under_way else Ask)(SERVER, msg)
+        node.state = method.pull_after(node.state, msg, reply)
+        del msg, reply
 
 
 def _collect(method: ServerMethod, node: Node) -> Loop:
@@ -195,8 +196,9 @@ def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Mess
     """What a worker sends when its loop has ended, if the method `hands_in`. ``free``: see `Gradient.free`."""
     for _ in range(method.fragments - free):  # no step has followed the message of the last one
         node.state = method.parting(node.state)
-        yield method.push(node.state)
-        node.state = method.pull(node.state, None)
+        yield (msg := method.push(node.state))
+        node.state = method.pull_after(node.state, msg, None)
+        del msg
 
 
 @loop.register

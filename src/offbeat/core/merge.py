@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from .compression import Entries
 from .descent import count
 
 
@@ -37,6 +38,14 @@ class Merge(ABC):
     @abstractmethod
     def mean(self, offers: Offers) -> Tensor:
         """The one offer [d / P] that replaces all of ``offers``."""
+
+    def of_entries(self, offers: Entries, n: int) -> Tensor:
+        """The `mean` [n] of sparse ``offers`` of equal weight, for one tensor [n]. An override may be faster."""
+        zeros = offers.values.new_zeros(n)
+        merged = self.begin(zeros, count(zeros)[None] + n)
+        for places, values in zip(*offers, strict=True):
+            merged = self.add(merged, zeros.scatter(0, places, values), count(zeros) + 1)
+        return self.mean(merged)
 
     def clear(self, offers: Offers) -> Offers:
         """No offers, after a merge. An override may keep figures such as ``length``."""

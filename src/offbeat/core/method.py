@@ -307,6 +307,11 @@ class ServerMethod(Method):
     def pull(self, w: Any, reply: Message) -> Any:
         """The worker's state after it has received the server's ``reply``, which is None if the method is `late`."""
 
+    def pull_after(self, w: Any, msg: Message, reply: Message) -> Any:
+        """`pull`, as the loop calls it: with the ``msg`` that `push` has made of ``w``, so that a method which needs
+        its message again does not have to compute it twice."""
+        return self.pull(w, reply)
+
     @abstractmethod
     def init_server(self, x: Tensor) -> Any:
         """The shared state of a run that starts at ``x`` [d], before any worker has joined."""

@@ -65,12 +65,31 @@ class Block:
             seen[self] = content.compute(*[block.peek(seen) for block in content.inputs])
         return seen[self]
 
+    @property
+    def device(self) -> torch.device:
+        """Where its numbers are; the CPU if they have yet to be computed."""
+        content = self.content
+        return CPU if isinstance(content, Formula) else content.device
+
     def same(self, other: Block) -> bool:
         """Whether two blocks are one, or have equal formulas. Other blocks may have equal numbers too."""
         ours, theirs = self.content, other.content
         if ours is theirs or not (isinstance(ours, Formula) and isinstance(theirs, Formula)):
             return ours is theirs
         return ours.compute == theirs.compute and all(map(Block.same, ours.inputs, theirs.inputs))
+
+
+def device_of(blocks: Iterable[Block]) -> torch.device:
+    """An accelerator that has one of ``blocks``, or a block that they are computed from; else the CPU."""
+    due, seen = list(blocks), set[Block]()
+    while due:
+        block = due.pop()
+        if (device := block.device) != CPU:
+            return device
+        if block not in seen and isinstance(content := block.content, Formula):
+            seen.add(block)
+            due += content.inputs
+    return CPU
 
 
 Span = tuple[Block, int, int]

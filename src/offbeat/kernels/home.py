@@ -41,6 +41,11 @@ class LentBlock(Block):
         content = self.content
         return content if isinstance(content, Tensor) else self.home.read(self.index, copy=True)
 
+    @property
+    def device(self) -> torch.device:
+        content = self.content
+        return content.device if isinstance(content, Tensor) else self.home.device(self.index)
+
     def is_at(self, home: Home, index: int) -> bool:
         """Whether the block's numbers are those that ``home`` has in its block ``index``."""
         return self.home is home and self.index == index and isinstance(self.content, Formula)
@@ -157,6 +162,10 @@ class Home:
         if not copy and len(parts) == 1 and parts[0].dim() == 1 and parts[0].dtype == self.dtype:
             return parts[0]
         return b.concatenated(parts, self.dtype, b.CPU if copy else parts[0].device)
+
+    def device(self, index: int) -> torch.device:
+        """The device on which `read` returns a block."""
+        return next(self._parts(index)).device
 
     def put(self, index: int, values: Tensor) -> None:
         """Overwrite one block, without regard to loans."""

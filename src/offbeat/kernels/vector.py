@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from ..core.compression import by_chunks, chunks
+from ..core.compression import by_chunks, chunk_of, chunks
 from ..core.tree import leaves, rebuild
 from . import blocks as b
 from . import bounds
@@ -187,6 +187,17 @@ class Vector(Tensor):
 def _by_chunks(like: Vector, chunk: Callable[[int, int], Tensor]) -> Vector:
     parts = [Block(Formula(partial(chunk, start, stop), ()), stop - start) for start, stop in chunks(len(like))]
     return Vector(b.regrid([(part, 0, part.size) for part in parts], like.dtype), len(like), like.dtype)
+
+
+@chunk_of.register(Vector)
+def _chunk_of(x: Vector, start: int, stop: int) -> Tensor:
+    if (memory := x._viewed()) is not None:
+        return memory[start:stop]
+    first, size = start // b.BLOCK, b.BLOCK
+    blocks = x.blocks[first : -(-stop // size)]
+    parts = [block.peek({})[max(start - k * size, 0) : stop - k * size] for k, block in paced(enumerate(blocks, first))]
+    device = b.device_of(blocks)
+    return parts[0].to(device) if len(parts) == 1 else b.concatenated(parts, x.dtype, device)
 
 
 # what an engine does with vectors

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import KW_ONLY, dataclass
-from functools import partial
+from functools import lru_cache, partial
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ..core.compression import Code, Malformed, by_chunks, decoded, decoded_chunk, encoded, encoded_size
+from ..core.compression import Code, Entries, Malformed, by_chunks, chunk_entries, decoded, encoded, encoded_size
 from ..core.descent import AdamW, Rule, count
 from ..core.merge import Merge, Offers
 from ..core.method import ServerMethod
@@ -51,34 +51,84 @@ class _Blocks(NamedTuple):
         return self.keep + ((self.width - 1) >> self.low)
 
     @property
+    def row_bytes(self) -> int:
+        return 4 * BINS + -(-(self.keep * (2 + self.low) + self.marks) // 8)
+
+    @property
     def bytes(self) -> int:
-        return self.rows * (4 * BINS + -(-(self.keep * (2 + self.low) + self.marks) // 8))
+        return self.rows * self.row_bytes
 
     def encode(self, x: Tensor) -> Tensor:
         """``x`` [rows * width] as ``uint8 Tensor[bytes]``."""
         blocks = x.to(torch.promote_types(x.dtype, torch.float32)).reshape(self.rows, self.width)
-        positions = blocks.abs().topk(self.keep, 1, sorted=False).indices.sort(1).values
+        positions = _largest(blocks, self.keep).sort(1).values
         bins, values = _binned(blocks.gather(1, positions))
-        marks = torch.zeros(self.rows, self.marks, dtype=torch.int64, device=x.device)
-        marks.scatter_(1, (positions >> self.low) + torch.arange(self.keep, device=x.device), 1)
-        bits = torch.cat((_bits(positions << 2 | bins, 2 + self.low), marks), 1)
-        packed = _numbers(pad(bits, (0, -bits.shape[1] % 8)), 8).to(torch.uint8)
+        at, bits = _tables(self, x.device), 2 + self.low
+        fields = (positions << 2 | bins) & (1 << bits) - 1
+        marks = (positions >> self.low) + (at.ranks + self.keep * bits)
+        words = positions.new_zeros(self.rows, self.row_bytes // 4)  # of 32 bits each
+        words.scatter_add_(1, at.words.expand_as(fields), fields << at.shifts)
+        words.scatter_add_(1, marks >> 5, 1 << (marks & 31))
+        words[:, 1:] += words[:, :-1] >> 32  # a field may end in the next word
+        packed = words.int().view(torch.uint8)[:, : self.row_bytes - 4 * BINS]
         return torch.cat((values.float().view(torch.uint8), packed), 1).view(-1)
 
-    def decode(self, data: Tensor, dtype: torch.dtype) -> Tensor:
-        """The numbers [rows * width] in ``data``. Raises `Malformed` for positions that `encode` cannot have made."""
-        data, border = data.view(self.rows, -1), self.keep * (2 + self.low)
-        values = data[:, : 4 * BINS].flatten().clone().view(torch.float32).view(self.rows, BINS)
-        bits = _bits(data[:, 4 * BINS :].long(), 8)
-        fields, marks = _numbers(bits[:, :border], 2 + self.low), bits[:, border : border + self.marks]
-        if (marks.sum(1) != self.keep).any():
+    def entries(self, data: Tensor, dtype: torch.dtype) -> Entries:
+        """The kept numbers [m, rows * keep] of m messages, ``data`` [m, bytes].
+
+        Raises `Malformed` for positions that `encode` cannot have made.
+        """
+        at, bits, rows = _tables(self, data.device), 2 + self.low, len(data) * self.rows
+        words = pad(data.reshape(rows, -1), (0, 4 + -self.row_bytes % 4)).view(torch.int32)
+        values, rest = words[:, :BINS].view(torch.float32), words[:, BINS:].long()
+        pairs = rest[:, :-1] & 0xFFFFFFFF | rest[:, 1:] << 32
+        fields = pairs.gather(1, at.words.expand(rows, -1)) >> at.shifts & (1 << bits) - 1
+        byte, bit = divmod(8 * 4 * BINS + self.keep * bits, 8)
+        marks = at.bits.take(words.view(torch.uint8)[:, byte:].long()).view(torch.uint8)[:, bit : bit + self.marks]
+        if (marks.sum(1, dtype=torch.int32) != self.keep).any():
             raise Malformed(f"a block that does not have {self.keep} positions")
-        high = marks.nonzero()[:, 1].view(self.rows, self.keep) - torch.arange(self.keep, device=data.device)
-        positions = high << self.low | fields >> 2
-        if (positions.diff() <= 0).any() or (positions[:, -1] >= self.width).any():
+        positions = (marks.nonzero()[:, 1].view(rows, self.keep) - at.ranks) << self.low | fields >> 2
+        if int(pad(positions, (0, 1), value=self.width).diff().min()) <= 0:
             raise Malformed(f"a block whose positions do not ascend from 0 to at most {self.width - 1}")
-        blocks = torch.zeros(self.rows, self.width, dtype=dtype, device=data.device)
-        return blocks.scatter_(1, positions, values.to(dtype).gather(1, fields & 3)).view(-1)
+        places = positions.view(-1, self.rows, self.keep) + at.starts
+        return Entries(places.flatten(1), values.to(dtype).gather(1, fields & 3).view(len(data), -1))
+
+
+class _Tables(NamedTuple):
+    """What is the same for all `_Blocks` of one shape; int64. Making it for each chunk would take much of the time."""
+
+    ranks: Tensor  # 0, 1, 2, ... [keep]
+    words: Tensor  # the word of 32 bits in which the bits of each kept number begin [keep]
+    shifts: Tensor  # and where in this word [keep]
+    starts: Tensor  # the place of the first number of each block [rows, 1]
+    bits: Tensor  # for each byte, 8 bytes that have its bits, the lowest first [256]
+
+
+@lru_cache(maxsize=64)
+def _tables(blocks: _Blocks, device: torch.device) -> _Tables:
+    ranks, rows, every, shifts = (torch.arange(n, device=device) for n in (blocks.keep, blocks.rows, 256, 8))
+    first, bits = ranks * (2 + blocks.low), (every[:, None] >> shifts & 1).to(torch.uint8).view(torch.int64)
+    return _Tables(ranks, first >> 5, first & 31, blocks.width * rows[:, None], bits.flatten())
+
+
+def _largest(blocks: Tensor, keep: int) -> Tensor:
+    """The positions [rows, keep] that ``blocks.abs().topk`` finds, in any order, and in half its time."""
+    sizes = blocks.abs()
+    positions = _tournament(sizes, keep)
+    reached = sizes.ge_(sizes.gather(1, positions).amin(1, keepdim=True)).sum(1)  # a sum of booleans is much slower
+    if len(tied := (reached != keep).nonzero().flatten()):
+        positions.index_copy_(0, tied, blocks.index_select(0, tied).abs_().topk(keep, 1, sorted=False).indices)
+    return positions
+
+
+def _tournament(sizes: Tensor, keep: int) -> Tensor:
+    """`_largest` of ``sizes`` [rows, n], except for ties. They are in those groups of four that have the largest maxima."""
+    rows, n = sizes.shape
+    if n % 4 or n < 8 * keep:
+        return sizes.topk(keep, 1, sorted=False).indices
+    groups = _tournament(sizes.view(rows, 4, -1).amax(1), keep)
+    members = torch.cat([groups + k * (n // 4) for k in range(4)], 1)
+    return members.gather(1, sizes.gather(1, members).topk(keep, 1, sorted=False).indices)
 
 
 def _binned(kept: Tensor) -> tuple[Tensor, Tensor]:
@@ -89,16 +139,6 @@ def _binned(kept: Tensor) -> tuple[Tensor, Tensor]:
     bins = (centred / width + BINS // 2).round().clamp(0, BINS - 1).nan_to_num().long()
     is_member = bins[:, None] == torch.arange(BINS, device=kept.device)[:, None]
     return bins, (kept[:, None] * is_member).sum(2) / is_member.sum(2).clamp(min=1)
-
-
-def _bits(numbers: Tensor, width: int) -> Tensor:
-    """The lowest ``width`` bits of each of ``numbers`` [rows, n], the lowest first. [rows, n * width]"""
-    return (numbers[:, :, None] >> torch.arange(width, device=numbers.device) & 1).flatten(1)
-
-
-def _numbers(bits: Tensor, width: int) -> Tensor:
-    """The inverse of `_bits`."""
-    return (bits.reshape(len(bits), -1, width) << torch.arange(width, device=bits.device)).sum(2)
 
 
 @dataclass(frozen=True)
@@ -129,11 +169,18 @@ class SparseBins(Code):
         return torch.cat(list(map(_Blocks.encode, kinds, torch.split(x, [b.rows * b.width for b in kinds]))))
 
     def decode(self, data: Tensor, n: int, dtype: torch.dtype) -> Tensor:
-        if len(data) != self.size(n):
-            raise Malformed(f"{len(data):,} bytes for {n:,} numbers, where {self.size(n):,} are due")
-        kinds = self._blocks(n)
-        parts = [b.decode(t, dtype) for b, t in zip(kinds, torch.split(data, [b.bytes for b in kinds]), strict=True)]
-        return parts[0] if len(parts) == 1 else torch.cat(parts)
+        places, values = self.entries(data[None], n, dtype)
+        return values.new_zeros(n).scatter_(0, places[0], values[0])
+
+    def entries(self, data: Tensor, n: int, dtype: torch.dtype) -> Entries:
+        if data.shape[1] != self.size(n):
+            raise Malformed(f"{data.shape[1]:,} bytes for {n:,} numbers, where {self.size(n):,} are due")
+        first, *rest = self._blocks(n)
+        if not rest:
+            return first.entries(data, dtype)
+        whole, last = first.entries(data[:, : first.bytes], dtype), rest[0].entries(data[:, first.bytes :], dtype)
+        places = torch.cat((whole.places, last.places + first.rows * first.width), 1)
+        return Entries(places, torch.cat((whole.values, last.values), 1))
 
     def _blocks(self, n: int) -> list[_Blocks]:
         """The whole blocks of ``n`` numbers, and the rest."""
@@ -160,6 +207,14 @@ class SenderMean(Merge):
 
     def mean(self, offers: Offers) -> Tensor:
         return offers.sum / torch.where(offers.length > 0, offers.length, 1.0)
+
+    def of_entries(self, offers: Entries, n: int) -> Tensor:
+        places, values = offers
+        total, senders = values.new_zeros(n), values.new_zeros(n)
+        for own_places, own_values in zip(places, values, strict=True):  # at once, a GPU would add in any order
+            total.scatter_add_(0, own_places, own_values)
+        senders.scatter_add_(0, places.flatten(), values.sign().abs_().flatten())
+        return total.div_(senders.clamp_(min=1))
 
 
 class SparseLearner(NamedTuple):
@@ -293,17 +348,13 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
 
     def _stepped(self, x: Tensor, moves: list[tuple[float, Tensor]]) -> Tensor:
         """``x`` [d] after a round of ``moves``, each with its factor."""
-        return x - by_chunks(x, partial(self._merged, moves, x.dtype))
+        factors = torch.tensor([[factor] for factor, _ in moves], dtype=x.dtype, device=x.device)
+        return x - by_chunks(x, partial(self._merged, [data for _, data in moves], factors))
 
-    def _merged(self, moves: list[tuple[float, Tensor]], dtype: torch.dtype, start: int, stop: int) -> Tensor:
-        """One chunk of the merged ``moves``. [stop - start]"""
-        zeros = torch.zeros(stop - start, dtype=dtype, device=moves[0][1].device)
-        offers = self.merge.begin(zeros, count(zeros)[None] + len(zeros))
-        for factor, data in moves:
-            offers = self.merge.add(
-                offers, factor * decoded_chunk(self.code, data, dtype, start, stop), count(zeros) + 1
-            )
-        return self.merge.mean(offers).to(dtype)
+    def _merged(self, moves: list[Tensor], factors: Tensor, start: int, stop: int) -> Tensor:
+        """One chunk of the m merged ``moves``, with their ``factors`` [m, 1]. [stop - start]"""
+        places, values = chunk_entries(self.code, moves, factors.dtype, start, stop)
+        return self.merge.of_entries(Entries(places, factors * values), stop - start).to(factors.dtype)
 
     def _caught_up(self, x: Tensor, reply: Update, own: Tensor) -> Tensor:
         """The server's point [d], for a learner that holds ``x`` [d], and whose last message was ``own``."""
@@ -350,7 +401,10 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
         return encoded(self.code, w.error + (w.start - w.x), w.version.long()), w.taken.long(), w.fresh.long()
 
     def pull(self, w: SparseLearner, reply: Update | None) -> SparseLearner:
-        sent, move = self.push(w)[0], w.start - w.x
+        return self.pull_after(w, self.push(w), reply)
+
+    def pull_after(self, w: SparseLearner, msg: Move, reply: Update | None) -> SparseLearner:
+        sent, move = msg[0], w.start - w.x
         error = self.error_decay * (w.error + move - decoded(self.code, sent, move))
         w = w._replace(sent=sent, taken=torch.zeros_like(w.taken))
         if reply is None:  # the learner goes on from x, so ``move`` stays in start - x
