@@ -13,6 +13,8 @@ from offbeat.names import method_of
 
 ADAM, MOMENTUM = ob.AdamW(), ob.SGD(0.05, momentum=0.9)
 EVEN, UNEVEN = ([1.0] * 4, 1.02), ([1.0, 1.0, 1.0, 4.0], 4.0)
+DISTANT = Conditions(*EVEN, 130.0, ADAM, parameters=82_000_000)
+DENSE = "DiLoCo(seconds=260.0, outer_lr=0.7, outer_momentum=0.8)"
 CASES = [
     (Conditions(*EVEN, 0.01, ADAM), "AllReduce()"),
     (Conditions([1.0], 1.0, 0.0, ADAM), "AllReduce()"),
@@ -25,6 +27,19 @@ CASES = [
     (Conditions(*UNEVEN, 0.01, ADAM, server_fits=False), "DiLoCo(seconds=24.0, outer_lr=0.7, outer_momentum=0.8)"),
     (Conditions(*EVEN, 100.0, ADAM), "DiLoCo(seconds=200.0, outer_lr=0.7, outer_momentum=0.8)"),
     (Conditions([1.0] * 99 + [4.0], 4.0, 0.1, ADAM), "DiLoCo(seconds=24.0, outer_lr=0.7, outer_momentum=0.8)"),
+    (DISTANT, "SparseLoCo(period=27, overtime=24, seconds=27.0)"),
+    (DISTANT._replace(rule=None), "SparseLoCo(period=27, overtime=24, seconds=27.0, merge=WeightedMean())"),
+    (DISTANT._replace(steps=[1.0, 1.0, 1.0, 4.0], lockstep=4.0), "SparseLoCo(period=27, overtime=27, seconds=27.0)"),
+    (DISTANT._replace(exchange=40.0, parameters=10**6), "SparseLoCo(period=24, overtime=8, seconds=24.0)"),
+    (DISTANT._replace(exchange=35.0, parameters=10**6), "DiLoCo(seconds=70.0, outer_lr=0.7, outer_momentum=0.8)"),
+    (DISTANT._replace(sparse_fits=False), DENSE),
+    (DISTANT._replace(steps=[1.0] * 16), DENSE),  # the host's link would carry 256 messages
+    (DISTANT._replace(parameters=10**9), DENSE),  # encoding would take longer than it saves
+    (DISTANT._replace(parameters=100), DENSE),  # a message would keep every number
+    (
+        Conditions([0.001] * 4, 0.001, 0.5, ADAM, False, parameters=10**5),  # the exchange may be round trips
+        "DiLoCo(seconds=1.0, outer_lr=0.7, outer_momentum=0.8)",
+    ),
 ]
 
 
@@ -41,7 +56,7 @@ def test_the_choice_follows_from_speeds_link_and_optimizer_and_its_text_repeats_
 def gain(method):
     if isinstance(method, ob.DiLoCo):
         return method.outer_lr / (1 - method.outer_momentum)
-    return getattr(method, "gain", 1.0)
+    return getattr(method, "gain", getattr(method, "outer_lr", 1.0))
 
 
 PROBLEM = ob.tasks.Quadratic(d=50, noise=0.1)
@@ -69,6 +84,20 @@ def test_a_simulated_run_measures_chooses_and_takes_each_gradient_once(name, cra
     assert run.trace == again.trace
     if name != "AllReduce":
         assert run.seconds < ob.simulate(ob.AllReduce(MOMENTUM), PROBLEM, cluster, gradients=600, seed=1).seconds / 2
+
+
+@pytest.mark.parametrize("problem", [ob.tasks.Quadratic(d=8192, noise=0.1), ob.tasks.TimeOnly(10**7)], ids=["", "time"])
+def test_on_a_very_slow_link_a_simulated_run_sends_each_worker_the_model_and_then_computes(problem):
+    model = 4 * getattr(problem, "parameters", 8192)
+    cluster = ob.Cluster(2, ob.Fixed(1.0), network=ob.Network(bandwidth=model / 100, dtype="float32"))
+    run = ob.simulate(ob.Automatic(ob.SGD(0.05)), problem, cluster, gradients=200)
+    (notice,) = run.trace.notices
+    assert "--method 'SparseLoCo(" in notice.text
+    assert len(run.trace) == len({(event.worker, event.step) for event in run.trace}) == 200
+    replies = [note.received for note in run.trace.traffic if note.received]
+    assert [round(size / model) for size in replies] == [1, 1]
+    assert sum(event.waited for event in list(run.trace)[-80:]) == 0
+    assert not run.figures or run.figures["loss"] < run.trace[0].loss
 
 
 def test_one_worker_only_takes_the_steps_of_its_rule():

@@ -67,3 +67,16 @@ def test_a_longer_timing_only_run_needs_no_more_operations_on_tensors(method: ob
         assert calls[1] > calls[0]
     else:
         assert calls[1] == calls[0]
+
+
+@pytest.mark.parametrize(("workers", "keep", "block"), [(2, 128, 4096), (5, 16, 8192)])
+def test_sparse_messages_and_replies_have_their_true_sizes(workers: int, keep: int, block: int) -> None:
+    """Each reply has the messages of all other workers, and the server's link carries one reply after the other."""
+    method = ob.SparseLoCo(ob.SGD(0.1), period=2, overlap=0, code=ob.SparseBins(keep, block=block))
+    message = method.packed(10**9)
+    cluster = ob.Cluster(workers, ob.Fixed(1.0), network=ob.Network(server=message))
+    run = ob.simulate(method, ob.tasks.TimeOnly(10**9), cluster, gradients=6 * workers)
+    assert run.trace.header["message"] == pytest.approx(message, rel=1e-4)
+    assert run.trace.wire_bytes == pytest.approx(3 * workers**2 * message, rel=1e-4)
+    first, second, _ = (event.seconds for event in run.trace if event.worker == workers - 1 and event.sent)
+    assert second - first >= workers * (workers - 1)

@@ -46,8 +46,8 @@ class Change(NamedTuple):
 class Pilot:
     """Of a run of ``workers`` workers with ``method``. If it ``is_automatic``, that is `probe`, or was chosen.
 
-    ``rule`` and ``server_fits`` are those of `Conditions`. An engine carries out `change`, and then calls `changed`.
-    The methods of the pilot have default rules: see `Automatic.running`.
+    ``rule`` and the arguments after it are those of `Conditions`. An engine carries out `change`, and then calls
+    `changed`. The methods of the pilot have default rules: see `Automatic.running`.
     """
 
     def __init__(
@@ -57,8 +57,11 @@ class Pilot:
         is_automatic: bool = False,
         rule: Rule | None = None,
         server_fits: bool = True,
+        parameters: int = 0,
+        sparse_fits: bool = True,
     ) -> None:
         self.method, self.is_automatic, self.rule, self.server_fits = method, is_automatic, rule, server_fits
+        self.parameters, self.sparse_fits = parameters, sparse_fits
         self.watchdog = Watchdog(workers, SHORT_PATIENCE) if is_automatic else Watchdog(workers)
         self.change: Change | None = None
         self.retreats = 0
@@ -158,6 +161,8 @@ class Pilot:
                 self.rule,
                 self.server_fits,
                 self.own_steps,
+                self.parameters,
+                self.sparse_fits,
             )
         )
         self.change = Change(

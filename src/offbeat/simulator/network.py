@@ -105,14 +105,16 @@ class Network:
                 if node not in known:
                     refuse(self, "links", link, f"there is no node {node}: workers are {span(known)}, the server is -1")
 
-    def size(self, message: Message, scale: float = 1.0) -> float:
-        """The size of ``message`` in bytes. Each entry of a vector stands for ``scale`` numbers."""
+    def size(self, message: Message, scale: float = 1.0, shortest: int = 0) -> float:
+        """The size of ``message`` in bytes. Each entry of a vector stands for ``scale`` numbers, except in floats that
+        are fewer than ``shortest``: these are figures, such as one for each message in a reply."""
         if isinstance(message, Tensor):
             wide = message.element_size()
             if self.dtype and message.is_floating_point() and wide > 2:
                 wide = getattr(torch, self.dtype).itemsize
-            return message.numel() * (scale if message.dim() else 1.0) * wide
-        return sum(self.size(part, scale) for part in message)
+            is_figures = not message.dim() or (message.is_floating_point() and message.numel() < shortest)
+            return message.numel() * (1.0 if is_figures else scale) * wide
+        return sum(self.size(part, scale, shortest) for part in message)
 
 
 def span(nodes: Iterable[int | None]) -> str:

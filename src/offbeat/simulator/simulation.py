@@ -60,7 +60,7 @@ from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
 from .timed_rounds import TimedRounds
-from .timing_only import run_server, timing_only
+from .timing_only import run_server, stand_in, timing_only
 from .transport import Transport
 from .workers import Computed, SimulatedWorker
 
@@ -159,9 +159,7 @@ class Simulation:
         self.problem, self.cluster, self.gradients, self.seed = problem, cluster, gradients, seed
         self.batched, self.threaded, self.watch = batched, threaded, watch
         self.x0 = problem.x0()
-        if size and isinstance(method, ServerMethod):  # else messages have odd sizes
-            self.x0 = self.x0.expand(1 if method.elementwise else 1024 * method.fragments)
-        scale = (size or self.x0.numel()) / self.x0.numel()
+        self.parameters: int = size or self.x0.numel()
         self.automatic = method if isinstance(method, Automatic) and (changes or cluster.workers > 1) else None
         self.constant_gradient = GradientResult(torch.zeros_like(self.x0), 0.0) if size else None
 
@@ -189,7 +187,7 @@ class Simulation:
                 "threaded": threaded,
                 "messages": messages(method),
                 "ping": cluster.network.latency,
-                "parameters": round(scale * self.x0.numel()),
+                "parameters": self.parameters,
                 "provenance": dict(getattr(problem, "provenance", {})),
                 "threads": torch.get_num_threads(),
                 "versions": versions(),
@@ -198,11 +196,12 @@ class Simulation:
 
         self.processors = None if cluster.machines is None else Processors(cluster.machines, self.clock)
         constant, header = self.constant_gradient is not None, self.trace.header
-        self.transport = Transport(cluster, self.clock, self.processors, self.workers, header, scale, constant)
+        self.transport = Transport(cluster, self.clock, self.processors, self.workers, header, constant)
         if self.automatic is None:
             self.pilot = Pilot(method, cluster.workers)
         else:
-            self.pilot = Pilot(probe(self.automatic.rule), cluster.workers, True, self.automatic.rule)
+            rule = self.automatic.rule
+            self.pilot = Pilot(probe(rule), cluster.workers, True, rule, parameters=self.parameters)
             method = self.automatic.running(self.pilot.method, 0, cluster.workers)
         fitted = self._prepare(method, self.x0)
         pilot = None if constant and self.automatic is None else self.pilot
@@ -220,7 +219,10 @@ class Simulation:
         if not constant:
             method = method.for_model(len(x), shapes_of(self.problem))
         elif isinstance(method, ServerMethod):
+            x = self.x0 = stand_in(method, self.problem.x0())
             method = method.for_probe(len(x))  # it has no tensors, so its fragments are equal
+            self.constant_gradient = GradientResult(torch.zeros_like(x), 0.0)
+        self.transport.rescale(self.parameters, x.numel(), isinstance(method, ServerMethod) and method.differences)
         self.method = timing_only(method, x) if constant else method
         self.population = population(self.method, x, self.seed)
         self.peers = self.population if isinstance(self.population, PeerPopulation) else None
@@ -341,7 +343,9 @@ class Simulation:
         if source == node.id:
             self._resume(worker, None)
         else:
-            self.transport.send(source, node.id, self.population.download(self.x0), self._resume, worker, None)
+            # after a change of the method no worker has the model with which the new one has begun
+            download = self.x0 if self.automatic else self.population.download(self.x0)
+            self.transport.send(source, node.id, download, self._resume, worker, None)
 
     def _on_member(self, event: MemberEvent) -> None:
         """Let a worker join, leave or crash."""

@@ -21,6 +21,15 @@ from ..trace import Event, Trace
 from .workers import SimulatedWorker
 
 
+def stand_in(method: ServerMethod, x0: Tensor) -> Tensor:
+    """A short vector of the number ``x0`` [1], about which the messages of ``method`` are in proportion to those about
+    a large model. Each fragment and each block of a code needs numbers of its own."""
+    size = 1 if method.elementwise else 1024 * method.fragments
+    while method.differences and size < 1 << 16 and method.packed(2 * size) != 2 * method.packed(size):
+        size *= 2
+    return x0.expand(size)
+
+
 def timing_only(method: Method, x0: Tensor) -> Method:
     """``method`` without its arithmetic, for a run at ``x0`` [d]; unchanged if waiting depends on the arithmetic."""
     if isinstance(method, ServerMethod):

@@ -26,14 +26,14 @@ class Transport:
         processors: Processors | None,
         workers: Mapping[int, SimulatedWorker],
         header: dict[str, Any],
-        scale: float,
         constant: bool,
     ) -> None:
-        """``header`` is that of the trace, and gets the size of the first message. Each entry of a vector stands for
-        ``scale`` parameters. ``constant``: the method sends the same few message objects again and again.
+        """``header`` is that of the trace, and gets the size of the first message. ``constant``: the method sends
+        the same few message objects again and again.
         """
         self.network, self.clock, self.processors = cluster.network, clock, processors
-        self.workers, self.header, self.scale, self.constant = workers, header, scale, constant
+        self.workers, self.header, self.constant = workers, header, constant
+        self.scale, self.shortest = 1.0, 0  # see `Network.size`
         self.partitions = hooks(cluster.faults, "healed")
         self.traffic = Traffic(cluster.network, clock, self._healed)
         self.instant = self.traffic.free and not self.partitions and processors is None
@@ -42,6 +42,10 @@ class Transport:
         """The bytes that the server has sent to each worker."""
         self._sizes: dict[int, float] = {}  # of constant messages, by their id
         self._kept: list[Message] = []  # keeps these messages alive, so that their ids stay valid
+
+    def rescale(self, parameters: int, length: int, differences: bool) -> None:
+        """Let a vector of this ``length`` stand for so many ``parameters``. See `ServerMethod.differences`."""
+        self.scale, self.shortest = parameters / length, length if differences else 0
 
     def send(self, source: int, to: int, message: Message, act: Callable[..., None], *args: Any) -> None:
         """Send ``message`` from ``source`` to ``to``, and call ``act(*args)`` when it arrives."""
@@ -74,10 +78,10 @@ class Transport:
     def size(self, message: Message) -> float:
         """The size of ``message`` in bytes."""
         if not self.constant:
-            return self.network.size(message, self.scale)
+            return self.network.size(message, self.scale, self.shortest)
         size = self._sizes.get(id(message))
         if size is None:
-            self._sizes[id(message)] = size = self.network.size(message, self.scale)
+            self._sizes[id(message)] = size = self.network.size(message, self.scale, self.shortest)
             self._kept.append(message)
         return size
 
