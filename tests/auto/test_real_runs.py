@@ -10,9 +10,10 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.auto import pilot
-from offbeat.auto.choice import Choice, rounds, server
+from offbeat.auto.choice import Choice, rounds, server, sparse_rounds
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.config import RunConfig
+from tests.support.cases import matrix_except
 from tests.support.runs import wait_until
 
 INPUTS = torch.randn(64, 8, 4, generator=torch.Generator().manual_seed(0))
@@ -68,6 +69,7 @@ CHOICES = {
     "AllReduce": ob.AllReduce(),
     "ServerOptimizer": server(ob.SGD(momentum=0.5), 2),
     "DiLoCo": rounds(0.02, None),
+    "SparseLoCo": sparse_rounds(0.02, None, 4, 2),
 }
 
 
@@ -91,6 +93,7 @@ def test_a_run_goes_on_with_its_choice_and_uses_each_minibatch_once(serve, choos
     together(run, lambda worker: train(make(run, worker), 4))
     trace, (conditions,) = run.trace(), measured
     assert (len(conditions.steps), conditions.rule, conditions.own_steps) == (2, ob.SGD(0.05, momentum=0.5), False)
+    assert (conditions.parameters, conditions.sparse_fits) == (5, True)
     assert [notice.text.partition("(")[0] for notice in trace.notices] == [
         f"why\nthe run goes on with --method '{name}"
     ]
@@ -102,7 +105,9 @@ def test_a_run_goes_on_with_its_choice_and_uses_each_minibatch_once(serve, choos
     assert error(run.folder / "model.pt") < 1e-2
 
 
-@pytest.mark.parametrize("name", ["ServerOptimizer", "DiLoCo"])
+@pytest.mark.parametrize(
+    "name", matrix_except(["ServerOptimizer", "DiLoCo", "SparseLoCo"], "ServerOptimizer", "DiLoCo")
+)
 @pytest.mark.parametrize("named", [None, ob.Automatic()], ids=["by default", "by the launcher"])
 def test_a_resumed_run_keeps_its_choice(serve, choosing, name, named):
     measured, run = choosing(name), serve(RunConfig(named, beat=0.05))
@@ -166,15 +171,17 @@ def test_a_collapse_is_found_without_a_loss(serve):
     assert "training has collapsed" in run.trace().verdict
 
 
-@pytest.mark.parametrize("name", CHOICES)
+@pytest.mark.parametrize("name", matrix_except(CHOICES, "AllReduce", "ServerOptimizer", "DiLoCo"))
 def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_gain(serve, choosing, name):
     choosing(name)
     run = serve(RunConfig(beat=0.05, every=0.05))
     before_step, ruined = ruin_after_a_good_snapshot(run, lambda: not run.machine.records.pilot.retreats)
-    after = []
+    after, earlier = [], set()
 
     def observed(replica):
-        if run.machine.records.pilot.retreats and replica.worker.joins == run.machine.joins[0]:
+        if not run.machine.records.pilot.retreats:
+            earlier.add(replica.worker.joins)  # a worker that does not wait for replies learns of the change later
+        if replica.worker.joins not in earlier and replica.worker.joins == run.machine.joins[0]:
             after.append(replica.model.weight.detach().clone())
         elif run.machine.change is not None and run.machine.change.goes_back:
             wait_until(lambda: run.machine.change is None, "the host to go back")

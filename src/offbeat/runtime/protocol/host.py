@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from ...auto.best import BestModel
-from ...auto.choice import server
+from ...auto.choice import server, sparse_rounds
 from ...auto.pilot import Change, Pilot
 from ...core.method import Method
 from ...core.server_optimizer import with_server_rule
@@ -452,12 +452,17 @@ class HostMachine(ABC, Generic[S]):
 
     def _new_pilot(self) -> Pilot:
         admission, workers = self.admission, self.config.workers
-        if (rule := admission.rule) is None:
-            return Pilot(admission.served, workers, admission.automatic is not None)
-        served = with_server_rule(server(rule, workers), rule)
-        needs = Needs.of(served, admission.parameters, admission.dtype, 2 * self.model_form.bytes)
+        if admission.automatic is None:
+            return Pilot(admission.served, workers)
+
+        def fits(method: Method) -> bool:
+            needs = Needs.of(method, admission.parameters, admission.dtype, 2 * self.model_form.bytes)
+            return not needs.shortage(workers, self.memory_limit)
+
         assert admission.method is not None
-        return Pilot(admission.method, workers, True, rule, not needs.shortage(workers, self.memory_limit))
+        rule, sparse_fits = admission.rule, fits(sparse_rounds(1.0, admission.rule, 1, 0))
+        server_fits = rule is not None and fits(with_server_rule(server(rule, workers), rule))
+        return Pilot(admission.method, workers, True, rule, server_fits, admission.parameters, sparse_fits)
 
     @property
     def model_form(self) -> Form:
