@@ -527,3 +527,24 @@ def test_advice_quotes_the_stored_result_of_the_nearest_cluster() -> None:
         record = replace(fits[spread], network=ob.Network(bandwidth=4400 / float(cost)))
         cell = nearest_cell(record, row["workers"] + 1)
         assert cell == (spread, float(cost), row["workers"], round(row["values"][0], 1))
+
+
+def test_the_replies_of_sparse_messages_saturate_the_wire_of_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("offbeat.predict.model.PER_WORKER", 2)
+    monkeypatch.setattr("offbeat.predict.model.MIN_GRADIENTS", 1)
+    method, record = ob.SparseLoCo(period=1, overlap=0), fit(simulate_trace(ob.ASGD(), CLUSTER, 200))
+    record = replace(record, parameters=10**9, network=ob.Network(server=method.packed(10**9)), known=None)
+    assert predict(record, "sparse", method, 32).limit == "the server's wire"
+
+
+def test_the_table_of_large_runs_agrees_with_the_formulas() -> None:
+    """The link of each of two learners carries one message up, and then one down."""
+    from docs import on_paper
+
+    size, step = 70 * 10**9, on_paper.STEP
+    ring, message = 4 * size / 1.25e6, on_paper.SPARSE.packed(size) / 1.25e6
+    *shares, steps, busiest = on_paper.row(size, 2, 0.01, on_paper.Costs(0.0, 0.0))
+    due = step / (step + ring), 30 * step / (30 * step + ring), 60 * step / (29 * step + 2 * message)
+    assert [float(share.removesuffix(" %")) / 100 for share in shares] == pytest.approx(due, rel=0.2)
+    assert (steps, busiest) == ("60", "a learner's link, 47 %")
+    assert min(on_paper.measured(2, 5000)) > 0

@@ -142,7 +142,8 @@ def _limit(simulation: Simulation, cluster: Cluster, method: Method) -> str:
         if serving > SATURATED:
             return "the server's processor"
     card = network.bandwidth if network.server is None else network.server
-    if server and sent > SATURATED * card * network.shards:
+    replied = sum(simulation.transport.replies.values()) / now  # a reply may have the messages of all other workers
+    if server and max(sent, replied) > SATURATED * card * network.shards:
         return "the server's wire"
     if waiting < 0.1:
         return "the workers' compute"
