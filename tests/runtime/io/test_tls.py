@@ -147,8 +147,7 @@ def test_peers_of_an_encrypted_run_use_encrypted_connections(start_run: Callable
     assert all(address.startswith("tls://") for address in addresses)
 
 
-def test_sending_to_a_closed_connection_is_an_error() -> None:
-    """As with a plain socket. If it returned 0 bytes, the caller would try again forever."""
+def agreed_sockets() -> list[TlsSocket]:
     sockets = [TlsSocket(sock, dials) for sock, dials in zip(socket.socketpair(), (True, False), strict=True)]
     for tls_socket in sockets:
         tls_socket.setblocking(False)
@@ -157,6 +156,22 @@ def test_sending_to_a_closed_connection_is_an_error() -> None:
         for tls_socket in sockets[len(keys) :]:
             with suppress(BlockingIOError):
                 keys.append(tls_socket.agree())
+    return sockets
+
+
+def test_one_call_moves_many_records_of_the_fast_suite() -> None:
+    """The way through the layers above takes as long as the encryption of a record."""
+    sender, receiver = agreed_sockets()
+    pieces, space = [b"head", b"er", bytes(range(256)) * 200, b"tail"], memoryview(bytearray(60_000))
+    with closing(sender), closing(receiver):
+        assert sender.cipher()[0] == "ECDHE-ECDSA-AES128-GCM-SHA256"
+        assert sender.sendmsg([*pieces]) == sum(map(len, pieces)) > 3 * tls.RECORD
+        assert space[: receiver.recv_into(space)] == b"".join(pieces)
+
+
+def test_sending_to_a_closed_connection_is_an_error() -> None:
+    """As with a plain socket. If it returned 0 bytes, the caller would try again forever."""
+    sockets = agreed_sockets()
     sockets[1].close()
     with closing(sockets[0]), suppress(ConnectionError):
         for _ in range(1000):
@@ -165,7 +180,7 @@ def test_sending_to_a_closed_connection_is_an_error() -> None:
 
 
 def test_a_system_without_any_of_the_suites_is_refused_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls, "CIPHERS", "UNKNOWN:@SECLEVEL=0")
+    monkeypatch.setattr(tls, "CIPHERS", "UNKNOWN")
     tls.tls_context.cache_clear()
     with pytest.raises(ValueError, match=r"one of the suites UNKNOWN, and .* allows none: encrypt the network"):
         ProcessNetwork("t" * 16, 1.0, encrypted=True)

@@ -1,6 +1,6 @@
-"""Encrypted connections: TLS without certificates, since both ends know the run's token.
+"""Encrypted connections: TLS without an authority, since both ends know the run's token.
 
-The key exchange is anonymous, so it does not authenticate the other end. The proofs of `protocol.handshake` do. They
+The key exchange is ephemeral and does not authenticate the other end. The proofs of `protocol.handshake` do. They
 include the channel binding ``tls-unique`` (RFC 5929), which differs between any two connections. This excludes a man in
 the middle.
 """
@@ -12,21 +12,31 @@ import socket
 import ssl
 import tempfile
 from functools import cache
-from typing import Any
+from itertools import accumulate
+from typing import Any, cast
 
-CIPHERS = "ADH-AES128-GCM-SHA256:ADH-AES256-GCM-SHA384:AECDH-AES128-SHA:@SECLEVEL=0"
-"""Anonymous key exchange and authenticated encryption. OpenSSL allows anonymous exchange at security level 0 only.
-The last suite, with elliptic curves, CBC and HMAC, is for systems whose OpenSSL has no finite-field Diffie-Hellman."""
-GROUP = """-----BEGIN DH PARAMETERS-----
-MIIBCAKCAQEA//////////+t+FRYortKmq/cViAnPTzx2LnFg84tNpWp4TZBFGQz
-+8yTnc4kmz75fS/jY2MMddj2gbICrsRhetPfHtXV/WVhJDP1H18GbtCFY2VVPe0a
-87VXE15/V8k1mE8McODmi3fipona8+/och3xWKE2rec1MKzKT0g6eXq8CrGCsyT7
-YdEIqUuyyOP7uWrat2DX9GgdT0Kj3jlN9K5W7edjcrsZCwenyO4KbXCeAvzhzffi
-7MA0BM0oNC9hkXL+nOmFg/+OTxIy7vKBg8P+OxtMb61zO7X8vC7CIAXFjvGDfRaD
-ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
------END DH PARAMETERS-----
+from ..protocol.wire import Data
+
+CIPHERS = "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-ECDSA-AES256-GCM-SHA384"
+"""Ephemeral key exchange and authenticated encryption."""
+PLACEHOLDER = """\
+-----BEGIN CERTIFICATE-----
+MIIBDDCBtAIBATAKBggqhkjOPQQDAjASMRAwDgYDVQQDDAdvZmZiZWF0MCAXDTI2
+MTIyNzAwMzQzOVoYDzIxMjYxMjAzMDAzNDM5WjASMRAwDgYDVQQDDAdvZmZiZWF0
+MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEaxfR8uEsQkf4vOblY6RA8ncDfYEt
+6zOg9KE5RdiYwpZP40Li/hp/m47n60p8D54WK84zV2sxXs7LtkBoN79R9TAKBggq
+hkjOPQQDAgNHADBEAiBxlNe2yoG0Z+M8C0g674/9VrFhqz41Yi9p1rBDjDNO2wIg
+asXE9bK19rh3ArdpLz2eTvnzjm9aVXGTgo/arHKFckM=
+-----END CERTIFICATE-----
+-----BEGIN EC PRIVATE KEY-----
+MDECAQEEIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAABoAoGCCqGSM49
+AwEH
+-----END EC PRIVATE KEY-----
 """
-"""The Diffie-Hellman group ffdhe2048 of RFC 7919."""
+"""A certificate that nobody checks, and its key, which is the number 1. The suites need one, but only to sign the key
+exchange: the keys of a connection do not depend on it."""
+RECORD = 1 << 14
+"""Bytes that TLS encrypts, sends and receives in one call."""
 
 
 @cache
@@ -35,19 +45,19 @@ def tls_context(accepts: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2  # 1.3 has no anonymous exchange
+    context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2  # 1.3 has no tls-unique
     try:
         context.set_ciphers(CIPHERS)
     except ssl.SSLError:
         raise ValueError(
-            f"TLS needs one of the suites {CIPHERS.rpartition(':')[0]}, and {ssl.OPENSSL_VERSION} on this machine "
+            f"TLS needs one of the suites {CIPHERS}, and {ssl.OPENSSL_VERSION} on this machine "
             "allows none: encrypt the network instead, for example with WireGuard"
         ) from None
-    if accepts and any(cipher["kea"] == "kx-dhe" for cipher in context.get_ciphers()):
+    if accepts:
         with tempfile.NamedTemporaryFile("w", suffix=".pem", delete=False) as file:
-            file.write(GROUP)
+            file.write(PLACEHOLDER)
         try:
-            context.load_dh_params(file.name)  # takes only a path
+            context.load_cert_chain(file.name)  # takes only a path
         finally:
             os.unlink(file.name)
     return context
@@ -73,21 +83,47 @@ class TlsSocket:
         return bytes(self._call(self._sock.recv, count))
 
     def recv_into(self, space: memoryview) -> int:
-        return int(self._call(self._sock.recv_into, space))
+        """Read as many records as have arrived and fit."""
+        count, size, read = 0, len(space), self._sock.read
+        try:
+            while count < size and (more := cast(int, read(size - count, space[count:]))):
+                count += more
+        except OSError as error:
+            if not count:  # else the next call reports it
+                raise _as_of_a_socket(error) from None
+        return count
 
-    def sendmsg(self, pieces: list[Any]) -> int:
-        return self.send(pieces[0])
+    def send(self, data: Data) -> int:
+        return self.sendmsg([data])
 
-    def send(self, data: Any) -> int:
-        return int(self._call(self._sock.send, data))
+    def sendmsg(self, pieces: list[Data]) -> int:
+        """Send as many records as the socket takes. The next call must begin with the bytes that were not sent."""
+        small = sum(end <= RECORD for end in accumulate(map(len, pieces)))  # they share a record
+        count, write = 0, self._sock.write
+        try:
+            for rest in map(memoryview, (b"".join(pieces[:small]), *pieces[small:])):
+                while rest:
+                    more = write(rest)
+                    count, rest = count + more, rest[more:]
+        except OSError as error:
+            if not count:
+                raise _as_of_a_socket(error) from None
+        return count
 
     def _call(self, method: Any, *args: Any) -> Any:
         try:
             return method(*args)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            raise BlockingIOError from None
-        except ssl.SSLError as error:  # also for a write to a closed connection; a read returns no bytes then
-            raise ConnectionError(error.errno, f"no encrypted connection: {error.reason or error}") from None
+        except OSError as error:
+            raise _as_of_a_socket(error) from None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sock, name)
+
+
+def _as_of_a_socket(error: OSError) -> OSError:
+    """The error that a plain socket raises in the same situation."""
+    if isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError):
+        return BlockingIOError()
+    if isinstance(error, ssl.SSLError):  # also for a write to a closed connection; a read returns no bytes then
+        return ConnectionError(error.errno, f"no encrypted connection: {error.reason or error}")
+    return error

@@ -43,6 +43,8 @@ WITH_MESSAGES = (
     frames.Answer, frames.Mean,
 )  # fmt: skip
 """The frames whose payload has a `Form`, and so may come in chunks."""
+Data = bytes | memoryview
+"""Bytes to be sent."""
 
 
 class Place(IntEnum):
@@ -85,7 +87,7 @@ def encode(
     return head + zlib.crc32(head).to_bytes(4, "little") + text
 
 
-def encode_chunk(chunk: Chunk) -> list[bytes | memoryview]:
+def encode_chunk(chunk: Chunk) -> list[Data]:
     """The header of a chunk, and its bytes."""
     if isinstance(chunk, int):
         return [encode(None, Place.KNOWN, chunk)]
