@@ -12,6 +12,7 @@ from functools import partial
 import pytest
 
 from offbeat.runtime.io import relay
+from offbeat.runtime.io.stream import HEADER
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Event, Received
 from offbeat.runtime.protocol.wire import encode
@@ -121,9 +122,9 @@ def test_peers_prove_the_token_to_each_other(
             peer.network.begin_anew(event.link, "the other", peer, key, encrypted)
 
     for peer, key in (caller, "a key"), (callee, None):
-        peer.links[0].read_size, peer.on_event = 1, partial(begin, peer, key)
-    waiting = partial(callee.links[0].sock.recv, 1000, socket.MSG_PEEK)
-    serve_until(host, caller, condition=lambda: len(waiting()) > len(encode(f.Relayed())))
+        peer.on_event = partial(begin, peer, key)
+    waiting = partial(callee.links[0].stream.lanes[0].recv, 1000, socket.MSG_PEEK)
+    serve_until(host, caller, condition=lambda: len(waiting()) > HEADER.size + len(encode(f.Relayed())))
     serve_until(host, caller, callee, condition=lambda: caller.closed or len(caller.links) == 2)
     assert len(callee.links) == 1 + has_token
     assert has_token or "refuses the token" in caller.closed[0].reason

@@ -37,8 +37,9 @@ STRANGERS, STREAMS, ATTEMPTS = 10_000, 10_000, 3_000
 def forged_proof(rng: Random, received: bytes) -> bytes:
     """A proof sent by an end that does not know the token. ``received`` is what the other end has sent."""
     guess = Handshake(rng.choice(["", "guess", "only these know i"]), bytes(NONCE), True, "the host")
-    guess.receive(received)
-    return rng.choice([rng.randbytes(32), received[-32:], REFUSAL, guess._proof(b"dials"), guess._proof(b"accepts")])
+    lane = guess.receive(received)[32:]
+    proofs = [rng.randbytes(32), received[-32:], REFUSAL, guess._proof(b"dials"), guess._proof(b"accepts")]
+    return rng.choice(proofs) + lane
 
 
 def test_an_end_without_the_token_is_never_accepted() -> None:

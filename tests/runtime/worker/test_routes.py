@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -14,7 +15,9 @@ import torch
 import offbeat as ob
 from offbeat.cli.run import train
 from offbeat.errors import LinkLost
+from offbeat.runtime.io import relay
 from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.io.stream import BULK
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.worker import routes
 from tests.support.cases import matrix_except
@@ -129,6 +132,33 @@ def test_a_relayed_connection_that_breaks_is_made_again(start_run: Callable[...,
     x, _ = run.wait()
     expected = ob.simulate(method, PROBLEM, ob.Cluster(2), gradients=16, seed=1)
     torch.testing.assert_close(x, expected.x, rtol=0, atol=1e-9)
+
+
+def test_a_relayed_transfer_goes_on_where_it_broke(
+    start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("offbeat.runtime.io.connection.RESUME_TIMEOUT", 100.0)
+    problem, method = ob.tasks.Quadratic(d=200_000, dtype="float64"), ob.methods.LocalSGD(period=2)
+    monkeypatch.setattr("tests.support.peer_runs.PROBLEM", problem)
+    run, pass_on, breaks = start_run(method, 2, 4, relay=True, tls=True, timeout=100.0), relay._End.pass_on, list[Any]()
+    run.rendezvous = replace(run.rendezvous, timeout=100.0)
+
+    def break_once(end: Any) -> None:
+        """In the middle of the first average, when both peers have sent a large segment."""
+        with suppress(BlockingIOError):
+            end.large = getattr(end, "large", False) or len(end.sock.recv(BULK, socket.MSG_PEEK)) == BULK
+        if breaks or not getattr(end, "large", False):
+            pass_on(end)
+        elif getattr(end.other, "large", False):
+            breaks.append(end)
+            raise ConnectionResetError
+
+    monkeypatch.setattr(relay._End, "pass_on", break_once)
+    for worker in range(2):
+        run.start_worker(worker, lambda driver: train(driver, problem))
+    _, trace = run.wait()
+    assert len(trace) == 4
+    assert sum(line.endswith("the transfer goes on where it broke") for line in run.log_lines) == 2
 
 
 def test_a_host_that_is_asked_to_stop_still_relays_but_admits_nobody(start_run: Callable[..., Run]) -> None:

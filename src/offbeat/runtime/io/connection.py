@@ -1,5 +1,5 @@
 """Connections: sockets that carry frames. No call blocks: data that a socket does not take yet is queued until it is
-ready."""
+ready. Over a network, the socket becomes a `Stream` after the handshake."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ from torch import Tensor
 from ..._base.formats import OtherVersion
 from ..protocol.events import Closed, Opened, PartReceived, Received
 from ..protocol.frames import Corrupt, FirstState, Frame, Model, Refused, SharedMemory
-from ..protocol.handshake import ENCRYPTED, NONCE, Handshake
+from ..protocol.handshake import ENCRYPTED, NONCE, STREAM_NAME, Handshake, Lane
 from ..protocol.parcel import Chunk, Parcel, Payload, max_whole, view
 from ..protocol.progress import Transfer
-from ..protocol.wire import AT_ONCE, Decoder, Place, Sink, checksum, encode, encode_chunk
+from ..protocol.wire import AT_ONCE, Data, Decoder, Place, Sink, checksum, encode, encode_chunk
+from .dialler import Dialler, Redial, round_trip
 from .memory import Memory
 from .reactor import SIGN_INTERVAL, Owner, Reactor
+from .stream import BULK, Stream
 from .tls import TlsSocket
 
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
@@ -35,10 +37,14 @@ PROOF_TIMEOUT = 10.0
 """Seconds within which a process that has dialled must prove that it knows the token."""
 CLOSE_TIMEOUT = 5.0
 """Seconds for which a closing connection waits for a sign that the other end takes its last frames."""
+RESUME_TIMEOUT = 3.0
+"""Seconds for which the accepting end of a broken transfer waits for a new lane. Its process may have been killed."""
 MAX_KEEPALIVE = 32_767
 """The most seconds that Linux accepts in the options of keepalive."""
 BUDGET = 1 << 22
 """Bytes that one connection reads or sends before the others are served."""
+MIN_CHARGE = 1 << 10
+"""Bytes that each read counts as at least."""
 RETRY_PAUSE = 0.01
 """Seconds after which a connection that has to wait for memory asks again."""
 LOCAL_BUFFER = 1 << 22
@@ -50,7 +56,7 @@ class Connection:
 
     The owner gets `Opened` after the handshake, and `Closed` if the connection ends without a call of `close`. If an
     accepted connection ends during the handshake, the owner gets `Closed` only for a mistake of the other end, such as
-    a wrong token.
+    a wrong token. A connection that turns out to be a lane of another one passes its socket on, without an event.
     """
 
     def __init__(
@@ -65,17 +71,20 @@ class Connection:
         key: Hashable = None,
         proven: Callable[[Connection], None] = lambda link: None,
         encrypted: bool = False,
+        lane: Lane | None = None,
+        redial: Redial | None = None,
     ) -> None:
         """``name`` names the other end in messages. After ``timeout`` seconds the handshake fails, and later the kernel
         closes a connection to a machine that does not respond. ``key`` is passed on in `Opened` and `Closed`.
-        ``proven`` is called after the handshake. With ``encrypted`` the connection uses TLS."""
+        ``proven`` is called after the handshake. With ``encrypted`` the connection uses TLS. The dialling end
+        either makes a ``lane`` of another connection, or makes its own further lanes by ``redial``."""
         self.reactor, self.sock, self.name, self.owner, self.key, self.proven = reactor, sock, name, owner, key, proven
         self.closed, self.open, self.dials = False, False, dials
         self.dialled_host = ""  # of a local socket: the host of the address that was dialled
         self.last_event = time.monotonic()  # when the owner last got `Received` or `PartReceived`
         self.sent_bytes = 0  # of payloads
         self.timeout = timeout
-        self.read_size: int | None = None  # the most bytes that are read at once; None: as many as there is room for
+        self.stream: Stream | None = None  # also its `sock`, once a connection over a network is open
         self.is_local = sock.family == getattr(socket, "AF_UNIX", None)
         self.memory: Memory | None = None
         self._descriptors = array("i")  # received file descriptors that are not mapped yet
@@ -85,11 +94,17 @@ class Connection:
             self._admit, self._shared_payload, partial(staging.admit, self), partial(staging.hand_over, self)
         )
         self.sinks: dict[type[Frame], Sink] = self._decoder.sinks
-        self._handshake: Handshake | None = Handshake(token, secrets.token_bytes(NONCE), dials, name)
+        lane = lane or Lane(secrets.token_bytes(STREAM_NAME))
+        self._handshake: Handshake | None = Handshake(token, secrets.token_bytes(NONCE), dials, name, lane=lane)
+        self._redial = redial
+        self._dialler: Dialler | None = None
+        self._break = ""  # why the stream has lost its lanes
+        self._cancel_wait: Callable[[], None] = lambda: None  # of the wait for new ones
         self._tls_pending = encrypted  # whether the TLS key exchange is not complete
         self._handshake_data = b""  # the received part of the next handshake message
-        self._outgoing: deque[bytes | memoryview | Iterator[Chunk]] = deque()
-        self._last_sent = time.monotonic()
+        self._outgoing: deque[Data | Iterator[Chunk]] = deque()
+        self._began = self._last_sent = self._last_sign = time.monotonic()
+        self._connected_after = 0.0  # seconds
         self._receiving = Transfer("", 0, math.inf)  # of the last large payload
         self._busy_since: float | None = None  # since when the other end says that it does not read
         self._flush_scheduled = self._closing = False
@@ -109,10 +124,17 @@ class Connection:
         """This machine's address, at which other processes can reach it too."""
         return self.dialled_host or str(self.sock.getsockname()[0])
 
+    @property
+    def is_transferring(self) -> bool:
+        """Whether a large payload is under way, in either direction."""
+        decoder, stream = self._decoder, self.stream
+        receives = decoder.frame is not None and decoder.header.length >= BULK and not self._closing
+        return receives or self in self.reactor.staging.sending or (stream is not None and stream.sends_bulk)
+
     # sending
 
     def send(self, frame: Frame, payload: Payload | None = None) -> None:
-        """Send a frame, if the connection is open. ``payload`` must not change while `pending` is True."""
+        """Send a frame, if the connection is open. ``payload`` must not change until it has arrived."""
         if self.closed or self._closing:
             return
         length = 0 if payload is None else payload.numel()
@@ -129,6 +151,7 @@ class Connection:
             self._outgoing.append(encode(frame, Place.INLINE, length, checksum(payload), self._payloads_taken))
             self._outgoing.append(view(payload))
         self.sent_bytes += length
+        self._on_payload(length)
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self.reactor.flush_later(self._flush)
@@ -149,8 +172,8 @@ class Connection:
     def show_life(self) -> None:
         """Tell the owner that the other end is alive, although no frame has arrived."""
         if self.open and not self._closing:
-            self.last_event = time.monotonic()
-            self.owner.handle(PartReceived(self))
+            self.last_event = self._last_sign = time.monotonic()
+            self.owner.handle(PartReceived(self, self.is_transferring))
 
     def create_shared_memory(self, sizes: tuple[int, int], places: int) -> None:
         """Create shared memory for payloads, if the other end is on this machine. The accepting end calls this before
@@ -170,7 +193,7 @@ class Connection:
 
     @property
     def pending(self) -> bool:
-        """Whether sent data is still queued, so that the memory of its payloads is in use."""
+        """Whether sent data is still queued."""
         return bool(self._outgoing)
 
     def close(self) -> None:
@@ -217,28 +240,30 @@ class Connection:
                 try:
                     self.sock.getpeername()
                 except OSError:
-                    self._disconnect(f"cannot connect to {self._address_dialled} (no answer within {seconds:g} s)")
+                    self._fail_to_connect(f"no answer within {seconds:g} s", True)
 
         self.reactor.call_later(seconds, check)
 
-    @property
-    def _address_dialled(self) -> str:
-        return self.name.rpartition(" at ")[2]
+    def _fail_to_connect(self, why: str, is_unanswered: bool) -> None:
+        self._disconnect(f"cannot connect to {self.name.rpartition(' at ')[2]} ({why})", None, is_unanswered)
 
     # called by the reactor
 
     def ready(self, events: int) -> None:
         if self._connecting:
-            self._connecting = False
+            self._connecting, self._connected_after = False, time.monotonic() - self._began
             error = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if not error and not self.is_local and self.sock.getsockname() == self.sock.getpeername():
                 error = errno.ECONNREFUSED  # a local port without a listener can get connected to itself
             if error:
-                self._disconnect(f"cannot connect to {self._address_dialled} ({os.strerror(error)})")
+                self._fail_to_connect(os.strerror(error), error != errno.ECONNREFUSED)
                 return
             if not self._tls_pending:
                 self._begin_handshake()
         if self._tls_pending and not self._continue_tls():
+            return
+        if self.stream is not None and self.stream.is_resuming:
+            self._refusing(self._resume)
             return
         if events & WRITE:
             self._flush()
@@ -279,37 +304,37 @@ class Connection:
         return True
 
     def _read(self) -> None:
-        if self._closing:  # received data is no longer needed, but shows that the other end is alive
-            try:
-                data = self.sock.recv(AT_ONCE)
-            except BlockingIOError:
-                return
-            except OSError:
-                data = b""
-            if data:
-                self._restart_close_timer()
-            else:
-                self.release()
+        if self._closing:
+            self._discard()
             return
         if self._handshake is not None:
             self._continue_handshake()
             return
-        budget = BUDGET
-        while budget > 0 or (isinstance(self.sock, TlsSocket) and self.sock.pending()):
-            space = self._decoder.free_space()[: self.read_size]
+        budget, stream = BUDGET, self.stream
+        while budget > 0 or (stream is not None and stream.pending()):
+            space = self._decoder.free_space()
             try:
                 count = self._receive(space)
             except OSError as error:
                 self._on_read_error(error)
                 return
             if not count:
-                self._disconnect(f"{self.name} has closed the connection")
+                self._on_break(f"{self.name} has closed the connection")
                 return
             if not self._decode(count):
                 return
-            if count < len(space) and not isinstance(self.sock, TlsSocket):  # it may hold more decrypted data
+            if count < len(space) and stream is None:  # a stream stops at the end of a segment
                 return
-            budget -= count
+            budget -= max(count, MIN_CHARGE)
+
+    def _discard(self) -> None:
+        """Read what arrives at a closing connection. It is no longer needed, but shows that the other end is alive."""
+        self._restart_close_timer()
+        try:
+            if not self.sock.recv(AT_ONCE):
+                self._on_break(f"{self.name} has closed the connection")
+        except OSError as error:
+            self._on_read_error(error)
 
     def _decode(self, count: int) -> bool:
         """Decode ``count`` more bytes, and pass complete frames on. Returns whether more may be read."""
@@ -326,7 +351,7 @@ class Connection:
                 return False
         if decoder.sender_is_busy or self._busy_since is not None:
             self._allow_for_busy(now)
-        if now - self.last_event > SIGN_INTERVAL:
+        if now - (self._last_sign if self.is_transferring else self.last_event) > SIGN_INTERVAL:
             self.show_life()
             if decoder.due:
                 self._show_progress(self._receiving, decoder.header.length - decoder.due)
@@ -381,14 +406,28 @@ class Connection:
                 message, self._handshake_data = self._handshake_data, b""
                 self._write(self._handshake.receive(message))
                 if self._handshake.done and not self.closed:
-                    self._cancel_timer()
-                    self._handshake, self.open = None, True
-                    self.proven(self)
-                    self.owner.handle(Opened(self, self.key, self.is_local))
+                    self._on_proof(self._handshake.lane)
+
+    def _on_proof(self, lane: Lane) -> None:
+        """Open the connection, or pass its socket on to the one whose ``lane`` it is."""
+        self._cancel_timer()
+        self.proven(self)
+        if lane.generation or lane.number:
+            ends = (link for link in self.reactor.links if link.stream is not None and link.dials == self.dials)
+            link = next((link for link in ends if link.stream.name == lane.stream), None)
+            self._forget()
+            if link is None or self.is_local or not link.add_lane(self.sock, lane):
+                self.sock.close()
+            return
+        if not self.is_local:
+            self._begin_stream(lane.stream)
+        self._handshake, self.open = None, True
+        self.owner.handle(Opened(self, self.key, self.is_local))
 
     def _admit(self, frame: Frame, length: int) -> None:
         if not isinstance(frame, SharedMemory):
             self.owner.admit(self, frame, length)
+        self._on_payload(length)
         if length > max_whole():
             self._receiving = Transfer(f"receiving {_subject(frame)} from {self.name}", length, time.monotonic())
 
@@ -427,10 +466,9 @@ class Connection:
         try:
             self._send_some()
         except OSError as error:
-            self._outgoing.clear()
             if not self._closing and self._handshake is None:
                 self.ready(READ)  # a `Refused` with the reason may have arrived
-            self._disconnect(f"{self.name} is disconnected ({error.strerror or error})")
+            self._on_break(f"{self.name} is disconnected ({error.strerror or error})")
             return
         if self._outgoing:
             self._watch(READ | WRITE)
@@ -448,7 +486,7 @@ class Connection:
             if isinstance(outgoing[0], Iterator):
                 budget -= self._queue_chunk(outgoing[0])
                 continue
-            pieces: list[bytes | memoryview] = []
+            pieces: list[Data] = []
             for piece in outgoing:
                 if len(pieces) == 16 or isinstance(piece, Iterator):
                     break
@@ -464,6 +502,8 @@ class Connection:
                     break
                 outgoing.popleft()
                 sent -= len(piece)
+        if self.stream is not None and not outgoing:
+            self.stream.flush()
 
     def _queue_chunk(self, chunks: Iterator[Chunk]) -> int:
         """Put the next of ``chunks``, which are first in the queue, before them. Returns the bytes that it leaves
@@ -499,19 +539,87 @@ class Connection:
         Over a network, this waits until the other end disconnects: it has read all frames then. If the socket was
         closed before and another heartbeat arrived, the kernel would drop what it has not sent yet.
         """
-        if self.open and not self.is_local:
-            with contextlib.suppress(OSError):
-                self.sock.shutdown(socket.SHUT_WR)
-                self._watch(READ)
-                self._restart_close_timer()
-                return
-        self.release()
+        if self.stream is None:
+            self.release()
+        else:
+            self.stream.end()
+            self._watch(READ)
+            self._restart_close_timer()
 
     def _watch(self, events: int) -> None:
         """Have the reactor report these ``events``, but not READ while the decoder is blocked."""
         events = events & ~READ if self._decoder.blocked else events
-        self.reactor.watch(self.sock, self, self._events, events)
+        if self.stream is None:
+            self.reactor.watch(self.sock, self, self._events, events)
+        else:
+            self.stream.watch(events)
         self._events = events
+
+    # lanes
+
+    def _begin_stream(self, name: bytes) -> None:
+        reactor, sock = self.reactor, self.sock
+        reactor.watch(sock, self, self._events, 0)
+        stream = Stream(sock, name, lambda lane, before, events: reactor.watch(lane, self, before, events))
+        self.sock = self.stream = stream
+        stream.watch(self._events)
+        if self._redial is not None:
+            self._dialler = Dialler(
+                reactor, stream, self._redial, round_trip(sock, self._connected_after), self.timeout,
+                lambda: self.is_transferring, self._give_up,
+            )  # fmt: skip
+
+    def _on_payload(self, length: int) -> None:
+        if length >= BULK and self._dialler is not None:
+            self._dialler.follow()
+
+    def _on_break(self, reason: str) -> None:
+        """Handle the end of a socket: a transfer waits for a new lane, and any other connection ends."""
+        stream, dialler = self.stream, self._dialler
+        if self.closed or (stream is not None and not stream.lanes):
+            return
+        is_needed = self.is_transferring or (dialler is not None and dialler.is_redialling)
+        if stream is None or stream.has_ended or not is_needed or (self.dials and dialler is None):
+            self._disconnect(reason)
+            return
+        self._break = reason
+        stream.close()
+        self._wait_for_lane()
+        if dialler is not None:
+            dialler.redial()
+
+    def add_lane(self, sock: Any, lane: Lane) -> bool:
+        """Take the socket of a lane that has proven the token. Returns False if that lane is not due."""
+        if self.stream is None or not self.stream.add(sock, lane):
+            return False
+        if self.stream.is_resuming and not lane.number:
+            self._break = self._break or f"the connection to {self.name} was interrupted"
+            self._wait_for_lane()
+        return True
+
+    def _wait_for_lane(self) -> None:
+        self._cancel_wait()
+        seconds = self.timeout if self.dials else min(self.timeout, RESUME_TIMEOUT)
+        self._cancel_wait = self.reactor.call_later(seconds, self._give_up)
+
+    def _resume(self) -> None:
+        """Send again what the old lanes have lost, as soon as the other end has said what that is."""
+        assert self.stream is not None
+        try:
+            lost = self.stream.resume()
+        except BlockingIOError:
+            return
+        except OSError:
+            self._give_up()
+            return
+        self._cancel_wait()
+        self.reactor.show_progress(f"{self._break}; the transfer goes on where it broke")
+        self._break = ""
+        self._outgoing.extendleft(reversed(lost))
+        self._flush()
+
+    def _give_up(self) -> None:
+        self._disconnect(self._break)
 
     # closing
 
@@ -526,20 +634,22 @@ class Connection:
     def _on_read_error(self, error: OSError) -> None:
         """Disconnect, unless the error only means that no data has arrived."""
         if not isinstance(error, BlockingIOError):
-            self._disconnect(f"{self.name} is disconnected ({error.strerror or error})")
+            self._on_break(f"{self.name} is disconnected ({error.strerror or error})")
 
-    def _disconnect(self, reason: str, error: Exception | None = None) -> None:
+    def _disconnect(self, reason: str, error: Exception | None = None, is_unanswered: bool = False) -> None:
         """Close the socket, and send `Closed` to the owner in the cases that `Connection` names."""
         if not self.closed:
             notify = not self._closing
             self.release()
             if notify and (self._handshake is None or self.dials or error is not None):
-                self.owner.handle(Closed(self, reason, self.key, error))
+                self.owner.handle(Closed(self, reason, self.key, error, is_unanswered))
 
     def release(self) -> None:
         """Close the socket at once, and drop queued frames. The owner gets no `Closed`."""
         if self.closed:
             return
+        if self.stream is not None:
+            self.stream.end()
         self._forget()
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
@@ -552,8 +662,14 @@ class Connection:
         self.reactor.links.discard(self)
         self.reactor.staging.forget(self)
         self._cancel_timer()
-        with contextlib.suppress(KeyError, ValueError):
-            self.reactor.selector.unregister(self.sock)
+        self._cancel_wait()
+        if self._dialler is not None:
+            self._dialler.close()
+        if self.stream is not None:
+            self.stream.forget()
+        else:
+            with contextlib.suppress(KeyError, ValueError):
+                self.reactor.selector.unregister(self.sock)
         self._close_descriptors()
         self._outgoing.clear()
         self._decoder.close()

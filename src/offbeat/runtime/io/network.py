@@ -13,14 +13,17 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Hashable
+from functools import partial
 from selectors import EVENT_READ
 from typing import Any
 
 import torch
 
 from ..protocol.events import Closed, Event, Opened
+from ..protocol.handshake import Lane
 from .collectives import Collectives, join
 from .connection import Connection
+from .dialler import REDIAL_PATIENCE, Redial
 from .memory import AVAILABLE
 from .reactor import Owner, Reactor
 from .relay import Relay
@@ -227,12 +230,22 @@ class ProcessNetwork(Reactor):
         """Carry out an `Unsplice`."""
         self.relay.unsplice(worker)
 
-    def begin_anew(self, link: Connection, name: str, owner: Owner, key: Hashable, encrypted: bool) -> None:
+    def begin_anew(
+        self,
+        link: Connection,
+        name: str,
+        owner: Owner,
+        key: Hashable,
+        encrypted: bool,
+        lane: Lane | None = None,
+        redial: Redial | None = None,
+    ) -> None:
         """Make a new connection for ``owner`` on the socket of ``link``, which leads to the process ``name`` from now
-        on. With a ``key`` this is the dialling end, as after `dial`."""
+        on. With a ``key`` this is the dialling end, as after `dial`. For ``lane`` and ``redial`` see `Connection`."""
         Connection(
-            self, link.detach(), name, owner, self.token, self.timeout, key is not None, key, encrypted=encrypted
-        )
+            self, link.detach(), name, owner, self.token, self.timeout, key is not None, key,
+            encrypted=encrypted, lane=lane, redial=redial,
+        )  # fmt: skip
 
     def dial(
         self,
@@ -296,14 +309,16 @@ class _Dialling:
         with network.locked():
             encrypted = self.address.startswith(TLS) and sock.family != getattr(socket, "AF_UNIX", None)
             link = Connection(
-                network, sock, self.name, self, network.token, network.timeout, True, self.key, encrypted=encrypted
-            )
+                network, sock, self.name, self, network.token, network.timeout, True, self.key,
+                encrypted=encrypted, redial=partial(_dial_lane, network, family, target, self.name, encrypted),
+            )  # fmt: skip
             link.dialled_host = str(target[0]) if link.is_local else ""
             if self.patience < network.timeout:
                 link.limit_connecting(self.patience)
 
     def fail(self, error: OSError) -> None:
-        closed = Closed(None, f"cannot connect to {self.address} ({error.strerror or error})", self.key)
+        reason = f"cannot connect to {self.address} ({error.strerror or error})"
+        closed = Closed(None, reason, self.key, is_unanswered=error.errno != errno.ECONNREFUSED)
         with self.network.lock:
             self.network.call_later(0.0, lambda: self.handle(closed))
 
@@ -314,6 +329,21 @@ class _Dialling:
         if isinstance(event, Opened):
             event.link.owner = self.owner
         self.owner.handle(event)
+
+
+def _dial_lane(
+    network: ProcessNetwork, family: int, target: tuple[Any, ...], name: str, encrypted: bool, owner: Owner, lane: Lane
+) -> None:
+    """A `Redial` to the ``target`` that has accepted the connection. Its name is not resolved again, which may block."""
+    try:
+        sock = _connect(family, target)
+    except OSError as error:
+        owner.handle(Closed(None, str(error), lane, is_unanswered=error.errno != errno.ECONNREFUSED))
+        return
+    link = Connection(
+        network, sock, name, owner, network.token, network.timeout, True, lane, encrypted=encrypted, lane=lane
+    )
+    link.limit_connecting(REDIAL_PATIENCE)
 
 
 def _connect(family: int, target: tuple[Any, ...]) -> socket.socket:

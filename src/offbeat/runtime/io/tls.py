@@ -110,6 +110,9 @@ class TlsSocket:
                 raise _as_of_a_socket(error) from None
         return count
 
+    def shutdown(self, how: int) -> None:
+        socket.socket.shutdown(self._sock, how)  # that of `ssl` would end the encryption
+
     def _call(self, method: Any, *args: Any) -> Any:
         try:
             return method(*args)

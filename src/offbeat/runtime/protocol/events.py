@@ -51,6 +51,8 @@ class PartReceived(Struct, frozen=True):
     """A part of a frame has arrived. The rest may take long, but the other end is alive."""
 
     link: Link
+    is_transferring: bool = False
+    """Whether a large payload is under way, in either direction."""
 
 
 class Closed(Struct, frozen=True):
@@ -62,6 +64,8 @@ class Closed(Struct, frozen=True):
     """The key of the `Connect` that requested it; None: the other end has dialled."""
     error: Exception | None = None
     """What the other end did wrong, if that is the reason."""
+    is_unanswered: bool = False
+    """Whether the other machine was not reached, so that its process may be alive."""
 
 
 class DeadlinePassed(Struct, frozen=True):

@@ -3,7 +3,7 @@
 dialling end                       accepting end
 greeting, 32 random bytes   ->
                             <-     greeting, 32 random bytes
-proof                       ->
+proof, lane                 ->
                             <-     proof, or `REFUSAL`
 """
 
@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import struct
+from typing import NamedTuple
 
 from ..._base import formats
 from .frames import Corrupt
@@ -23,16 +25,30 @@ ENCRYPTED = f"{'offbeat needs tls://':<23}\n".encode() + bytes(NONCE)
 """The answer to an unencrypted connection from an end that accepts only encrypted ones."""
 REFUSAL = bytes(32)
 """The answer to a wrong proof. It distinguishes a wrong token from a process that has ended."""
+STREAM_NAME = 16
+"""The number of random bytes that name a stream."""
+_LANE = struct.Struct(f"<{STREAM_NAME}sIB")
+
+
+class Lane(NamedTuple):
+    """What a TCP connection is for: see `io.stream`. Lane 0 of generation 0 begins a stream."""
+
+    stream: bytes = bytes(STREAM_NAME)
+    generation: int = 0  # rises each time all lanes are replaced
+    number: int = 0
 
 
 class Handshake:
     """One end of a handshake. Send `first`. Then pass `due` bytes at a time to `receive`, and send what it returns,
     until `done`."""
 
-    def __init__(self, token: str, nonce: bytes, dials: bool, name: str, binding: bytes = b"") -> None:
+    def __init__(
+        self, token: str, nonce: bytes, dials: bool, name: str, binding: bytes = b"", lane: Lane | None = None
+    ) -> None:
         """``nonce`` are `NONCE` random bytes. ``dials`` is whether this end has dialled. ``name`` is the other end's,
         for messages. ``binding`` is the channel binding of an encrypted connection (RFC 5929): only its two ends have
-        the same."""
+        the same. The accepting end learns the ``lane`` from the dialling one."""
+        self.lane = lane or Lane()
         self.key, self.binding, self.nonce, self.dials, self.name = token.encode(), binding, nonce, dials, name
         self.other_nonce = b""
         self.first = GREETING + nonce if dials else b""
@@ -51,8 +67,10 @@ class Handshake:
             text = data[: len(GREETING) - 1].decode("latin-1") if data[len(GREETING) - 1 :][:1] == b"\n" else ""
             if not formats.check(text, formats.PROTOCOL, self.name):
                 raise Corrupt(f"{self.name} does not speak offbeat's protocol")
-            self.other_nonce, self.due = data[len(GREETING) :], len(REFUSAL)
-            return self._proof(b"dials") if self.dials else GREETING + self.nonce
+            self.other_nonce, self.due = data[len(GREETING) :], len(REFUSAL) + (0 if self.dials else _LANE.size)
+            return self._proof(b"dials") + _LANE.pack(*self.lane) if self.dials else GREETING + self.nonce
+        if not self.dials:
+            data, self.lane = data[: len(REFUSAL)], Lane(*_LANE.unpack_from(data, len(REFUSAL)))
         if data == REFUSAL and self.dials:
             raise PermissionError(f"{self.name} refuses the token: check OFFBEAT_TOKEN at both ends")
         if not hmac.compare_digest(data, self._proof(b"accepts" if self.dials else b"dials")):
@@ -70,6 +88,8 @@ class Handshake:
         return REFUSAL if self.other_nonce else GREETING + self.nonce
 
     def _proof(self, side: bytes) -> bytes:
-        """The proof that one end knows the token. It is valid only for this connection and this ``side`` of it."""
+        """The proof that one end knows the token. It is valid only for this connection, its lane, and this ``side``."""
         nonces = (self.nonce, self.other_nonce) if self.dials else (self.other_nonce, self.nonce)
-        return hmac.new(self.key, side + b"".join(nonces) + self.binding, hashlib.sha256).digest()
+        return hmac.new(
+            self.key, b"".join((side, *nonces, _LANE.pack(*self.lane), self.binding)), hashlib.sha256
+        ).digest()

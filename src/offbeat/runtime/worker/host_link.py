@@ -149,7 +149,7 @@ class HostLink:
             self.link.send(frame, payload)
 
     def flush(self) -> None:
-        """Wait until all queued frames are sent, so that the memory of their payloads can be used again."""
+        """Wait until all queued frames are sent."""
         if self.link.pending:
             self.network.wait(lambda: not self.link.pending or self.lost is not None)
 

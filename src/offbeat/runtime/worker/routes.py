@@ -6,14 +6,18 @@ import logging
 from collections.abc import Callable, Hashable
 from functools import partial
 from math import inf
-from typing import cast
+from typing import Any, cast
+
+from msgspec.structs import replace
 
 from ..io.actor import Actor
 from ..io.network import TLS, ProcessNetwork
+from ..io.reactor import Owner
 from ..protocol import frames as f
 from ..protocol.calls import detour
 from ..protocol.delivery import Identity
 from ..protocol.events import Closed, Connect, Effect, Event, Link, Opened, Received
+from ..protocol.handshake import Lane
 from ..protocol.peer import PeerMachine
 
 CONNECT_TIMEOUT = 4.0
@@ -87,17 +91,29 @@ class Router(Actor[PeerMachine]):
             return
         if ask.failure:
             self.log.warning(detour(ask.worker, ask.callee, ask.failure))
-        self._begin(result, ask.callee, key)
+        self._begin(result, ask.callee, self, key, redial=partial(self._redial, replace(ask, failure="")))
+
+    def _redial(self, ask: f.AskRelay, owner: Owner, lane: Lane) -> None:
+        """A `Redial` through the coordinator, which keeps only one connection from this peer to the other one."""
+
+        def on_asked(result: Link | Closed) -> None:
+            if isinstance(result, Closed):
+                owner.handle(replace(result, key=lane))
+            else:
+                self._begin(result, ask.callee, owner, lane, lane=lane)
+
+        if not lane.number:
+            self._dial_coordinator(ask, on_asked)
 
     def _on_taken(self, call: f.Call, result: Link | Closed) -> None:
         self._taking.remove(call.number)
         if not isinstance(result, Closed):
-            self._begin(result, call.caller, None)
+            self._begin(result, call.caller, self, None)
 
-    def _begin(self, link: Link, worker: int, key: Hashable) -> None:
+    def _begin(self, link: Link, worker: int, owner: Owner, key: Hashable, **options: Any) -> None:
         """Begin the handshake with ``worker`` on a connection that the coordinator has spliced."""
         name = f"worker {worker} through the host at {self.coordinator}"
-        self.network.begin_anew(link, name, self, key, self.coordinator.startswith(TLS))
+        self.network.begin_anew(link, name, owner, key, self.coordinator.startswith(TLS), **options)
 
 
 class _Direct:
@@ -132,7 +148,6 @@ class _Leg:
     def handle(self, event: Event) -> None:
         match event:
             case Opened(link):
-                link.read_size = 1  # what follows `Relayed` must stay in the socket
                 link.send(self.request)
             case Received(link, f.Relayed()):
                 self.then(link)
