@@ -249,6 +249,22 @@ def test_the_log_names_a_living_worker_that_takes_no_steps() -> None:
     assert not wait(100), "a step usually takes 50 s now"
 
 
+@pytest.mark.parametrize("link", ["a", "separate"])
+def test_the_time_of_a_transfer_is_no_time_in_which_a_script_hangs(link: str) -> None:
+    host = HostHarness(ob.methods.ASGD(lr=0.1), timeout=10.0, beat=1.0)
+    host.join("a", X0)
+    host.machine.sessions[0].moments.extend([(-1.0, 1), (0.0, 2)])
+    host.connect("separate")
+    host.send("separate", f.AwaitEnd(0, "now"))
+    for second in range(1, 122):
+        assert not [line for line in host.log if "hangs" in line]
+        host.advance(1.0)
+        host.send("a", f.Heartbeat())
+        host.send("separate", f.Heartbeat())
+        host.handle(PartReceived(link, second <= 100))
+    assert "has not taken a step for 21 s" in host.log[-1]
+
+
 def test_the_log_has_the_reason_why_a_worker_refuses_a_frame() -> None:
     """For example if a frame was damaged on its way. The worker then joins again."""
     host = HostHarness(ob.methods.ASGD(lr=0.1))

@@ -229,9 +229,11 @@ class HostMachine(ABC, Generic[S]):
                 if (session := self.links.get(link)) is not None:
                     session.last_received = now
                     self._guarded(session, partial(self._on_frame, session, frame, payload))
-            case PartReceived(link):
+            case PartReceived(link, is_transferring):
                 if (session := self.links.get(link)) is not None:
                     session.last_received = now
+                    if is_transferring:  # its script also waits for the separate connection of an `AwaitEnd`
+                        self.sessions.get(session.ender, session).last_transfer = self.seconds
             case Closed(link, reason, _, error):
                 if (session := self.links.get(link)) is not None:
                     name = f"worker {session.worker}: " if session.worker >= 0 else ""
