@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
 import socket
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -167,6 +169,21 @@ def test_one_call_moves_many_records_of_the_fast_suite() -> None:
         assert sender.cipher()[0] == "ECDHE-ECDSA-AES128-GCM-SHA256"
         assert sender.sendmsg([*pieces]) == sum(map(len, pieces)) > 3 * tls.RECORD
         assert space[: receiver.recv_into(space)] == b"".join(pieces)
+
+
+def test_no_byte_arrives_that_its_sender_has_not_counted() -> None:
+    """A stream would take its acknowledgement for a forged one. The socket takes only a part of a record at a time."""
+    sender, receiver = agreed_sockets()
+    sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2048)
+    data = random.Random(0).randbytes(100_000)
+    ends, sent, received, space = [16, 40_000, 46_000, 52_000, len(data)], 0, b"", memoryview(bytearray(len(data)))
+    with closing(sender), closing(receiver):
+        while received != data:
+            with suppress(BlockingIOError):
+                sent += sender.sendmsg([data[max(a, sent) : b] for a, b in pairwise([0, *ends]) if b > sent])
+            with suppress(BlockingIOError):
+                received += space[: receiver.recv_into(space)]
+            assert data[:sent].startswith(received)
 
 
 def test_sending_to_a_closed_connection_is_an_error() -> None:

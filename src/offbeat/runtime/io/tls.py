@@ -69,6 +69,7 @@ class TlsSocket:
 
     def __init__(self, sock: socket.socket, dials: bool) -> None:
         self.family = sock.family
+        self._unfinished = 0  # bytes in a record that the socket has not taken completely
         self._sock = tls_context(not dials).wrap_socket(sock, server_side=not dials, do_handshake_on_connect=False)
 
     def agree(self) -> bytes:
@@ -98,16 +99,20 @@ class TlsSocket:
 
     def sendmsg(self, pieces: list[Data]) -> int:
         """Send as many records as the socket takes. The next call must begin with the bytes that were not sent."""
-        small = sum(end <= RECORD for end in accumulate(map(len, pieces)))  # they share a record
+        # a call of OpenSSL that completes one record and fails in the next does not report the first, so each has one
+        small = sum(end <= (self._unfinished or RECORD) for end in accumulate(map(len, pieces)))
         count, write = 0, self._sock.write
         try:
-            for rest in map(memoryview, (b"".join(pieces[:small]), *pieces[small:])):
-                while rest:
-                    more = write(rest)
-                    count, rest = count + more, rest[more:]
+            for piece in b"".join(pieces[:small]), *pieces[small:]:
+                whole = memoryview(piece)
+                for start in range(0, len(whole), RECORD):
+                    count += write(record := whole[start : start + RECORD])
         except OSError as error:
+            self._unfinished = len(record)
             if not count:
                 raise _as_of_a_socket(error) from None
+        else:
+            self._unfinished = 0
         return count
 
     def shutdown(self, how: int) -> None:
