@@ -289,6 +289,15 @@ def test_a_fast_transfer_from_far_away_takes_all_lanes_in_both_directions(
     assert [len(end.links) for end in (host, worker)] == [1, 1]
 
 
+@linux_only
+def test_lanes_receive_ahead_of_their_turn(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the usual first buffers, eight lanes take ten seconds to fill a distant link."""
+    host, _, _ = ends = connect()
+    widen(ends, monkeypatch)
+    buffers = [sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) for sock in host.links[0].stream.lanes.values()]
+    assert min(buffers) > MIB
+
+
 @pytest.mark.parametrize("seed", matrix_except(list(range(12)), 0))
 def test_transfers_in_both_directions_survive_breaks_of_some_or_all_lanes(
     seed: int, connect: Connect, monkeypatch: pytest.MonkeyPatch

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
+import sys
 import time
 from collections import deque
 from collections.abc import Callable
@@ -30,7 +31,12 @@ LANES = 8
 BULK = 1 << 16
 """Bytes from which a payload or a segment counts as large."""
 STRIPE = (1 << 18) + (1 << 10)
-"""Bytes after which a sender changes the lane, if it has several. Four hold a usual chunk and its header."""
+"""The most bytes after which a sender changes the lane, if it has several. Four hold a usual chunk and its header."""
+RAMP = 1 << 10
+"""Bytes by which each stripe exceeds the last, from `BULK` on. New lanes have small buffers, which grow with their use.
+If a stripe did not fit, each lane would wait for the slow start of the one before."""
+WINDOW = 1 << 22
+"""Bytes that the kernel is asked to receive on each of several lanes before they are read."""
 MAX_SEGMENT = LANES * STRIPE
 MAX_KEPT = 1 << 26
 """The most bytes that a sender keeps until they are acknowledged. It forgets older ones instead of waiting, because the
@@ -64,6 +70,7 @@ class Stream:
         self._head_out = self._head_in = b""  # what is not sent yet of a header, and what has arrived of one
         self._unsent = self._unread = 0  # bytes of the present segments
         self._sends_bulk = self._reads_bulk = False  # whether these are large
+        self._stripe = BULK  # bytes of the last one
         self._bulk_end = 0  # the value of `sent` at the end of the last large segment
         self._told, self._told_at = self.received, time.monotonic()  # the last acknowledgement
         self._owes_header = self._ends = False  # whether a header is due even without bytes, and whether it is the last
@@ -94,6 +101,8 @@ class Stream:
             return True
         is_free = bool(self.lanes) and lane.number < LANES and lane.number not in self.lanes
         if is_free and lane.generation == self.generation:
+            _open_window(self.lanes[0])
+            _open_window(sock)
             self.lanes[lane.number] = sock
             self._own_lanes |= 1 << lane.number
             return True
@@ -163,7 +172,8 @@ class Stream:
         self._sends_bulk = length >= BULK
         if self._sends_bulk:
             lanes = [number for number in sorted(self.lanes) if self._their_lanes >> number & 1]
-            length = min(length, STRIPE if len(lanes) > 1 else MAX_SEGMENT)
+            self._stripe = min(STRIPE, self._stripe + RAMP) if len(lanes) > 1 else BULK
+            length = min(length, self._stripe if len(lanes) > 1 else MAX_SEGMENT)
             self._next_writing = next((number for number in lanes if number > self._writing), 0)
             self._bulk_end = self.sent + length
         self._unsent, self._head_out = length, self._header(length, self._next_writing)
@@ -286,6 +296,17 @@ class Stream:
         self.is_resuming, self._head_out, self._events = False, b"", 0
         self._forget_before(self.sent)
         self._update_watch()
+
+
+def _open_window(sock: Any) -> None:
+    """Let ``sock`` receive `WINDOW` bytes. A kernel enlarges the buffer only as it is read, and a lane is read in its
+    turn: the lanes would hold each other back for many seconds."""
+    with contextlib.suppress(OSError):
+        if sys.platform == "linux":  # it limits SO_RCVBUF to 208 KiB by default, but makes room for a low-water mark
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, WINDOW)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        else:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW)
 
 
 def _first(pieces: list[Data], count: int) -> list[Data]:
