@@ -299,19 +299,23 @@ def test_lanes_receive_ahead_of_their_turn(connect: Connect, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("seed", matrix_except(list(range(12)), 0))
-def test_transfers_in_both_directions_survive_breaks_of_some_or_all_lanes(
+def test_transfers_in_both_directions_survive_a_break_of_one_lane_or_all(
     seed: int, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(seed)
     host, worker, proxy = ends = connect("tls://" * (seed % 2))
     widen(ends, monkeypatch)
-    proxy.faults = [sum(proxy.carried) + rng.randrange(k * MIB, (k + 2) * MIB) for k in (4, 10)]
     for end in host, worker:
         send_model(end)
-    rng.choice([host, worker]).links[0].stream.lanes[rng.randrange(2, LANES)].shutdown(socket.SHUT_RDWR)
+    if seed % 4 < 2:
+        proxy.faults = [sum(proxy.carried) + rng.randrange(4 * MIB, 11 * MIB)]
+    else:
+        rng.choice([host, worker]).links[0].stream.lanes[rng.randrange(2, LANES)].shutdown(socket.SHUT_RDWR)
     ends.until(lambda: (host.frames and worker.frames) or host.closed or worker.closed)
+    assert host.closed + worker.closed == []
     assert has_model(host)
     assert has_model(worker)
+    assert worker.links[0].stream.generation == 1
 
 
 # ---------------------------------------------------------------- guards

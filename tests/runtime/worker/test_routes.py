@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -17,7 +18,6 @@ from offbeat.cli.run import train
 from offbeat.errors import LinkLost
 from offbeat.runtime.io import relay
 from offbeat.runtime.io.network import ProcessNetwork
-from offbeat.runtime.io.stream import BULK
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.worker import routes
 from tests.support.cases import matrix_except
@@ -140,18 +140,18 @@ def test_a_relayed_transfer_goes_on_where_it_broke(
     monkeypatch.setattr("offbeat.runtime.io.connection.RESUME_TIMEOUT", 100.0)
     problem, method = ob.tasks.Quadratic(d=200_000, dtype="float64"), ob.methods.LocalSGD(period=2)
     monkeypatch.setattr("tests.support.peer_runs.PROBLEM", problem)
-    run, pass_on, breaks = start_run(method, 2, 4, relay=True, tls=True, timeout=100.0), relay._End.pass_on, list[Any]()
+    run = start_run(method, 2, 4, relay=True, tls=True, timeout=100.0)
+    pass_on, passes, breaks = relay._End.pass_on, Counter[Any](), list[Any]()
     run.rendezvous = replace(run.rendezvous, timeout=100.0)
 
     def break_once(end: Any) -> None:
-        """In the middle of the first average, when both peers have sent a large segment."""
+        """In the first average, of which three passes move at most half."""
         with suppress(BlockingIOError):
-            end.large = getattr(end, "large", False) or len(end.sock.recv(BULK, socket.MSG_PEEK)) == BULK
-        if breaks or not getattr(end, "large", False):
-            pass_on(end)
-        elif getattr(end.other, "large", False):
+            passes[end] += len(end.sock.recv(4096, socket.MSG_PEEK)) == 4096
+        if passes[end] > 3 and not breaks:
             breaks.append(end)
             raise ConnectionResetError
+        pass_on(end)
 
     monkeypatch.setattr(relay._End, "pass_on", break_once)
     for worker in range(2):
