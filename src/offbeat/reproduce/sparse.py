@@ -24,12 +24,12 @@ TASKS: dict[Scale, Problem] = {
     "laptop": TinyShakespeare(dim=64, layers=2, context=64, batch=16),
     "paper": WikiText103(),
 }
-CLUSTERS = {"": (), ", one slow": (Straggler(0, 4.0),), ", crashes": (Crashes(1 / 200, 20.0),)}
 WORKERS = 4, 8
 PERIOD = 15
-KEPT = 256, 128, 64, 32, 16
+KEPT = 128, 64, 32, 16
 """Numbers that SparseLoCo sends of each 4,096."""
 DENSE, BY_THE_CLOCK = "DiLoCo", "SparseLoCo by the clock"
+SLOW, CRASHES = ", one slow", ", crashes"
 BYTES = "wire_megabytes"
 
 
@@ -37,16 +37,9 @@ def sparse(keep: int) -> str:
     return f"SparseLoCo, {keep} of 4,096"
 
 
-def methods(rule: AdamW) -> dict[str, Method]:
-    """The methods for each cluster, with the inner rule ``rule``. A gradient takes one second.
-
-    DiLoCo's outer step is the best of five at laptop scale with 4 learners and seed 0.
-    """
-    return {
-        DENSE: DiLoCo(Local(rule), period=PERIOD, outer_lr=0.7, outer_momentum=0.6),
-        sparse(128): SparseLoCo(rule, period=PERIOD),
-        BY_THE_CLOCK: SparseLoCo(rule, period=PERIOD, seconds=PERIOD),
-    }
+def dense(rule: AdamW) -> DiLoCo:
+    """DiLoCo with the best of five outer steps at laptop scale, with 4 learners and seed 0."""
+    return DiLoCo(Local(rule), period=PERIOD, outer_lr=0.7, outer_momentum=0.6)
 
 
 class Sparse(Study):
@@ -55,21 +48,32 @@ class Sparse(Study):
     claim = "learners that exchange only the largest numbers of their moves, in two bits, reach the loss of DiLoCo"
     setting: ClassVar[dict[Scale, str]] = {
         "laptop": "Tiny Shakespeare, a transformer of two blocks and 0.1 million parameters, AdamW with learning rate "
-        "0.004, 750 gradients for each learner, an exchange every 15 steps; 4 and 8 learners, which are equal, or one "
-        "is four times slower, or each crashes once in 200 gradients on average",
-        "paper": "the same with WikiText-103, learning rate 0.001 and 10,000 gradients for each learner",
+        "0.004, 3,000 gradients in all, an exchange every 15 steps; 4 and 8 equal learners, and 4 of which one is four "
+        "times slower, or each crashes once in 200 gradients on average",
+        "paper": "the same with WikiText-103, learning rate 0.001 and 40,000 gradients",
     }
 
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
-        steps, grids = 750 if scale == "laptop" else 10_000, []
-        for n, (suffix, faults) in product(WORKERS, CLUSTERS.items()):
-            rule, shared = inner(scale, steps), inner(scale, n * steps)  # the second counts all learners' gradients
-            lineup = methods(rule)
-            lineup |= {kind.__name__: kind(rule=shared, period=PERIOD) for kind in (AsyncLocalSGD, LookAhead, HeLoCo)}
-            if not faults:
-                lineup |= {sparse(k): SparseLoCo(rule, period=PERIOD, code=SparseBins(k)) for k in KEPT}
+        gradients, grids = 3000 if scale == "laptop" else 40_000, []
+        for n in WORKERS:
+            rule = inner(scale, gradients // n)
+            lineup: dict[str, Method] = {DENSE: dense(rule)}
+            lineup |= {sparse(k): SparseLoCo(rule, period=PERIOD, code=SparseBins(k)) for k in KEPT}
+            grids.append(as_they_are(lineup, TASKS[scale], n, seeds, gradients))
+
+        n = WORKERS[0]
+        rule, shared = (
+            inner(scale, gradients // n),
+            inner(scale, gradients),
+        )  # the second counts all learners' gradients
+        for suffix, fault in (SLOW, Straggler(0, 4.0)), (CRASHES, Crashes(1 / 200, 20.0)):
+            lineup = {DENSE: dense(rule), BY_THE_CLOCK: SparseLoCo(rule, period=PERIOD, seconds=PERIOD)}
+            if suffix == SLOW:
+                lineup |= {
+                    kind.__name__: kind(rule=shared, period=PERIOD) for kind in (AsyncLocalSGD, LookAhead, HeLoCo)
+                }
             labelled = {label + suffix: method for label, method in lineup.items()}
-            grids.append(as_they_are(labelled, TASKS[scale], n, seeds, n * steps, faults=faults))
+            grids.append(as_they_are(labelled, TASKS[scale], n, seeds, gradients, faults=(fault,)))
         return grids
 
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
@@ -77,15 +81,19 @@ class Sparse(Study):
         for label, n in product(map(sparse, KEPT), WORKERS):
             pairs = zip(each(results, label, n, "loss"), each(results, DENSE, n, "loss"), strict=True)
             saved = each(results, DENSE, n, BYTES), each(results, label, n, BYTES)
-            rows.append(finding(f"{label}: loss above DiLoCo's", n, "loss", (ours - dense for ours, dense in pairs)))
+            rows.append(finding(f"{label}: loss above DiLoCo's", n, "loss", (ours - theirs for ours, theirs in pairs)))
             rows.append(ratio(f"{label}: times fewer bytes than DiLoCo", n, *saved))
+        for label in (method + suffix for suffix in (SLOW, CRASHES) for method in (DENSE, BY_THE_CLOCK)):
+            for of in "seconds", BYTES:
+                rows.append(
+                    finding(f"{label}: {of.replace('_', ' ')}", WORKERS[0], of, each(results, label, WORKERS[0], of))
+                )
         return rows
 
     def draw(self, results: dict[Key, Outcome]) -> Figure:
         from ..report import canvas, styles
 
-        curves = {"SparseLoCo": list(map(sparse, KEPT))}
-        curves |= {label: [label] for label in (DENSE, "AsyncLocalSGD", "LookAhead", "HeLoCo")}
+        curves = {"SparseLoCo": list(map(sparse, KEPT)), DENSE: [DENSE]}
         figure, looks = canvas(11, 4.4), styles(curves)
         panels = figure.subplots(1, len(WORKERS), sharey=True)
         for axes, n in zip(panels, WORKERS, strict=True):
