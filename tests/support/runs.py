@@ -31,6 +31,7 @@ from offbeat.experiment import rerun
 from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
+from offbeat.runtime.host.weights import Weights
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.describe import task_hello
@@ -123,11 +124,12 @@ class ServerThread:
         evaluations: int = 0,
         parse: Callable[[str], Any] = read,
         watch: Callable[[], None] = lambda: None,
+        weights: Weights | None = None,
     ) -> None:
         self.log_lines: list[str] = []
         self.folder = folder
         self.succeeded: bool | None = None  # the result of `Host.run`; None until it returns
-        self.server: Any = Host(config, token, folder, parse, make_logger(self.log_lines), port=port)
+        self.server: Any = Host(config, token, folder, parse, make_logger(self.log_lines), port=port, weights=weights)
         try:
             self.resumed = resume and self.server.resume(restarted)
         except BaseException:

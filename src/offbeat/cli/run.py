@@ -60,6 +60,9 @@ class Serve(Command):
     """Encrypt connections. Workers join with OFFBEAT_SERVER=tls://HOST:PORT. Large messages then take longer."""
     relay: bool = False
     """Peers accept no connection, and reach each other through this process. Without it, only those do that must."""
+    weights: Annotated[Path | None, arg(metavar="PATH", help_behavior_hint="(default: none)")] = None
+    """The pretrained model that the script loads: a folder with safetensors, or a file. The first worker then uploads
+    only what differs from it."""
     workers: int = 1
     """Number of workers that must end their loops before the run is over. More may join and leave."""
     gradients: int | None = None
@@ -109,6 +112,7 @@ class Serve(Command):
     def run(self, argv: Sequence[str]) -> int:
         from ..launcher.folder import claim
         from ..runtime.host.host import Host
+        from ..runtime.host.weights import Weights
         from ..runtime.io.network import any_host
         from ..runtime.protocol.config import RunConfig
         from ..runtime.rendezvous import FILE, INTERNET, AddressFile, own_address
@@ -134,6 +138,7 @@ class Serve(Command):
                 self.memory,
                 self.relay,
             )
+            weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()
             folder, lock = claim(self.out, default, "server", writable, self.resume or self.again)
             address_file = None if self.where is None else AddressFile(self.where)
@@ -142,7 +147,7 @@ class Serve(Command):
             )
             host = self.host or ("127.0.0.1" if address_file is None else any_host())
             watcher = prepare_watcher(self.page, self.track, token)
-            server = Host(config, token, folder, _read, SERVER, host, self.port, self.tls)
+            server = Host(config, token, folder, _read, SERVER, host, self.port, self.tls, weights)
             if self.resume or self.again:
                 _resume(server, folder, self.again)
         for number in (signal.SIGTERM, signal.SIGINT):

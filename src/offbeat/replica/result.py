@@ -45,7 +45,7 @@ class Result:
                 fragments = None
                 if isinstance(method, ServerMethod) and len(self.rendezvous.servers) > 1:
                     fragments = method.divide(model.size, dict(module_hello(self.model)["layout"]))
-                self._write(self.ending.result(model, fragments))
+                self._write(self.ending.result(self.sync.worker, model, fragments))
 
     def share(self, name: str, text: str) -> str:
         """The ``text`` of worker 0, which becomes the note ``name``. Others wait until worker 0 has called `close`."""

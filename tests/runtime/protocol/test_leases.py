@@ -425,3 +425,10 @@ def test_a_stopped_run_leases_nothing_even_after_a_resume() -> None:
     resumed.join(0)
     resumed.open(0, Opening(0, 0, 10, "order"))
     assert resumed.take(0, 1) == Grant([])
+
+
+def test_a_reserve_is_at_most_an_equal_share_of_what_is_left() -> None:
+    leases = Leases(workers=2)
+    leases.join(0)
+    request = LeaseRequest(open=pass_(0, 12), minibatches=100, ahead=True)
+    assert [len(leases.handle(0, request).leases) for _ in range(5)] == [6, 3, 2, 1, 0]

@@ -15,7 +15,7 @@ from offbeat.runtime.protocol.leases import LeaseRequest
 from offbeat.runtime.worker.worker import Worker
 from offbeat.simulator.replay import replay
 from tests.support.runs import ServerThread, connect_worker, wait_until
-from tests.support.small import Serve, config
+from tests.support.small import Serve, config, net, random_inputs, vector
 
 PROBLEM = ob.tasks.Quadratic(d=300, noise=0.3)
 METHOD = SparseLoCo(ob.SGD(0.05), period=1, overlap=0, code=SparseBins(8, block=100))
@@ -147,4 +147,30 @@ def test_a_worker_joins_again_after_a_reply_with_wrong_lengths(serve: Serve, len
     train(worker, 1)
     assert worker.joins == 2
     assert torch.equal(worker.x, run.x())
+    worker.leave(False)
+
+
+def test_the_result_of_the_run_comes_from_the_log(serve: Serve, replies: list[tuple[int, int]]) -> None:
+    run = serve(config(replace(METHOD, seconds=1e-3, grace=0.0), None, workers=2))
+    first, second = (ob.Replica(net(), rendezvous=run.rendezvous(k)) for k in range(2))
+    for replica in first, second:
+        replica.model(random_inputs(replica.id)).square().sum().backward()
+        replica.step()
+    second.leave()
+    before = vector(first.model)
+    first.finish()
+    run.join()
+    assert replies[-1] == (0, METHOD.packed(len(before)))
+    assert torch.equal(vector(first.model), run.x())
+    assert not torch.equal(before, run.x())
+
+
+def test_a_learner_trains_on_during_the_first_exchange_of_a_pass(serve: Serve) -> None:
+    run = serve(config(replace(METHOD, period=2, overlap=1, overtime=5), 100, workers=2))
+    worker, silent = (connect_worker(run.rendezvous(k), PROBLEM) for k in range(2))
+    for _ in range(7):  # the reply waits for the other learner
+        worker.use(worker.draw())
+        train(worker, 1)
+    assert int(run.machine.server.state.version) == 0
+    silent.leave(False)
     worker.leave(False)

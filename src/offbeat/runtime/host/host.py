@@ -48,6 +48,7 @@ from .model_file import BEST_MODEL, model_content, write_model
 from .snapshot_format_1 import is_format_1, migrated
 from .trace_writer import WriteReporter
 from .traffic import TrafficCounter, carried
+from .weights import Weights
 
 RETRY_PAUSE = 5.0
 """Seconds before a failed snapshot is retried, or `RunConfig.every` if that is shorter."""
@@ -78,14 +79,16 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         host: str = "127.0.0.1",
         port: int = 0,
         tls: bool = False,
+        weights: Weights | None = None,
     ) -> None:
-        """``tls``: encrypt connections from other machines. Workers then dial ``tls://HOST:PORT``.
+        """``tls``: encrypt connections from other machines. Workers then dial ``tls://HOST:PORT``. The first worker
+        sends only those parts of its model that ``weights`` lack.
 
         Raises ``ValueError`` if other machines can reach ``host`` and ``token`` is too short.
         """
         require_secret(host, token)
         super().__init__(ProcessNetwork(token, config.timeout, local=config.transport != "tcp", encrypted=tls), log)
-        self.config, self.folder, self.parse = config, folder, parse
+        self.config, self.folder, self.parse, self.weights = config, folder, parse, weights
         self.archive = Archive(folder, log)
         self.traffic = TrafficCounter()
         self.machine = self._new_machine(config)
@@ -111,6 +114,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         epoch = time.time_ns() // 1_000_000
         machine = machine_kind(config.method)(config, self.parse, self.network.now(), epoch, resumed)
         machine.transfers.vault = self.archive.vault
+        machine.weights = None if self.weights is None else self.weights.vector
         machine.memory_limit = memory() if config.memory is None else config.memory * 1e9
         return machine
 

@@ -148,6 +148,8 @@ class Welcome(Frame, tag=3):
     """For a peer: its gradients so far, in all its incarnations."""
     relay: bool = False
     """For a peer: whether it accepts no connection, and reaches all others by `AskRelay`."""
+    blocks: list[int] = []
+    """If ``first``: the digests of the blocks of weights that the host has. The worker leaves equal ones out."""
 
 
 class StateTensor(Frame, tag=4):

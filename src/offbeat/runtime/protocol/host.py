@@ -8,6 +8,7 @@ The machine has no socket, thread, lock, file or clock. Its subclasses handle th
 from __future__ import annotations
 
 import math
+import operator
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from ...auto.pilot import Change, Pilot
 from ...core.method import Method
 from ...core.server_optimizer import with_server_rule
 from ...core.tree import finite
+from ...model.layout import Layout
 from ...trace import Incident
 from . import frames as f
 from .admission import Admission, NumberInUse, OtherKind, Parse, Refusal
@@ -48,7 +50,7 @@ from .form import Form
 from .leases import COUNTED, LeaseRequest, Leases
 from .model_state import ModelState
 from .needs import Needs
-from .parcel import Payload
+from .parcel import Payload, digests
 from .records import Records
 from .sessions import DUE, S, State
 from .state_transfers import StateTransfers
@@ -74,7 +76,7 @@ class HostMachine(ABC, Generic[S]):
     def __init__(self, config: RunConfig, parse: Parse, now: float, epoch: int = 0, resumed: bool = False) -> None:
         self.config, self.now, self.began = config, now, now  # the times of the last event, and of the run's beginning
         self._effects: list[Effect] = []
-        self.leases = Leases(config.gradients)
+        self.leases = Leases(config.gradients, config.workers)
         self.records = Records(config, self.leases, self._emit, lambda: self.seconds)
         self.admission = Admission(config, parse, self.kind)
         self.links: dict[Link, S] = {}  # all open connections
@@ -101,6 +103,8 @@ class HostMachine(ABC, Generic[S]):
         self.idle_since = now  # valid while no worker is joined
         self.memory_limit = math.inf
         """Bytes of main memory that the host may use. A driver sets it."""
+        self.weights: Callable[[Layout, torch.dtype], Tensor] | None = None
+        """Returns a guess at the first model [d], of which the first worker then sends the rest. A driver sets it."""
         self.shortage = ""  # why the run could not begin with the last worker's model, if memory was the reason
         self._next_beat = now + config.beat  # when heartbeats are sent next
 
@@ -332,8 +336,8 @@ class HostMachine(ABC, Generic[S]):
             case f.OfferState():
                 self.transfers.on_offer(session, frame)
             case f.Model() if session.state == State.JOINING:
-                self._on_first_model(self.model_form.unpack(payload, None))
-                session.first = False
+                self._on_first_model(self.model_form.unpack(payload, None, session.guess))
+                session.first, session.guess = False, None
                 self._complete_joining(session)
             case f.Progress():
                 self._on_progress(session, frame)
@@ -400,11 +404,30 @@ class HostMachine(ABC, Generic[S]):
             requested,
             provided,
             config.transport,
+            blocks=self._guess(session, hello) if first else [],
             **extra,
         )
         self._send(session, welcome)
         self._complete_joining(session)
         self.transfers.pass_on()
+
+    def _guess(self, session: S, hello: f.Hello) -> list[int]:
+        """Set `Session.guess` for the first worker, if the host has `weights`. Returns `Welcome.blocks`."""
+        admission = self.admission
+        size = sum(math.prod(shape) for _, shape in admission.layout)
+        if self.weights is None or not self.model_form.is_large or size != (admission.whole or admission.parameters):
+            return []
+        x = self.weights(admission.layout, admission.dtype)
+        session.guess = admission.model_fragments().share(x, *self.config.shard) if admission.whole else x
+        blocks = digests(session.guess)
+        if hello.blocks:
+            equal = sum(map(operator.eq, blocks, hello.blocks))
+            text = f"{equal:,} of the {len(blocks):,} blocks of worker {session.worker}'s model are in --weights"
+            if 2 * equal < len(blocks):
+                self.records.warn(f"only {text}, and it uploads the rest: give the files that the script loads")
+            else:
+                self.records.log(text, INFO)
+        return blocks
 
     def _require_memory(self, workers: int, begins: bool) -> None:
         """Raise `Refusal` if the host has too little memory for so many ``workers``. If it ``begins`` to host the run,

@@ -107,6 +107,8 @@ class LeaseRequest(NamedTuple):
     note: tuple[str, str | None] | None = None
     """The name of a note that it requests, instead of minibatches, and a new text for it or None. Notes are what
     restarted workers must know about the training, such as its best checkpoint. Snapshots have them."""
+    ahead: bool = False
+    """Whether the minibatches are a reserve. The worker then gets at most an equal share of what is left of its pass."""
 
 
 class Grant(NamedTuple):
@@ -220,7 +222,8 @@ class Pass:
 class Leases:
     """The passes of a run and the leases of its workers. At most ``total`` minibatches are used, over all passes."""
 
-    def __init__(self, total: int | None = None) -> None:
+    def __init__(self, total: int | None = None, workers: int = 1) -> None:
+        self.workers = workers  # that were launched
         self.total, self.used, self.leased = total, 0, 0  # minibatches: the limit, those used, those leased now
         self.stopped = False  # whether a worker has ended the run for all: then nothing is leased
         self.skipped = 0  # minibatches that were used before the run
@@ -452,7 +455,11 @@ class Leases:
             if request.epochs > 0:  # the most count: a script that resumes from its own checkpoint reports fewer
                 self.epochs = max(request.epochs, self.epochs or 0)
             return Grant(epoch=self.epoch(worker), stopped=self.stopped, complete=self.left <= 0)
-        grant = self.take(worker, min(max(request.minibatches, 0), MAX_GRANT), request.served, request.this_pass_only)
+        count = min(max(request.minibatches, 0), MAX_GRANT)
+        if request.ahead and current is not None and (pass_ := self.passes.get(current.key)) is not None:
+            left = min(pass_.new + len(pass_.returned), self.left)
+            count = math.ceil(min(count, max(1, left / max(len(self.held), self.workers))))
+        grant = self.take(worker, count, request.served, request.this_pass_only)
         same = current is None or grant.order == current.order
         if request.open is not None and request.open.length is None:
             grant = self._with_place(grant, worker, request.open)

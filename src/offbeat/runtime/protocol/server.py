@@ -226,15 +226,15 @@ class ServerMachine(HostMachine[WorkerSession]):
     def _on_ask_model(self, session: WorkerSession, ask: f.AskModel) -> None:
         server = self.server
         assert server is not None
-        if ask.held is None or not server.method.differences or session.state != State.COMPUTING:
+        if ask.held is None or not server.method.differences:
             super()._on_ask_model(session, ask)
             return
         reply, (history, version) = server.method.admit(server.state)[2], ask.held
         if history == self._history:
             reply = server.method.shortened(server.state, reply, version)
-        lengths = _lengths(reply)
-        payload = session.forms.first_reply.with_lengths(lengths).pack(reply)
-        self._send(session, f.Reply(0, server.version, Grant(), lengths, self._history), payload)
+        self._send(
+            session, f.Reply(0, server.version, Grant(), _lengths(reply), self._history), Form.of(reply).pack(reply)
+        )
 
     def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Payload) -> None:
         match frame:

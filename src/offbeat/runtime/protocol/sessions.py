@@ -95,6 +95,7 @@ class Session:
     process: str = ""  # `Hello.process`
     hello: f.Hello | None = None
     first: bool = False  # whether it is still to send the first model of the run
+    guess: Tensor | None = None  # until then, the host's own weights [d]: see `Welcome.blocks`
     missing_entries: set[int] = field(default_factory=set)  # those that it is still to send: see `Welcome.requested`
     arrival: Arrival | None = None  # the entry that it is sending
     transfer: Transfer | None = None  # of the requested entries, for the log

@@ -24,6 +24,7 @@ from ..meter import Meter
 from ..protocol.admission import OtherKind
 from ..protocol.frames import Progress
 from ..protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, PassHistory, remedy
+from .host_link import HostLink
 
 T = TypeVar("T")
 
@@ -326,6 +327,11 @@ class Driver(ABC):
     @abstractmethod
     def master(self) -> Tensor:
         """The model that the run would ship now, as far as this worker knows it. [d]"""
+
+    def caught_up(self, host: HostLink) -> Tensor | None:
+        """The model [d] that ``host`` would ship now, if the method gets it as a difference from what this worker holds.
+        The worker may have left. Raises `LinkLost` and `Corrupt`."""
+        return None
 
     def leave(self, done: bool) -> None:
         """Leave the run in good order, unless the worker has left. ``done`` says that its work is complete."""

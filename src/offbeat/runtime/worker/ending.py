@@ -18,6 +18,7 @@ from ..protocol import frames as f
 from ..protocol.form import Form
 from ..protocol.leases import LeaseRequest
 from ..rendezvous import Rendezvous
+from .driver import Driver
 from .host_link import HostLink
 from .own_model import OwnModel
 
@@ -42,19 +43,23 @@ class Ending:
             host.send(f.AwaitEnd(self.worker, stage))
             host.start_heartbeats(host.receive(f.EndReached, "the end of the other workers")[0])
 
-    def result(self, model: OwnModel, fragments: Fragments | None) -> Tensor:
+    def result(self, driver: Driver, model: OwnModel, fragments: Fragments | None) -> Tensor:
         """The parameters [d] that the run ships, once no worker trains. Several servers have shares of ``fragments``."""
         self.wait("trained")
+        try:
+            x = driver.caught_up(self.hosts[0])
+            return self._whole(model, fragments) if x is None else x
+        except f.Corrupt as corrupt:
+            raise LinkLost(str(corrupt)) from None
+
+    def _whole(self, model: OwnModel, fragments: Fragments | None) -> Tensor:
         shares, count = [], len(self.hosts)
         for k, host in enumerate(self.hosts):
             size = model.size if fragments is None else sum(fragments.of_share(k, count).sizes)
             form = Form(torch.empty(size, dtype=model.dtype, device="meta"))
             host.max_payload = form.bytes
             host.send(f.AskModel())
-            try:
-                shares.append(form.unpack(host.receive(f.Model, "the result", form.bytes)[1], model.state_device))
-            except f.Corrupt as corrupt:
-                raise LinkLost(str(corrupt)) from None
+            shares.append(form.unpack(host.receive(f.Model, "the result", form.bytes)[1], model.state_device))
         return shares[0] if fragments is None else fragments.join_shares(shares)
 
     def note(self, name: str, text: str | None = None) -> str:

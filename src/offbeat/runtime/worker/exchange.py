@@ -70,6 +70,14 @@ class Exchange(Protocol):
         """The model that the run would ship now. [d]"""
         ...
 
+    def caught_up(self, host: HostLink, version: int, x: Tensor) -> Tensor | None:
+        """The point [d] of the server at ``host``, in memory of its own, from the changes since ``x`` [d], which is this
+        ``version``: see `ServerMethod.held`. The worker may have left. None: this exchange has no differences.
+
+        Raises `LinkLost` and `Corrupt`.
+        """
+        return None
+
     def offer_initial(self, x: Tensor) -> Message | None:
         """Begin the run at ``x`` [d], unless it has taken a gradient already.
 
@@ -174,7 +182,7 @@ class RemoteServer(Exchange):
             server = _ServerLink(host, place, Form.of(share), visit)
             self.servers.append(server)
             if welcome.first:
-                host.send(f.Model(), server.model.pack(share))
+                host.send(f.Model(), server.model.pack(share, welcome.blocks))
             frame, payload, form = self._receive_reply(host, "its first reply", server.forms.first_reply)
             server.step, self.stamp = frame.step, self.stamp if i else frame.version
             reply = form.unpack(payload, self.model.state_device, share)
@@ -187,7 +195,7 @@ class RemoteServer(Exchange):
     def _receive_reply(self, host: HostLink, what: str, form: Form) -> tuple[f.Reply, Payload, Form]:
         """`HostLink.receive` for a reply of this ``form``. Also returns the form with the reply's own lengths."""
         if self.method.differences:
-            self.network.wait(host.readable)
+            host.network.wait(host.readable)
             if host.frames and isinstance(frame := host.frames[0][0], f.Reply):
                 form = form.with_lengths(frame.lengths)
         return *host.receive(f.Reply, what, form.bytes), form
@@ -281,19 +289,19 @@ class RemoteServer(Exchange):
         shares, held, self.held = [], self.held, None
         with self._translated_errors():
             if held is not None:
-                return self._caught_up(*held)
+                return self.caught_up(self.servers[0].host, *held)
             for server in self.servers:
                 server.host.send(f.AskModel())
                 payload = server.host.receive(f.Model, "the model", server.model.bytes)[1]
                 shares.append(server.model.unpack(payload, self.model.state_device))
         return self._united(shares)
 
-    def _caught_up(self, version: int, x: Tensor) -> Tensor:
-        """The server's point [d] in memory of its own, from the changes since ``x`` [d], which is this ``version``."""
-        (server,) = self.servers
-        server.host.send(f.AskModel((self.history, version)))
-        _, payload, form = self._receive_reply(server.host, "the model", server.forms.first_reply)
-        reply = self._completed(server.host, form.unpack(payload, self.model.state_device), x)
+    def caught_up(self, host: HostLink, version: int, x: Tensor) -> Tensor:
+        host.send(f.AskModel((self.history, version)))
+        first_reply = forms(self.method, self.fragments, self.model.dtype).first_reply
+        host.max_payload = max(host.max_payload, first_reply.bytes)
+        _, payload, form = self._receive_reply(host, "the model", first_reply)
+        reply = self._completed(host, form.unpack(payload, self.model.state_device), x)
         held = self.method.held(self.method.init(reply))
         assert held is not None
         return Vector.of(dense(held[1])) if isinstance(held[1], Vector) else held[1].clone()

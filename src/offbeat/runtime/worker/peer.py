@@ -142,7 +142,7 @@ class Peer(Driver):
                 raise ValueError(f"{host.name} hosts {welcome.method[:100]}, which has no peers")
             method = self.adapt(method)
             if welcome.first:
-                host.send(f.Model(), Form.of(x0).pack(x0))
+                host.send(f.Model(), Form.of(x0).pack(x0, welcome.blocks))
             cut = self.ranks.cut if self.ranks.size > 1 else None
             with self.network.locked():
                 if welcome.relay:

@@ -18,6 +18,7 @@ from ..protocol.frames import Progress
 from ..protocol.leases import Grant, LeaseRequest
 from .driver import Driver, Terms
 from .exchange import Exchange
+from .host_link import HostLink
 from .standalone import StandaloneServer
 
 
@@ -141,22 +142,28 @@ class Worker(Driver):
 
     def _push(self, msg: Message) -> None:
         """Send a message, with the report on its gradients and a request for the next leases."""
+        count = 0 if self.current_pass is None else self._reserve_leases()
         report, self.report = self.report, Progress()
-        count = 0 if self.current_pass is None else self._leases_needed(report)
         report.load = self.meter.read(self.node.step)
         self._unanswered = len(report.losses)
+        ahead = self.method.late > 0 and self.method.overtime > 0
         self.exchange.push(
-            msg, report, LeaseRequest(returned=self._pop_unused(), minibatches=count, this_pass_only=True)
+            msg, report, LeaseRequest(self._pop_unused(), minibatches=count, this_pass_only=True, ahead=ahead)
         )
 
-    def _leases_needed(self, report: Progress) -> int:
-        """How many leases to request with the message that ``report`` belongs to."""
-        method, used = self.method, max(1, len(report.used))
+    def _reserve_leases(self) -> int:
+        """Get the leases for the steps during the next exchange. Returns how many to request with its message.
+
+        Leases arrive with replies, so those for one exchange come with the reply before. They are requested at once
+        if most are missing, as in the first exchange of a pass, in which the worker would otherwise wait.
+        """
+        method, used, steps = self.method, max(1, len(self.report.used)), len(self.report.losses)
         if not method.late:
             return used
-        # leases arrive with replies, so those for the steps during an exchange must come with the reply before
-        steps = len(report.losses)
         reserve = math.ceil(used / steps) * (min(method.late, steps) + method.overtime)
+        if method.overtime and 2 * self._undrawn < reserve:
+            request = LeaseRequest(minibatches=reserve - self._undrawn, this_pass_only=True, ahead=True)
+            self._add_leases(self.exchange.request_leases(request).leases)
         return max(0, used + reserve - self._undrawn)
 
     def master(self) -> Tensor:
@@ -166,6 +173,10 @@ class Worker(Driver):
             return self.exchange.master()
 
         return self._retry(call)
+
+    def caught_up(self, host: HostLink) -> Tensor | None:
+        held = self.method.held(self.node.state)
+        return None if held is None else self.exchange.caught_up(host, *held)
 
     def _leave(self, done: bool) -> None:
         """Leave in good order. If the connection is lost before the server knows that this worker is done, join again
