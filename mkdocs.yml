@@ -90,6 +90,7 @@ nav:
       - recipes/weights.md
       - recipes/seeds.md
       - recipes/slow-links.md
+      - recipes/internet.md
       - recipes/groups.md
       - recipes/finetune.md
       - recipes/huggingface.md

@@ -1,7 +1,7 @@
 """Runs benchmarks: ``python -m benchmarks [NAME ...]``, or all of them without a name.
 
 A benchmark is a module of this folder with a function ``run`` that returns rows. Its results are printed as a table,
-and written to ``NAME.json`` and ``NAME.png`` in ``runs/bench``.
+and written to ``NAME.json`` and ``NAME.png`` in ``runs/bench``. It may have a function ``draw`` for its picture.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ import importlib
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from types import ModuleType
 
+from matplotlib.figure import Figure
 from rich.console import Console
 from rich.table import Table
 
@@ -42,7 +43,7 @@ def main(names: Sequence[str]) -> None:
         start = time.perf_counter()
         record = Record.new(name, question, known[name].run(), time.perf_counter() - start)
         show(record)
-        publish(record)
+        publish(record, getattr(known[name], "draw", draw))
 
 
 def console() -> Console:
@@ -53,7 +54,7 @@ def show(record: Record) -> None:
     console().print(terminal_table(record))
 
 
-def publish(record: Record) -> None:
+def publish(record: Record, draw: Callable[[Record], Figure] = draw) -> None:
     """Write the record and its picture."""
     OUT.mkdir(parents=True, exist_ok=True)
     record.write(OUT)

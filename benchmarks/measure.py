@@ -7,6 +7,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+Curve = tuple[tuple[float, float], ...]
+"""Seconds, and the value of a figure at that time."""
+
 
 @dataclass(frozen=True)
 class Row:
@@ -26,6 +29,8 @@ class Row:
     """Whether lower values are better."""
     peer: bool = False
     """Whether it is a figure of other software."""
+    curve: Curve = ()
+    """How it has come to its value."""
 
     @property
     def missed(self) -> bool:

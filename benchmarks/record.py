@@ -44,6 +44,7 @@ class Record:
         content = json.loads(path.read_text(encoding="utf-8"))
         rows = (
             {**row, "values": tuple(math.nan if value is None else value for value in row["values"])}
+            | {"curve": tuple(map(tuple, row.get("curve", ())))}
             for row in content.pop("rows")
         )
         return cls(rows=tuple(Row(**row) for row in rows), **content)

@@ -134,9 +134,9 @@ class Processes:
 
 
 @contextmanager
-def machines() -> Iterator[None]:
-    """Create a network namespace for each machine, with a slow link to a common bridge. Remove them at the end."""
-    names = [f"{BRIDGE}-{r}" for r in range(LEARNERS + 1)]
+def machines(rates: Sequence[str] = (RATE,) * (LEARNERS + 1)) -> Iterator[None]:
+    """Create a network namespace for each machine, with a link of its rate to a common bridge. Remove them at the end."""
+    names = [f"{BRIDGE}-{r}" for r in range(len(rates))]
     try:
         command("ip", "link", "add", BRIDGE, "type", "bridge")
         command("ip", "link", "set", BRIDGE, "up")
@@ -148,7 +148,7 @@ def machines() -> Iterator[None]:
             command("ip", "-n", name, "address", "add", f"{HOST.format(r + 1)}/24", "dev", "wire")
             for device in ("lo", "wire"):
                 command("ip", "-n", name, "link", "set", device, "up")
-            slow = ["root", "tbf", "rate", RATE, "burst", "32kb", "latency", "400ms"]
+            slow = ["root", "tbf", "rate", rates[r], "burst", "32kb", "latency", "400ms"]
             command("tc", "qdisc", "add", "dev", end, *slow)
             command("tc", "-n", name, "qdisc", "add", "dev", "wire", *slow)
         yield
@@ -158,6 +158,15 @@ def machines() -> Iterator[None]:
                 command("ip", "netns", "delete", name)
         with suppress(subprocess.CalledProcessError):
             command("ip", "link", "delete", BRIDGE)
+
+
+def admit_only(machine: int, port: str) -> None:
+    """Let a machine drop all TCP packets that do not come from this ``port``, as a firewall does."""
+    rule, arriving = ("ip", "-n", f"{BRIDGE}-{machine}", "rule"), ("iif", "wire", "ipproto", "tcp")
+    command(*rule, "add", "priority", "1", *arriving, "sport", port, "lookup", "local")
+    command(*rule, "add", "priority", "2", *arriving, "blackhole")
+    command(*rule, "add", "priority", "3", "lookup", "local")
+    command(*rule, "delete", "priority", "0")  # it would deliver them first
 
 
 def command(*words: str) -> None:

@@ -140,7 +140,7 @@ def test_all_compared_pairs_and_scripts_exist() -> None:
     scripts = {system.script for groups in (steps.GROUPS, exchanges.GROUPS) for g in groups.values() for system in g}
     scripts |= {system.script for system in slow_links.SYSTEMS} | {automatic.SCRIPT}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
-    shared = {"work.py", "learner.py", "stack.py", "torchft_manager.py"}
+    shared = {"work.py", "learner.py", "finetuner.py", "stack.py", "torchft_manager.py"}
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}
     assert any(isinstance(system, BusyWaiting) for system in listed)
 

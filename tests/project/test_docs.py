@@ -60,6 +60,7 @@ OTHER_COMMANDS = {
         "sleep",
         "ssh",
         "curl",
+        "hf",
     ]
 }
 """Commands of other programs, which are not checked."""
