@@ -23,7 +23,7 @@ BILLIONS, LEARNERS, GIGABITS = (1, 7, 70), (8, 64), (0.1, 1, 10)
 STEP, PERIOD, LATENCY = 8.0, 30, 0.025
 """The seconds of a step, the steps of a round, and the seconds of one way."""
 HOST_GIGABITS, CORES = 10, 16
-"""The host's link, and the cores that share the chunks of a message, at the host and at each learner."""
+"""The host's link; and for a second estimate, cores that would share the chunks of a message."""
 MEASURED = 1 << 22
 """Parameters of the model whose exchange is measured."""
 SPARSE = ob.SparseLoCo(ob.SGD(1.0), period=PERIOD, overtime=PERIOD)
@@ -64,7 +64,7 @@ def simulated(method: ob.Method, size: int, learners: int, gigabits: float, cost
     network = ob.Network(LATENCY, gigabits * 1e9 / 8, server=HOST_GIGABITS * 1e9 / 8)
     machines = None
     if costs is not None:
-        machines = ob.Machines(1, 1, handling=costs.learner * size / CORES, service=costs.host * size / CORES)
+        machines = ob.Machines(1, 1, handling=costs.learner * size, service=costs.host * size)
     cluster = ob.Cluster(learners, ob.Fixed(STEP), network=network, machines=machines)
     steps = getattr(method, "period", 1) + getattr(method, "overtime", 0)
     simulation = Simulation(method, ob.tasks.TimeOnly(size), cluster, learners * (3 * steps + 2))
@@ -92,8 +92,8 @@ def row(size: int, learners: int, gigabits: float, costs: Costs) -> list[str]:
     busy = {
         "a learner's link": reply / gigabits,
         "the host's link": learners * reply / HOST_GIGABITS,
-        "a learner's cores": costs.learner * size / CORES,
-        "the host's cores": learners * costs.host * size / CORES,
+        "a learner's processor": costs.learner * size,
+        "the host's processor": learners * costs.host * size,
     }
     busiest = max(busy, key=busy.__getitem__)
     shares = [_percent(STEP * taken / lasted) for taken, lasted in (*dense, sparse)]
@@ -112,12 +112,13 @@ def main() -> None:
     for size in (billions * 10**9 for billions in BILLIONS):
         message, needs = SPARSE.packed(size), Needs.of(SPARSE, size, torch.float32, 8 * size)
         print(f"a message has {amount(message)}, the log {amount(SPARSE.log * message)}; {needs.describe(64)}")
-    print(
-        "\n| parameters | learners | Gbit/s | all-reduce | DiLoCo | SparseLoCo | its steps in a round | its busiest part |"
-    )
-    print("|---:" * 7 + "|---|")
+    titles = "all-reduce", "DiLoCo", "SparseLoCo", "its steps", "its busiest part", f"on {CORES} cores", "then busiest"
+    print(f"\n| parameters | learners | Gbit/s | {' | '.join(titles)} |")
+    print("|---:" * 7 + "|---|---:|---|")
     for billions, learners, gigabits in product(BILLIONS, LEARNERS, GIGABITS):
-        cells = row(billions * 10**9, learners, gigabits, costs[learners])
+        case = billions * 10**9, learners, gigabits
+        *_, share, _, busiest = row(*case, Costs(*(cost / CORES for cost in costs[learners])))
+        cells = *row(*case, costs[learners]), share, busiest
         print(f"| {billions} B | {learners} | {gigabits:g} | {' | '.join(cells)} |", flush=True)
 
 
