@@ -7,9 +7,9 @@ takes three times as long. That learner is killed after 100 s, and started again
 step. A loss is that of 2,048 other tokens, and is measured afterwards, on saved models.
 
 SparseLoCo and the learner alone run as shown. The others would need hours, so one exchange of each is timed on the slow
-links, and their losses come from runs on a fast link. Their times are sums of these exchanges and of the slow learner's
-steps. They lose no learner, and DDP has neither firewall nor TLS. This benchmark needs root, `ip`, `tc`, transformers,
-and 10 GB of disk.
+links, and their losses come from runs on a fast link. Their times are sums of these exchanges and of steps that take
+three times as long as those of the learner alone. They lose no learner, and DDP has neither firewall nor TLS. This
+benchmark needs root, `ip`, `tc`, transformers, and 10 GB of disk.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
-from statistics import median
 from typing import NamedTuple
 
 import torch
@@ -47,11 +46,11 @@ from .systems import SCRIPTS, Failed, last_line
 
 MODEL, CONTEXT, VALIDATION = "distilbert/distilgpt2", 64, 32
 """The model, the tokens in a piece of the text, and the pieces that are not trained on."""
-METHOD = ob.SparseLoCo(seconds=20, period=8, overtime=20, code=ob.SparseBins(512))
+METHOD = ob.SparseLoCo(seconds=36, grace=4, period=8, overtime=20, outer_lr=1.5, code=ob.SparseBins(512))
 SLOWDOWN, KILL, SECONDS = 3.0, 100.0, 300.0
 ROUNDS = {8: 5, 16: 4, 32: 3, 64: 2}
 """Periods of DiLoCo, and the rounds that are run with each."""
-GOALS = 4.5, 4.4, 4.3
+GOALS = 4.3, 4.2, 4.1
 """Validation losses."""
 SERVER, PATIENCE = 2, 900.0
 """The number of the host's machine, and the seconds after which a run counts as hanging."""
@@ -115,13 +114,15 @@ def measure(work: Work) -> list[Row]:
     for machine in range(SERVER):
         admit_only(machine, PORT)
     dense = exchange_seconds(work, ob.DiLoCo(period=1))
-    curve, rows, slow_step = sparse(work)
-    curves = {SPARSE: curve, ONE: alone(work), LOCKSTEP: extended(work, None, 8, 64, slow_step + lockstep)}
+    (curve, rows), (single, step) = sparse(work), alone(work)
+    slow_step = SLOWDOWN * step
+    curves = {SPARSE: curve, ONE: single, LOCKSTEP: extended(work, None, 8, 80, slow_step + lockstep)}
     for period, rounds in ROUNDS.items():
         method = ob.DiLoCo(period=period)
         curves[f"DiLoCo, period {period}"] = extended(work, method, period, period * rounds, slow_step + dense / period)
     curves = {name: (*start, *curve) for name, curve in curves.items()}
     rows += [
+        Row(ONE, "s", (step,), "one step", less=True),
         Row(LOCKSTEP, "s", (lockstep,), "one exchange", less=True, peer=True),
         Row("DiLoCo", "s", (dense,), "one exchange", less=True),
     ]
@@ -155,14 +156,14 @@ def _finite(seconds: float) -> float:
 # the runs
 
 
-def sparse(work: Work, method: ob.Method = METHOD) -> tuple[Curve, list[Row], float]:
-    """The run that the benchmark is about. Returns its losses, its other figures, and the slow learner's usual step."""
+def sparse(work: Work, method: ob.Method = METHOD) -> tuple[Curve, list[Row]]:
+    """The run that the benchmark is about. Returns its losses, and its other figures."""
     jobs = work.job(), work.job(slowdown=SLOWDOWN)
     with started(work, method, jobs, slow_links=True) as run:
         before = sum(map(wire_bytes, range(SERVER)))
         run.wait(lambda: run.seconds > KILL)
         run.start_learner(1, jobs[1])
-        run.wait(lambda: run.seconds > SECONDS)
+        run.wait(lambda: run.seconds > SECONDS and run.steps(1)[-1].end > KILL)
         megabytes = (sum(map(wire_bytes, range(SERVER))) - before) / 1e6
         run.kill()
         fast, slow = run.steps(0), run.steps(1)
@@ -184,15 +185,15 @@ def sparse(work: Work, method: ob.Method = METHOD) -> tuple[Curve, list[Row], fl
         Row("from the kill to its next step", "s", (back - KILL,), SPARSE, less=True),
         Row("on a learner's link in a round, both ways", "MB", (megabytes / SERVER / len(curve),), SPARSE, less=True),
     ]
-    return curve, rows, median(step.computed for step in slow)
+    return curve, rows
 
 
-def alone(work: Work, steps: int = 240, every: int = 16) -> Curve:
-    """The losses of the fast learner in a plain loop."""
+def alone(work: Work, steps: int = 160, every: int = 16) -> tuple[Curve, float]:
+    """The losses of the fast learner in a plain loop, and the mean seconds of its steps."""
     with started(work, None, [work.job(ALONE, steps=steps, every=every)]) as run:
         run.wait(lambda: len(run.steps(0)) == steps)
         seconds = list(accumulate(step.computed for step in run.steps(0)))
-        return tuple((seconds[step - 1], loss) for step, loss in run.losses())
+        return tuple((seconds[step - 1], loss) for step, loss in run.losses()), seconds[-1] / steps
 
 
 def extended(work: Work, method: ob.Method | None, every: int, steps: int, pace: float) -> Curve:

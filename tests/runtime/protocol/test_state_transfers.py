@@ -471,7 +471,7 @@ def test_a_worker_lends_while_its_script_computes(serve: Serve, wire: list[int],
     with ThreadPoolExecutor(1) as pool:
         other = pool.submit(lambda: ob.Replica(late, method, rendezvous=run.rendezvous(1)).leave(done=False))
         wait_until(lambda: "worker 1 has joined" in run.log_lines or other.done(), "the newcomer")
-        assert same_frozen(late, first)
+        wait_until(lambda: same_frozen(late, first), "its last part, which it confirms before it stores it")
         while not other.done():  # a peer gets its first state from one that trains
             step(first, replica)
         other.result()
