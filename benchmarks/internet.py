@@ -326,7 +326,7 @@ def draw(record: Record) -> Figure:
         )
     if rows:
         axes.axvline(KILL, color=FAINT, lw=0.9, ls=":")
-        axes.text(KILL, 0.02, " the slow learner is killed", transform=axes.get_xaxis_transform(), color=FAINT, size=9)
+        axes.text(KILL, 0.96, " the slow learner is killed", transform=axes.get_xaxis_transform(), color=FAINT, size=9)
         axes.set(xscale="log", xlabel="seconds", ylabel=f"validation loss ({rows[0].curve[0][1]:.2f} at the start)")
         axes.xaxis.set_major_formatter(FuncFormatter(lambda x, _: show(x)))
         axes.grid(axis="y")

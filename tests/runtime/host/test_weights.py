@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -9,11 +10,13 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.kernels import blocks
 from offbeat.model.layout import layout_of
 from offbeat.runtime.host.safetensors_files import write_tensors
 from offbeat.runtime.host.weights import Weights
 from offbeat.trace import Traffic
 from tests.support.loaders import Serve, run_config
+from tests.support.runs import Processes, wait_until
 from tests.support.small import error_message, vector
 
 
@@ -38,6 +41,15 @@ def test_the_run_begins_with_the_model_of_the_worker(
     sent = sum(note.sent for note in run.trace().entries() if isinstance(note, Traffic) and note.what == "models")
     assert sent == 4 * (uploaded + 576 * isinstance(method, ob.DiLoCo))  # a peer that leaves hands its model in
     assert any("give the files that the script loads" in line for line in run.log_lines) == bool(seed)
+
+
+def test_the_flag_of_the_server_gives_it_the_weights(processes: Processes) -> None:
+    file = write_tensors(processes.folder, "model", net().state_dict())
+    server = processes.offbeat("server", "--method", "asgd", "--gradients", "1", "--weights", str(file))
+    address = wait_until(lambda: re.search(r"--server (\S+) SCRIPT", processes.output(server)), "its address")[1]
+    worker = processes.offbeat("worker", "--server", address, "--problem", f"Quadratic(d={2 * blocks.LARGE})")
+    assert (processes.wait(worker), processes.wait(server)) == (0, 0)
+    assert "blocks of worker 0's model are in --weights" in processes.output(server)
 
 
 def test_tensors_are_found_without_their_prefixes_and_in_other_dtypes(tmp_path: Path) -> None:
