@@ -249,8 +249,8 @@ def test_the_log_names_a_living_worker_that_takes_no_steps() -> None:
     assert not wait(100), "a step usually takes 50 s now"
 
 
-@pytest.mark.parametrize("link", ["a", "separate"])
-def test_the_time_of_a_transfer_is_no_time_in_which_a_script_hangs(link: str) -> None:
+@pytest.mark.parametrize("link", ["a", "separate", None], ids=["its transfer", "that of its result", "local steps"])
+def test_a_script_does_not_hang_during_a_transfer_or_a_long_round(link: str | None) -> None:
     host = HostHarness(ob.methods.ASGD(lr=0.1), timeout=10.0, beat=1.0)
     host.join("a", X0)
     host.machine.sessions[0].moments.extend([(-1.0, 1), (0.0, 2)])
@@ -259,7 +259,7 @@ def test_the_time_of_a_transfer_is_no_time_in_which_a_script_hangs(link: str) ->
     for second in range(1, 122):
         assert not [line for line in host.log if "hangs" in line]
         host.advance(1.0)
-        host.send("a", f.Heartbeat())
+        host.send("a", f.Heartbeat(has_stepped=link is None and second <= 100))
         host.send("separate", f.Heartbeat())
         host.handle(PartReceived(link, second <= 100))
     assert "has not taken a step for 21 s" in host.log[-1]

@@ -174,3 +174,14 @@ def test_a_learner_trains_on_during_the_first_exchange_of_a_pass(serve: Serve) -
     assert int(run.machine.server.state.version) == 0
     silent.leave(False)
     worker.leave(False)
+
+
+def test_a_learner_tells_the_host_of_steps_between_its_messages(serve: Serve) -> None:
+    run = serve(config(replace(METHOD, period=100), None, workers=1, beat=0.05))
+    worker = connect_worker(run.rendezvous(0), PROBLEM)
+    assert not run.machine.sessions[0].last_active
+    train(worker, 1)
+    wait_until(lambda: run.machine.sessions[0].last_active, "a heartbeat after the step")
+    wait_until(lambda: not worker.exchange.servers[0].host.has_stepped, "heartbeats that tell of no further step")
+    worker.leave(False)
+    run.stop()

@@ -46,6 +46,8 @@ class Heartbeat(Frame, tag=0):
 
     computing: bool = False
     """Of a peer: whether its script has the next step to do, so that the peer waits for nobody."""
+    has_stepped: bool = False
+    """Of a server's worker: whether it has taken a step since its last heartbeat. It reports steps only with a message."""
 
 
 History = tuple[Count, Count]

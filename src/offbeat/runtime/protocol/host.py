@@ -237,7 +237,7 @@ class HostMachine(ABC, Generic[S]):
                 if (session := self.links.get(link)) is not None:
                     session.last_received = now
                     if is_transferring:  # its script also waits for the separate connection of an `AwaitEnd`
-                        self.sessions.get(session.ender, session).last_transfer = self.seconds
+                        self.sessions.get(session.ender, session).last_active = self.seconds
             case Closed(link, reason, _, error):
                 if (session := self.links.get(link)) is not None:
                     name = f"worker {session.worker}: " if session.worker >= 0 else ""
@@ -320,6 +320,8 @@ class HostMachine(ABC, Generic[S]):
         match frame:
             case f.Heartbeat():
                 session.computing = frame.computing
+                if frame.has_stepped:
+                    session.last_active = self.seconds
                 if session.state == State.CONNECTED:  # it waits until the host has written all files and disconnects
                     session.state = State.STAYING
             case f.Refused(reason):

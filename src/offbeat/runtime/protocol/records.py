@@ -123,12 +123,12 @@ class Records:
         self.notices.append(notice.text)
 
     def log_quiet(self, session: Session) -> None:
-        """Log that a living worker has sent no gradient for much longer than usual, and again when the time has
+        """Log that a living worker has taken no step for much longer than usual, and again when the time has
         doubled. Nothing else shows that its script hangs, and other workers may wait for it. A transfer is no such time."""
         if len(session.moments) < 2 or not (session.computing or session.state == State.COMPUTING):
             return
         (began, before), (last, count) = session.moments[0], session.moments[-1]
-        usual, quiet = (last - began) / max(1, count - before), self._clock() - max(last, session.last_transfer)
+        usual, quiet = (last - began) / max(1, count - before), self._clock() - max(last, session.last_active)
         if quiet < session.quiet:
             session.quiet = 0.0  # it has gone on
         if quiet > max(self.config.timeout, QUIET * usual, 2 * session.quiet):

@@ -112,7 +112,7 @@ class Session:
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=20))  # its last ones
     moments: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=50))  # (seconds, gradients so far)
     computing: bool = False  # `Heartbeat.computing`
-    last_transfer: float = 0.0  # seconds of the run at which a large payload to or from it was last under way
+    last_active: float = 0.0  # seconds of the run at its last transfer, or at its last step that is not reported yet
     quiet: float = 0.0  # seconds without a gradient that were logged last: see `Records.log_quiet`
     joins: int = 1  # how many incarnations the worker has had, with this one
     report: f.Progress | None = None  # belongs to the next frame

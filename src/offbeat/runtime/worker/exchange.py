@@ -44,6 +44,10 @@ class Exchange(Protocol):
         """Let the next `join` or `master` build on what the worker has of the server's point: see `ServerMethod.held`."""
         return
 
+    def note_step(self) -> None:
+        """Let the server know that the script does not hang, although its next message may be far off."""
+        return
+
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
         """Send a message, and the report on its gradients. Raises `LinkLost` if the connection is lost.
 
@@ -152,6 +156,10 @@ class RemoteServer(Exchange):
 
     def hold(self, held: tuple[int, Tensor] | None) -> None:
         self.held = held
+
+    def note_step(self) -> None:
+        for server in self.servers:
+            server.host.has_stepped = True
 
     def _join(self) -> Terms:
         self._disconnect()  # of the previous incarnation
@@ -381,6 +389,9 @@ class RankExchange(Exchange):
         reply = self._whole_model(terms.reply)
         terms, self.remote.stamp = self.ranks.broadcast((terms._replace(reply=()), self.remote.stamp))
         return terms._replace(reply=reply)
+
+    def note_step(self) -> None:
+        self.remote.note_step()
 
     def _whole_model(self, message: Message) -> Message:
         """The message about the whole model, of which each rank passes its share."""

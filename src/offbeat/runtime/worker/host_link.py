@@ -57,6 +57,7 @@ class HostLink:
         self.lost: Closed | None = None
         self.beat, self.timeout = math.inf, network.timeout
         self.deadline, self.last_received = math.inf, network.now()
+        self.has_stepped = False  # since the last heartbeat
         self.max_payload = 0  # bytes of the largest payload that is accepted in a `Reply` or `Model`
         self.entry_sizes: list[int] = []  # bytes of each frozen parameter and buffer of the model
         self.frozen: FrozenState | None = None  # the entries that the host may ask for
@@ -92,7 +93,8 @@ class HostLink:
                     self.link.close()
                     self.lost = Closed(self.link, f"{self.name} was silent for {now - self.last_received:.0f} s")
                 elif self.beat < math.inf and not self.link.pending:
-                    self.link.send(f.Heartbeat())
+                    self.link.send(f.Heartbeat(has_stepped=self.has_stepped))
+                    self.has_stepped = False
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
         allowed = self.max_payload if isinstance(frame, f.Reply | f.Model) else 0

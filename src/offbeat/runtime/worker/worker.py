@@ -110,6 +110,7 @@ class Worker(Driver):
 
     def step(self, g: Tensor, loss: float) -> None:
         self._end_gradient(loss)
+        self.exchange.note_step()
         self.step_leases, self.begun_leases = self.begun_leases, []
         if isinstance(self.method, GradientServer):  # the message is the gradient itself, which the server checks
             self._record_leases(self.step_leases, True)
