@@ -90,7 +90,8 @@ def choosing(monkeypatch):
 @pytest.mark.parametrize("name", CHOICES)
 def test_a_run_goes_on_with_its_choice_and_uses_each_minibatch_once(serve, choosing, name):
     measured, run = choosing(name), serve(RunConfig(workers=2, beat=0.05))
-    together(run, lambda worker: train(make(run, worker), 4))
+    epochs = 8 if name == "SparseLoCo" else 4  # its error buffer takes rounds to empty
+    together(run, lambda worker: train(make(run, worker), epochs))
     trace, (conditions,) = run.trace(), measured
     assert (len(conditions.steps), conditions.rule, conditions.own_steps) == (2, ob.SGD(0.05, momentum=0.5), False)
     assert (conditions.parameters, conditions.sparse_fits) == (5, True)
@@ -98,7 +99,7 @@ def test_a_run_goes_on_with_its_choice_and_uses_each_minibatch_once(serve, choos
         f"why\nthe run goes on with --method '{name}"
     ]
     assert trace.notices[0].text in run.log_lines
-    assert len(trace) == run.machine.leases.used == 4 * len(DATA)
+    assert len(trace) == run.machine.leases.used == epochs * len(DATA)
     assert "crashed" not in {incident.what for incident in trace.incidents}
     assert sum(run.machine.joins.values()) == (2 if name == "DiLoCo" else 4)
     assert type(run.machine.admission.method).__name__ == name
