@@ -26,6 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...core.gossip import AveragingGossipMethod, RoundGossipMethod
 from ...core.membership import Membership, RoundMembership, membership
 from ...core.method import Method
 from ...core.periodic import PeriodicMethod, round_clock
@@ -48,6 +49,9 @@ MAX_ROUNDS_AHEAD = 10_000
 SECONDS_AHEAD, MAX_ROUNDS = 0.05, 100
 """A peer that requests no minibatches gets several blocks of rounds at once if they fit into `SECONDS_AHEAD` seconds
 and have at most `MAX_ROUNDS` rounds."""
+MAX_PUSH_SUM_ROUNDS = 8
+"""The same limit for peers that send shares of a weight. Until they ask again, dead peers stay in their graph. One that
+is cut off by them loses weight in each round, and its steps grow."""
 
 
 @dataclass(eq=False, repr=False)
@@ -420,7 +424,10 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         """
         (last_time, last_step), peer.last_begin = peer.last_begin, (self.now, step)
         rounds = int(seconds_ahead * (step - last_step) / (self.now - last_time)) if self.now > last_time else 0
-        limit, end = self.membership.unchanged_until(step, min(rounds, MAX_ROUNDS)), step
+        method = self.admission.method
+        is_push_sum = isinstance(method, RoundGossipMethod) and not isinstance(method, AveragingGossipMethod)
+        most = MAX_PUSH_SUM_ROUNDS if is_push_sum else MAX_ROUNDS
+        limit, end = self.membership.unchanged_until(step, min(rounds, most)), step
         while end == step or end + self._block_length(end) <= limit:
             end += self._block_length(end)
         return end
