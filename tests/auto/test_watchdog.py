@@ -60,6 +60,10 @@ def test_weights_that_explode_fail_a_run_of_which_nothing_else_is_known():
     assert "the weights have grown 304-fold" in verdict.evidence
 
 
+def test_losses_whose_sum_overflows_fail_the_run():
+    assert watch(lambda k: falling(k) if k < 2000 else 5e307)[1] is not None
+
+
 def test_an_oscillation_is_named():
     _, verdict = watch(lambda k: 1.6 - 1.1 * math.sin(k / 60), lambda k: 1 + min(k, 300) / 100 * (k > 200))
     assert verdict.what == "oscillation"

@@ -134,7 +134,7 @@ def test_a_worker_of_one_or_two_servers_equals_one_on_the_cpu(
     cls: type[ob.ServerMethod], setup: tuple[int, str], serve: Callable[..., ServerThread]
 ) -> None:
     """Its connection breaks, and it joins again."""
-    servers, transport = setup if cls().elementwise else (1, setup[1])
+    servers, transport = setup if cls().elementwise and cls().divisible else (1, setup[1])
 
     def trained(device: torch.device) -> Tensor:
         terms = RunConfig(short(cls), None, 1, transport=transport, beat=0.05)

@@ -230,7 +230,7 @@ class Watchdog:
 
 
 def _mean(values: Sequence[float]) -> float:
-    return math.fsum(values) / len(values) if values else math.nan
+    return math.fsum(value / len(values) for value in values) if values else math.nan
 
 
 def _standard_error(values: Sequence[float]) -> float:

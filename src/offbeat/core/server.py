@@ -286,7 +286,10 @@ class ParameterServer:
         is_small = x.numel() <= BLOCK  # then the number of tensor operations decides the time
         blocks = [(x, point)] if is_small else zip(torch.split(x, BLOCK), torch.split(point, BLOCK), strict=True)
         differences = ((a - b).double() for a, b in blocks)
-        squares = math.fsum(float(torch.dot(d, d)) for d in differences)
+        try:
+            squares = math.fsum(float(torch.dot(d, d)) for d in differences)
+        except OverflowError:  # of finite terms
+            return math.inf
         return math.sqrt(squares / x.numel())
 
     def figures(self, worker: int, msg: Message) -> dict[str, float]:

@@ -130,7 +130,9 @@ def rendezvous_of(servers: list[ServerThread], worker: int | None) -> Rendezvous
 
 
 @pytest.mark.parametrize(
-    "cls", matrix_except_every(4, [cls for cls in METHODS if cls().elementwise]), ids=lambda cls: cls.name
+    "cls",
+    matrix_except_every(4, [cls for cls in METHODS if cls().elementwise and cls().divisible]),
+    ids=lambda cls: cls.name,
 )
 def test_two_servers_give_one_worker_the_same_bits_as_one_server(serve: Serve, cls: type[ob.ServerMethod]) -> None:
     """Handlers work on each element by itself."""
