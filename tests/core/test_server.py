@@ -140,6 +140,12 @@ def test_the_gap_is_the_root_mean_square_difference(size: int) -> None:
     assert gap == pytest.approx(float(point.double().square().mean().sqrt()), rel=1e-12)
 
 
+def test_a_gap_is_infinite_if_only_the_sum_over_its_blocks_overflows() -> None:
+    x, point = torch.zeros(2, 3 * (1 << 17) + 1, dtype=torch.float64)
+    point[0] = point[-1] = 1e154
+    assert ParameterServer.start(ob.methods.ASGD(), x).gap(point) == float("inf")
+
+
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_checks_do_not_change_the_results_of_visits(method: ob.ServerMethod) -> None:
     """So a simulation, which does not check visits, gives the same results as a real server."""

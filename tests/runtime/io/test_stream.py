@@ -318,6 +318,23 @@ def test_transfers_in_both_directions_survive_a_break_of_one_lane_or_all(
     assert worker.links[0].stream.generation == 1
 
 
+@pytest.mark.parametrize("seed", matrix_except(list(range(12)), 5))
+def test_transfers_in_both_directions_survive_one_break_after_another(
+    seed: int, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A break may hit further lanes in their key exchange. The host then gets a `Closed` for each of these."""
+    rng = random.Random(seed)
+    host, worker, proxy = ends = connect("tls://" * (seed % 2))
+    widen(ends, monkeypatch)
+    proxy.faults = [sum(proxy.carried) + rng.randrange(k * MIB, (k + 2) * MIB) for k in (4, 10)]
+    for end in host, worker:
+        send_model(end)
+    rng.choice([host, worker]).links[0].stream.lanes[rng.randrange(2, LANES)].shutdown(socket.SHUT_RDWR)
+    ends.until(lambda: (host.frames and worker.frames) or host.links[0].closed or worker.links[0].closed)
+    assert has_model(host)
+    assert has_model(worker)
+
+
 # ---------------------------------------------------------------- guards
 
 
