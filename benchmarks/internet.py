@@ -156,10 +156,10 @@ def _finite(seconds: float) -> float:
 # the runs
 
 
-def sparse(work: Work, method: ob.Method = METHOD) -> tuple[Curve, list[Row]]:
+def sparse(work: Work) -> tuple[Curve, list[Row]]:
     """The run that the benchmark is about. Returns its losses, and its other figures."""
     jobs = work.job(), work.job(slowdown=SLOWDOWN)
-    with started(work, method, jobs, slow_links=True) as run:
+    with started(work, METHOD, jobs, slow_links=True) as run:
         before = sum(map(wire_bytes, range(SERVER)))
         run.wait(lambda: run.seconds > KILL)
         run.start_learner(1, jobs[1])
@@ -206,12 +206,13 @@ def extended(work: Work, method: ob.Method | None, every: int, steps: int, pace:
 
 def exchange_seconds(work: Work, method: ob.Method | None) -> float:
     """What one exchange of ``method``, or of DDP, adds to a step on the slow links."""
-    with started(work, method, [work.job("" if method else DDP, steps=1)] * 2, slow_links=True) as run:
-        run.wait(lambda: len(run.steps(0)) == 1)
-        first = run.steps(0)[0].end
-    with started(work, method, [work.job("" if method else DDP, steps=1)] * 2) as run:
-        run.wait(lambda: len(run.steps(0)) == 1)
-        return first - run.steps(0)[0].end
+
+    def first_step(slow_links: bool) -> float:
+        with started(work, method, [work.job("" if method else DDP, steps=1)] * 2, slow_links) as run:
+            run.wait(lambda: len(run.steps(0)) == 1)
+            return run.steps(0)[0].end
+
+    return first_step(slow_links=True) - first_step(slow_links=False)
 
 
 def wire_bytes(machine: int) -> int:

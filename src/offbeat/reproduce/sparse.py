@@ -62,10 +62,8 @@ class Sparse(Study):
             grids.append(as_they_are(lineup, TASKS[scale], n, seeds, gradients))
 
         n = WORKERS[0]
-        rule, shared = (
-            inner(scale, gradients // n),
-            inner(scale, gradients),
-        )  # the second counts all learners' gradients
+        rule = inner(scale, gradients // n)
+        shared = inner(scale, gradients)  # its schedule counts the gradients of all learners
         for suffix, fault in (SLOW, Straggler(0, 4.0)), (CRASHES, Crashes(1 / 200, 20.0)):
             lineup = {DENSE: dense(rule), BY_THE_CLOCK: SparseLoCo(rule, period=PERIOD, seconds=PERIOD)}
             if suffix == SLOW:
@@ -106,5 +104,5 @@ class Sparse(Study):
             axes.set(xscale="log", xlabel="megabytes in both directions", title=f"{n} equal learners")
         panels[0].set_ylabel("final test loss")
         if panels[0].lines:
-            panels[0].legend(frameon=False)
+            figure.legend(handles=panels[0].lines, loc="outside right center", frameon=False)
         return figure
