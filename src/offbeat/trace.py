@@ -5,6 +5,9 @@ not finite are written as null and read as nan. A method's own figures are field
 one is already taken there, it is in the object ``extra`` of that line. The line of a `Traffic` note also has empty
 ``operations``: a reader of this format that does not know the note takes it for those.
 
+The header of a script's run may have ``optimizer``, the script's optimizer as text, if that decides the steps. If it
+takes them itself, ``replaced_rule`` is the part of ``method`` that has no effect.
+
 The first release wrote ``deeds`` for ``operations``, and ``lanes`` and ``abreast`` in the header for ``batched`` and
 ``threaded``. They are read under the present names.
 """
@@ -17,6 +20,7 @@ import struct
 import warnings
 from array import array
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, overload
 
@@ -26,6 +30,7 @@ from torch import Tensor
 
 from ._base import formats
 from ._base.json import dumps, numbers
+from ._base.work import Work
 
 
 class Event(NamedTuple):
@@ -175,6 +180,17 @@ def line(what: Event | Note | dict[str, Any]) -> str:
     return dumps({type(what).__name__.lower(): fields})
 
 
+def count(entry: Event | Note, work: Work) -> None:
+    """Add the next entry of a trace to ``work``."""
+    if isinstance(entry, Event):
+        work.add(entry.seconds, entry.worker, entry.compute, entry.waited)
+        work.add_round(entry.extra)
+    elif isinstance(entry, Incident):
+        work.add_incident(entry.worker, entry.what)
+    elif isinstance(entry, Load):
+        work.add_load(entry.worker, entry.wall, entry.queued)
+
+
 class Trace(Sequence[Event]):
     """A sequence of events. ``trace.column("loss")`` is one quantity of all events as a tensor.
 
@@ -250,6 +266,35 @@ class Trace(Sequence[Event]):
         """The bytes of all payloads of the run, in both directions."""
         return float(self.column("sent").sum()) + sum(note.sent + note.received for note in self.traffic)
 
+    def work(self) -> Work:
+        """What the run gains from its workers. ``work().waiting`` has the share of waiting of each worker, and
+        ``work().figures()`` the figures that `Run.summary` has of it.
+
+        Examples:
+            >>> cluster = ob.Cluster(workers=2, speed=ob.Fixed(1.0))
+            >>> work = ob.simulate(ob.ASGD(), ob.tasks.Quadratic(), cluster, gradients=6).trace.work()
+            >>> work.figures()["relative_work"], work.waiting
+            (2.0, {0: 0.0, 1: 0.0})
+        """
+        work, done = Work(), 0
+        times = self.times()  # making an `Event` of each row would take several times as long
+        for before, note in (*self._notes, (len(self), None)):
+            for row in islice(times, before - done):
+                work.add(*row)
+            done = before
+            if note is not None:
+                count(note, work)
+        for k, gain in enumerate(self._extra.get("gain", ())):
+            if gain == gain:
+                work.add_round({name: column[k] for name, column in self._extra.items()})
+        return work
+
+    def times(self) -> Iterator[tuple[float, int, float, float]]:
+        """``seconds``, ``worker``, ``compute`` and ``waited`` of each event."""
+        names = ("seconds", "worker", "compute", "waited")
+        seconds, worker, compute, waited = (self._rows[_COLUMNS[name] :: len(_COLUMNS)] for name in names)
+        return zip(seconds, map(int, worker), compute, waited, strict=True)
+
     @property
     def columns(self) -> tuple[str, ...]:
         """The names that `column` takes: the fields of `Event`, and the method's own figures.
@@ -295,8 +340,8 @@ class Trace(Sequence[Event]):
     def entries(self) -> Iterator[Event | Note]:
         """Events and notes in the order in which they occurred."""
         notes = list(reversed(self._notes))
-        for count, event in enumerate(self):
-            while notes and notes[-1][0] <= count:
+        for before, event in enumerate(self):
+            while notes and notes[-1][0] <= before:
                 yield notes.pop()[1]
             yield event
         yield from (note for _, note in reversed(notes))

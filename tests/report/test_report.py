@@ -22,6 +22,7 @@ from offbeat.report import COLOURS, DASHES, Single, load, page
 from offbeat.report.drawing import spread_ticks
 from offbeat.tasks import Digits, Quadratic
 from tests.support.cases import matrix_except
+from tests.support.traces import in_rounds
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -102,20 +103,21 @@ def test_the_page_of_a_run_shows_its_command_and_unofficial_data(tmp_path: Path)
     assert "offbeat &lt;x&gt;" in text
     assert "Not the official data: extra differs: sha256 &lt;1&gt;." in text
     assert "digits official" not in text
-    assert len(pictures(text)) == 2  # this method measures no figures of its own
+    assert len(pictures(text)) == 3  # this method measures no figures of its own
 
 
 def test_the_page_of_a_run_has_the_figures_of_its_method(tmp_path: Path) -> None:
     run = simulated(ob.methods.GEM())
     text = check_page(page(run, tmp_path))
-    assert {path.stem for path in tmp_path.glob("*.png")} == {"loss", "staleness", "method"}
-    assert "1 crashed, 1 joined" in text
+    assert {path.stem for path in tmp_path.glob("*.png")} == {"loss", "workers", "staleness", "method"}
+    assert "1 crash, 1 restart" in text
     for name, value in entries(run.summary["figures"], run.trace):
         assert f"<td>{name}</td><td>{value}</td>" in text
 
 
 def table_of(text: str) -> dict[str, str]:
     """The facts and figures on a page, by name."""
+    text = text.partition("<h2>Workers</h2>")[0]
     pairs = re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd>", text) + re.findall(r"<tr><td>(.*?)</td><td>(.*?)</td>", text)
     return {name: html.unescape(value) for name, value in pairs}
 
@@ -149,7 +151,8 @@ def test_the_title_of_a_scripts_run_is_made_of_the_known_facts(tmp_path: Path) -
     figures = {"train_loss": math.nan, "mean_lag": 2.0, "mean_gap": math.nan, "mean_consensus": 0.0, "crashes": 0.0}
     text = check_page(page(Single(trace, {"figures": figures, "failure": "", "message": "", "command": ""}), tmp_path))
     assert "<h1>DanaZero on 3 workers</h1>" in text
-    assert [path.stem for path in tmp_path.glob("*.png")] == ["staleness"]
+    assert {path.stem for path in tmp_path.glob("*.png")} == {"workers", "staleness"}
+    assert "replica.step(loss)" in text
     table = table_of(text)
     assert table == {
         "method": "DanaZero(lr=0.05)",
@@ -160,7 +163,7 @@ def test_the_title_of_a_scripts_run_is_made_of_the_known_facts(tmp_path: Path) -
     trace.header["messages"] = "gossip"  # peers that gossip do not measure lag
     text = check_page(page(Single(trace, {**EMPTY_SUMMARY, "figures": figures}), tmp_path))
     assert "mean lag" not in table_of(text)
-    assert "Gradients that each worker took." in text
+    assert "How stale" not in text
     del trace.header["method"], trace.header["problem"]
     assert "<h1>A run on 3 workers</h1>" in check_page(
         page(Single(trace, {**EMPTY_SUMMARY, "figures": figures}), tmp_path)
@@ -170,10 +173,38 @@ def test_the_title_of_a_scripts_run_is_made_of_the_known_facts(tmp_path: Path) -
 EMPTY_SUMMARY = {"figures": {}, "failure": "", "message": "", "command": ""}
 
 
+def test_the_page_of_a_script_begins_with_its_optimizer_result_and_gain(tmp_path: Path) -> None:
+    trace = in_rounds((0.1, 0.1, 0.1, 0.3))
+    for what in ("left", "joined", "left"):
+        for worker in range(4):
+            trace.note(ob.trace.Incident(99.0, worker, what))
+    trace.note(ob.trace.Notice(9.0, 90, "choice", "this link leaves no gain"))
+    (tmp_path / "model.pt").touch()
+    text = check_page(page(Single(trace, EMPTY_SUMMARY), tmp_path))
+    order = ["Adadelta on 4 workers</h1>", "Adadelta(lr=1.0)", str(tmp_path / "model.pt"), "leaves no gain"]
+    order += ["work</small> 2.5 times", "waiting</small> 24 %", "gain</small> 2.0", "Loss over time", "Who computed"]
+    places = [text.index(part) for part in order]
+    assert places == sorted(places)
+    table = table_of(text)
+    assert (table["method"], table["workers"]) == ("Automatic(rule=Adadelta(lr=1.0))", "4")
+    assert "incidents" not in table
+    assert "replica.step(loss)" not in text
+    assert "<tr><td>3</td><td>30</td><td>0.3</td><td>24 %</td></tr>" in text
+
+
+@pytest.mark.parametrize("workers", [1, 100])
+def test_pictures_are_not_enlarged_and_fit_a_screen(workers: int, tmp_path: Path) -> None:
+    text = check_page(page(Single(in_rounds((0.3,) * workers), EMPTY_SUMMARY), tmp_path))
+    for image, width in zip(pictures(text), re.findall(r'" width="(\d+)"', text), strict=True):
+        assert int.from_bytes(image[16:20]) == 2 * int(width)
+        assert int.from_bytes(image[20:24]) <= 2 * 500
+
+
 def test_a_timing_only_simulation_has_no_loss(tmp_path: Path) -> None:
     run = ob.simulate(ob.methods.ASGD(), ob.tasks.TimeOnly(1000), ob.Cluster(3), gradients=30)
     text = check_page(page(Single(run.trace, {**EMPTY_SUMMARY, "figures": run.summary()}), tmp_path))
-    assert [path.stem for path in tmp_path.glob("*.png")] == ["staleness"]
+    assert {path.stem for path in tmp_path.glob("*.png")} == {"workers", "staleness"}
+    assert "replica.step(loss)" not in text
     table = table_of(text)
     assert not {"train loss", "mean gap", "mean consensus"} & table.keys()
     assert {"mean lag", "gradients per second"} <= table.keys()
@@ -190,7 +221,7 @@ def test_losses_of_only_some_steps_are_drawn(tmp_path: Path) -> None:
     for k in range(40):
         trace.add(ob.Event(k / 10, 0, k, 0, 0.0, math.nan, 1.0 / (k + 1) if k % 4 == 3 else math.nan, 0.1))
     check_page(page(Single(trace, EMPTY_SUMMARY), tmp_path))
-    assert {path.stem for path in tmp_path.glob("*.png")} == {"loss", "staleness"}
+    assert {path.stem for path in tmp_path.glob("*.png")} == {"loss", "workers", "staleness"}
 
 
 def test_names_are_not_drawn_as_formulas(comparison: Comparison, tmp_path: Path) -> None:

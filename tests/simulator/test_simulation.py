@@ -108,6 +108,9 @@ def test_the_summary_of_a_run_follows_from_its_trace() -> None:
         "lost_gradients": 0.0,
         "undone_gradients": 0.0,
         "lost_messages": 0.0,
+        "relative_work": 4.0,
+        "mean_waiting": 0.0,
+        "max_waiting": 0.0,
     }
     assert run.trace[0].loss == float(BOWL.grad(BOWL.x0(), 0, 0)[1])
 

@@ -17,7 +17,7 @@ pytest.importorskip("websocket")
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Chromium was not found: apt-get install chromium")
 
 STATES = "[...document.querySelectorAll('#workers tr')].map(row => row.dataset.state)"
-PATHS = "Object.fromEntries([...document.querySelectorAll('#charts section')].map(s => [s.id, s.querySelectorAll('path').length]))"
+PATHS = "Object.fromEntries([...document.querySelectorAll('[id^=chart-]')].map(s => [s.id, s.querySelectorAll('path').length]))"
 
 
 def worker_pid(worker: int, parent: int) -> int:
@@ -61,8 +61,11 @@ def test_the_page_shows_the_death_of_a_worker(processes: Processes, tmp_path: Pa
             lambda: browser.evaluate(PATHS) == {"chart-loss": 1, "chart-rate": 4, "chart-lag": 4, "chart-gap": 4},
             "curves",
         )
-        titles = browser.evaluate("[...document.querySelectorAll('#charts h2')].map(title => title.textContent)")
+        titles = browser.evaluate("[...document.querySelectorAll('[id^=chart-] h2')].map(title => title.textContent)")
         assert titles[1] == "Gradients per second each worker"
+        assert "times" in browser.evaluate("document.getElementById('work').textContent")
+        assert browser.evaluate("document.querySelector('#timeline svg').textContent").count("worker") == 4
+        assert browser.evaluate("document.getElementById('no-loss').hidden")
         os.kill(worker_pid(2, process.pid), signal.SIGKILL)
         wait_until(
             lambda: "worker 2 is lost" in browser.evaluate("document.getElementById('happened').textContent"),
@@ -74,6 +77,7 @@ def test_the_page_shows_the_death_of_a_worker(processes: Processes, tmp_path: Pa
         )
         wait_until(lambda: browser.evaluate(STATES) == ["alive"] * 4, "its restart", 90)
         assert browser.evaluate("document.querySelectorAll('.death').length") == 4
+        assert browser.evaluate("document.querySelectorAll('#timeline .crash').length") == 1
         assert browser.evaluate("document.querySelectorAll('#workers tr')[2].lastChild.textContent") == "1"
         browser.resize(390, 800, dark=True)
         wait_until(lambda: browser.evaluate("document.documentElement.scrollWidth") == 390, "a page that fits a phone")

@@ -27,9 +27,11 @@ from offbeat.watch.curve import BINS, Curve, Sums
 from offbeat.watch.follow import Follower, Tail
 from offbeat.watch.status import STALE, RunStatus, write
 from offbeat.watch.summary import metrics, page_data, time_left
+from offbeat.watch.timeline import Timeline
 from offbeat.watch.view import EVALUATIONS, INCIDENTS, WORKER_CURVES, View
 from offbeat.watch.watcher import Watcher, check
 from tests.support.runs import wait_until
+from tests.support.traces import in_rounds
 
 TOKEN = "a token that is a secret"
 
@@ -181,6 +183,42 @@ def test_the_data_of_the_page_is_valid_json() -> None:
     data = page_data(view, RunStatus({"seconds": 2.0, "total": 10}), "run")
     json.dumps(data, allow_nan=False)
     assert (data["loss"], data["workers"][0]["gap"]) == (None, None)
+
+
+def view_of_trace(trace: ob.Trace) -> View:
+    return view_of(*(json.loads(line(entry)) for entry in (trace.header, *trace.entries())))
+
+
+def test_the_page_and_the_metrics_have_the_work_of_the_trace() -> None:
+    trace = in_rounds((0.01, 0.03))
+    view = view_of_trace(trace)
+    assert view.work.figures() == trace.work().figures()
+    data = page_data(view, RunStatus(), "/run")
+    assert (data["optimizer"], data["method"]) == ("Adadelta(lr=1.0)", "Automatic(rule=Adadelta(lr=1.0))")
+    assert (data["result"], data["gain"], list(data["work"])) == ("/run/model.pt", 2.0, ["work", "waiting", "gain"])
+    assert [worker["waiting"] for worker in data["workers"]] == pytest.approx([0.23, 0.23], abs=0.01)
+    text = metrics(view, RunStatus())
+    assert all(f"\noffbeat_{name}" in text for name in ("relative_work 1.0", "gain 2.0", 'worker_waiting{worker="1"}'))
+
+
+def test_the_rate_of_a_worker_with_long_rounds_is_steady() -> None:
+    """Each message has 90 gradients with the same time."""
+    view = view_of_trace(in_rounds((0.01,)))
+    assert view.rate(view.seconds) == pytest.approx(90 / 1.2)
+    rates = page_data(view, RunStatus(), "run")["curves"]["0"]["rate"]
+    assert all(70 < rate < 80 for rate in rates[len(rates) // 2 : 3 * len(rates) // 4])
+
+
+def test_the_gradients_of_a_message_are_laid_out_backwards_from_its_arrival() -> None:
+    timeline = Timeline()
+    for compute, waited in ((10.0, 20.5), (30.0, 0.0), (math.nan, math.nan)):
+        timeline.add(200.0, 7, compute, waited)
+    expected = [None] * 139 + [1.0] * 21 + [0.0] * 40 + [None]
+    assert (timeline.width, timeline.shares(), timeline.shares()) == (1.0, {7: expected}, {7: expected})
+    timeline.add(1e6, 7, 100.0, 300.0)
+    shares = timeline.shares()[7]
+    assert len(shares) <= BINS
+    assert [share for share in shares if share is not None] == pytest.approx([20.5 / 60.5, 0.75])
 
 
 # the state of a run

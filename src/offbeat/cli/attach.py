@@ -19,7 +19,7 @@ from ..watch.status import STALE, RunStatus
 from ..watch.watcher import Watcher, check
 from ..watch.web import listen, url
 from .command import Command, usage_errors
-from .display import board, err, shown
+from .display import board, err, show_work, shown
 
 
 @dataclass(frozen=True)
@@ -60,6 +60,9 @@ class Attach(Command):
             f"offbeat: the run in {shown(self.folder)} {how}: {view.gradients:,} gradients in {lasted}, "
             f"{view.crashes} crashes"
         )
+        for notice in view.notices:
+            err.print(f"after {notice['gradients']:,} gradients: {shown(notice['text'])}")
+        show_work(view.work, view.header, err)
         return 0
 
 

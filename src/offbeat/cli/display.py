@@ -7,7 +7,7 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -18,6 +18,8 @@ from rich.live import Live
 from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
+
+from .._base.work import Work, percent, times
 
 if TYPE_CHECKING:
     from ..trace import Event
@@ -70,6 +72,24 @@ def page(result: Any, folder: Path) -> None:
     out.print(f"page: {shown(report.page(result, folder))}", soft_wrap=True)
 
 
+def show_work(work: Work, header: Mapping[str, Any], console: Console = out) -> None:
+    """Print the closing lines of a run: its optimizer, and what it gains from its workers."""
+    lines = [f"optimizer: {header['optimizer']}"] if header.get("optimizer") else []
+    lines += [f"{name}: {value} {meaning}" for name, (value, meaning) in work.sentences().items()]
+    for line in filter(None, (*lines, work.caveat())):
+        console.print(shown(line), soft_wrap=True)
+
+
+def work_remarks(figures: Mapping[str, float]) -> list[str]:
+    """The `Work.figures` of a run that goes on, in a few words each."""
+    words: dict[str, Callable[[float], str]] = {
+        "relative_work": lambda value: f"{times(value)} times the work of the fastest",
+        "mean_waiting": lambda value: f"{percent(value)} waiting",
+        "last_gain": lambda value: f"gain {times(value)}",
+    }
+    return [say(figures[name]) for name, say in words.items() if figures.get(name) is not None]
+
+
 def command_line(argv: Sequence[str]) -> str:
     return printable(shlex.join(["offbeat", *argv]))
 
@@ -113,21 +133,26 @@ def progress(total: int) -> Iterator[ShowProgress]:
 
 
 def watching(show_progress: ShowProgress) -> Callable[[Event], None]:
-    """A function that counts events, and shows their number and the running mean of their losses, if they have any."""
-    done, loss = 0, 0.0
+    """A function that counts events, and shows their number, their work, and the running mean of their losses."""
+    done, loss, work, remarks, due = 0, 0.0, Work(), "", 0.0
 
     def watch(event: Event) -> None:
-        nonlocal done, loss
+        nonlocal done, loss, remarks, due
         done += 1
+        work.add(event.seconds, event.worker, event.compute, event.waited)
+        work.add_round(event.extra)
+        if done >= due:  # the figures take as long as a simulated gradient of each worker
+            due = done + max(done / 100, len(work.workers))
+            remarks = "".join(f", {remark}" for remark in work_remarks(work.figures()))
         if math.isfinite(event.loss):
             loss += (event.loss - loss) * max(1 / done, 0.02)
-        show_progress(done, f", loss {loss:.3g}" if loss else "")
+        show_progress(done, (f", loss {loss:.3g}" if loss else "") + remarks)
 
     return watch
 
 
 def headline(status: dict[str, Any]) -> str:
-    """The status of a run in one line: progress, speed, remaining time and number of workers."""
+    """The status of a run in one line: progress, speed, remaining time, number of workers, and their work."""
     done, total, alive = status["minibatches"], status["total"], len(status["workers"])
     rate = sum(w["rate"] for w in status["workers"] if w["rate"] == w["rate"])
     parts = [f"{done:,} of {total:,} minibatches" if total else f"{status['gradients']:,} gradients", f"{rate:,.3g}/s"]
@@ -135,6 +160,7 @@ def headline(status: dict[str, Any]) -> str:
         ahead = (total - done) / (rate * max(1.0, done / max(1, status["gradients"])))
         parts.append(f"{timedelta(seconds=round(ahead))} left")
     parts.append(f"{alive} of {max(alive, status['launched'])} workers")
+    parts += work_remarks(status.get("work", {}))
     return ", ".join(parts + ([status["ending"]] if status["ending"] else []))
 
 
@@ -159,9 +185,12 @@ def board() -> Iterator[Callable[[dict[str, Any]], None]]:
         def draw(status: dict[str, Any]) -> None:
             titles = ["worker", "incarnation", "gradients", "per second", "lag", "gap", "loss", "last seen, s"]
             names = ("worker", "life", "gradients", "rate", "lag", "gap", "loss", "seen")
-            lines = [[show(name, float(w[name])) for name in names] for w in status["workers"]]
+            lines = [
+                [*(show(name, float(w[name])) for name in names), percent(w.get("waiting", math.nan))]
+                for w in status["workers"]
+            ]
             refused = f", {status['refused']} refused" if status["refused"] else ""
             head = f"{headline(status)}, {timedelta(seconds=round(status['seconds']))} so far{refused}"
-            live.update(Group(head, table(titles, lines)), refresh=True)
+            live.update(Group(head, table([*titles, "waiting"], lines)), refresh=True)
 
         yield draw

@@ -29,7 +29,7 @@ from ..simulator.speed import Speed
 from ..trace import Trace, file_in
 from ..watch.background import prepare_watcher
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
-from .display import board, command_line, err, out, page, shown, table
+from .display import board, command_line, err, out, page, show_work, shown, table
 from .flags import ModuleNames, TaskName, load, task_class, value_of, words_after
 
 
@@ -177,8 +177,7 @@ class LaunchCommand(Command):
         for worker, why in failed.items():
             err.print(f"offbeat: worker {worker} was given up: {shown(why)}")
         trace = _read_trace(folder)
-        figures = _write_results(trace, folder, argv, model=True)
-        out.print(table([self.method or "launch", f"workers: {self.workers}"], figures))
+        self._show_results(trace, folder, argv, model=True)
         _show_model(folder)
         if trace.verdict:
             err.print(f"offbeat: the run has failed: {shown(trace.verdict)}")
@@ -243,9 +242,7 @@ class LaunchCommand(Command):
             except OSError as error:
                 err.print(f"offbeat: the model stays in parts, in {shown(folder / 'shard-*' / MODEL)}: {shown(error)}")
                 return FAILED
-        figures = _write_results(trace, folder, argv, model=end.whole)
-        if figures:
-            out.print(table([self.method or "launch", f"workers: {self.workers}"], figures))
+        self._show_results(trace, folder, argv, model=end.whole)
         if end.whole:
             _show_model(folder)
         else:
@@ -260,6 +257,13 @@ class LaunchCommand(Command):
             )
             return PARTLY
         return status or (0 if end.whole else FAILED)
+
+    def _show_results(self, trace: Trace, folder: Path, argv: Sequence[str], model: bool) -> None:
+        """Write the summary and the page of a run that has ended, and print its figures."""
+        work = trace.work()
+        if figures := _write_results(trace, work.waiting, folder, argv, model):
+            out.print(table([self.method or "launch", f"workers: {self.workers}"], figures))
+        show_work(work, trace.header)
 
     def _show_line(self, worker: int, text: str) -> None:
         """Print a line of a worker, if ``show`` selects it."""
@@ -326,7 +330,9 @@ def _read_trace(folder: Path) -> Trace:
     return Trace.read(path) if path.exists() else Trace()
 
 
-def _write_results(trace: Trace, folder: Path, argv: Sequence[str], model: bool) -> list[list[str]]:
+def _write_results(
+    trace: Trace, waiting: dict[int, float], folder: Path, argv: Sequence[str], model: bool
+) -> list[list[str]]:
     """Write the summary and the page of a run that has ended. Returns its figures as lines of a table."""
     figures: dict[str, float] = {}
     if model:
@@ -334,7 +340,14 @@ def _write_results(trace: Trace, folder: Path, argv: Sequence[str], model: bool)
         run = Run(torch.empty(0), trace, trace[-1].seconds, last)  # no figure depends on the model
         figures = {n: v for n, v in run.summary().items() if v == v}
     failure = WATCHDOG if trace.verdict else ""
-    summary = {"command": command_line(argv), "failure": failure, "message": trace.verdict, "figures": figures}
+    summary = {
+        "command": command_line(argv),
+        "failure": failure,
+        "message": trace.verdict,
+        "figures": figures,
+        "waiting": waiting,
+        "optimizer": trace.header.get("optimizer", ""),
+    }
     try:
         (folder / "summary.json").write_text(dumps(summary, indent=1) + "\n", encoding="utf-8")
         page((trace, summary), folder)

@@ -29,7 +29,7 @@ from ..simulator.speed import Speed
 from ..watch import status
 from ..watch.background import prepare_watcher
 from .command import FAILED, Command, UsageError, usage_errors, writable
-from .display import board, err, shown
+from .display import board, err, show_work, shown
 from .flags import ModuleNames, load
 from .invitation import invitation, plain_text_warning
 from .unblocked import drain, unblocked_output
@@ -182,6 +182,8 @@ class Serve(Command):
             complete = server.run(_reporter(server, show_status, forward_log), self.evaluations)
             is_over = not server.stop_requested
             _reporter(server, show_status, over=True)()  # tells a launcher which workers have left
+            if not self.status:
+                show_work(server.work, server.machine.admission.optimizer_header(), err)
             if self.stay and complete and not server.stop_requested:
                 SERVER.info(f"the run is over, and its files are in {folder}; this process stays until it is stopped")
                 while not server.stop_requested:

@@ -39,7 +39,7 @@ from ..tasks import catalogue
 from ..trace import Trace
 from ..watch.watcher import Watcher
 from .command import FAILED, INTERRUPTED, Command, usage_errors, writable
-from .display import command_line, err, out, page, progress, shown, table, watching
+from .display import command_line, err, out, page, progress, show_work, shown, table, watching
 from .flags import (
     MethodName,
     ModuleNames,
@@ -194,7 +194,14 @@ class Simulate(Command):
                 err.print(f"offbeat: after {notice.gradients:,} gradients: {shown(notice.text)}")
         if verdict := simulation.trace.verdict:
             failure, message, status = WATCHDOG, verdict, FAILED
-        summary = {"command": command_line(argv), "failure": failure, "message": message, "figures": figures}
+        work = simulation.trace.work()
+        summary = {
+            "command": command_line(argv),
+            "failure": failure,
+            "message": message,
+            "figures": figures,
+            "waiting": work.waiting,
+        }
         if self.batched == AUTO:
             way = "threaded" if simulation.trace.header["threaded"] > 1 else "batched"
             out.print(
@@ -207,6 +214,7 @@ class Simulate(Command):
                 Watcher(folder, trackers=trackers).run(lambda: False)
         if figures:
             out.print(table([name, f"workers: {workers}"], entries(figures, simulation.trace)))
+        show_work(work, simulation.trace.header)
         page((simulation.trace, summary), folder)
         if message:
             err.print(f"offbeat: {shown(message)}\nthe trace until then is {shown(folder / 'trace.jsonl')}")

@@ -119,7 +119,7 @@ class Comparison:
             columns = {
                 name: torch.tensor([f[name] for f in figures], dtype=torch.float64)
                 for name in (figures[0] if figures else ())
-                if name != "failed"
+                if name != "failed" and all(name in f for f in figures)
             }
             mean = {name: float(values.mean()) for name, values in columns.items()}
             deviations = {name: float(values.std()) for name, values in columns.items() if len(values) > 1}

@@ -39,6 +39,7 @@ from .joining import choose_method, membership, refuse_second, register, warn_of
 from .model_sync import ModelSync
 from .models import Model, one_module
 from .optim.combined import CombinedOptimizer
+from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
 from .result import Result
 from .seeds import seed_streams
@@ -163,6 +164,7 @@ class Replica(Optimizer):
         self._buffers = BufferPolicy(buffers, module, frozen, rendezvous, self.ranks)
         hello = module_hello(module)
         hello["optimizer"] = self._binding.as_text()
+        hello["optimizer_name"] = name_of(self._binding.given)
         if default is not None:
             hello["default"] = repr(default)
         show_by_default()

@@ -3,18 +3,30 @@
 from __future__ import annotations
 
 import json
+import os
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from .._base.json import numbers
+from .._base.work import Work, method_text, percent
 from ..experiment import Comparison, Row
-from ..experiment.summaries import counts_lag, entries, learns
+from ..experiment.summaries import counts_lag, entries, learns, show
+from ..runtime.host.export import loading_calls
+from ..runtime.host.model_file import BEST_MODEL, MODEL
 from ..trace import Trace, file_in
 from . import comparison_pictures, run_pictures
 from .drawing import clock_name, final_name, finite_values, workers_text
-from .markup import bullets, facts_list, note_lines, picture, table, write_page
+from .markup import bullets, facts_list, note_lines, picture, table, tiles, write_page
+
+INCIDENTS = {
+    "crashed": ("crash", "crashes"),
+    "restarted": ("restart", "restarts"),
+    "left out": ("time that a worker was late for a round", "times that a worker was late for a round"),
+    "lost message": ("lost message", "lost messages"),
+}
+"""What one incident of a kind is called, and several. The others go by their names in the trace."""
 
 
 class Single(NamedTuple):
@@ -119,51 +131,94 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
 
 
 def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path:
-    header = trace.header
-    workers = len(set(trace.column("worker").tolist()))
-    incidents = Counter(incident.what for incident in trace.incidents)
-    facts = {
-        "method": header.get("method"),
+    header, work = trace.header, trace.work()
+    said = [f"After {n.gradients:,} gradients: {n.text}" for n in trace.notices if n.what != "failed"]
+    notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
+    main = {"optimizer": header.get("optimizer"), **_results(Path(folder))}
+    setting = {
+        "method": method_text(header),
         "task": header.get("problem"),
         "cluster": header.get("cluster"),
-        "workers": "" if header.get("cluster") else workers or "",
+        "workers": "" if header.get("cluster") else len(work.workers) or "",
         "parameters": f"{header['parameters']:,}" if header.get("parameters") else "",
         "gradients": f"{len(trace):,} by all workers together",
         "seed": header.get("seed"),
-        "incidents": ", ".join(f"{n} {what}" for what, n in incidents.items()),
+        "incidents": _incidents(trace),
     }
-    said = [f"After {n.gradients:,} gradients: {n.text}" for n in trace.notices if n.what != "failed"]
-    notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
-    body = [
-        facts_list({name: str(fact) for name, fact in facts.items() if fact not in (None, "")}),
-        note_lines([*notes, *_provenance(header)]),
-    ]
+    body = [_facts(main), note_lines([*notes, *_provenance(header)]), tiles(work.sentences())]
+    if caveat := work.caveat():
+        body.append(note_lines([caveat]))
+    if len(trace) and (learns(trace) or any(e.figures for e in trace.evaluations)):
+        caption = "Loss and figures over time." if trace.evaluations else "Loss over time."
+        caption += " Dotted lines: a worker crashed." * bool(run_pictures.crashes(trace))
+        body.append(picture(folder, "loss", caption, lambda: run_pictures.progress(trace)))
+    elif len(trace) and header.get("engine") == "runtime" and not header.get("problem"):
+        body.append(note_lines(["To see the loss over time here, pass it to the step: replica.step(loss)"]))
+    if work.waiting:
+        caption = "Who computed and who waited when. Where both colours meet, they show their shares of that time."
+        body.append(picture(folder, "workers", caption, lambda: run_pictures.timeline(trace, work)))
+    body += ["<h2>Setting</h2>", _facts(setting)]
     if len(trace):
-        if learns(trace) or any(e.figures for e in trace.evaluations):
-            caption = "Loss and figures over time." + " Dotted lines: a worker joined, left or crashed." * bool(
-                incidents
-            )
-            body.append(picture(folder, "loss", caption, lambda: run_pictures.progress(trace)))
         stale = [
             column
             for column in ("lag", "gap")
             if len(finite_values(trace, column)) and (column == "gap" or counts_lag(trace))
         ]
-        caption = (
-            "How stale the gradients were, and how many each worker took."
-            if stale
-            else "Gradients that each worker took."
-        )
-        body.append(picture(folder, "staleness", caption, lambda: run_pictures.staleness(trace, stale)))
         if own := sorted(trace[0].extra):
             caption = "The method's own figures at each visit, a running mean."
             body.append(picture(folder, "method", caption, lambda: run_pictures.method_figures(trace, own)))
+        if stale:
+            caption = "How stale the gradients were."
+            body.append(picture(folder, "staleness", caption, lambda: run_pictures.staleness(trace, stale)))
     if summary["figures"]:
         figures = [["figure", "value"], *entries(summary["figures"], trace)]
         body += ["<h2>All figures</h2>", table(figures, set())]
+    if work.workers:
+        body += ["<h2>Workers</h2>", table(_worker_lines(work), set())]
     method, task = (str(header.get(name) or "").partition("(")[0] for name in ("method", "problem"))
-    title = (method or "A run") + (f" on {task or workers_text(workers)}" if task or workers else "")
+    if method == "Automatic" and header.get("optimizer"):
+        method = " + ".join(part.partition("(")[0] for part in header["optimizer"].split(" + "))
+    title = (method or "A run") + (f" on {task or workers_text(len(work.workers))}" if task or work.workers else "")
     return write_page(folder, title, body, {**header, "command": summary["command"]})
+
+
+def _facts(facts: dict[str, Any]) -> str:
+    """A list of those ``facts`` that are known."""
+    return facts_list({name: str(fact) for name, fact in facts.items() if fact not in (None, "")})
+
+
+def _results(folder: Path) -> dict[str, str]:
+    """The paths of the models that a real run has written into ``folder``, and the calls that load them."""
+    folder = folder.absolute()
+    found = {
+        name: str(folder / file)
+        for name, file in (("result", MODEL), ("best model", BEST_MODEL))
+        if (folder / file).exists()
+    }
+    found["load it with"] = " or ".join(loading_calls(folder))
+    return {name: os.fsencode(text).decode("utf-8", "backslashreplace") for name, text in found.items()}
+
+
+def _incidents(trace: Trace) -> str:
+    """The numbers of the incidents as text. It is no incident that a worker begins or ends."""
+    counts, lost = Counter[str](), set()
+    for incident in trace.incidents:
+        counts["restarted" if incident.what == "joined" and incident.worker in lost else incident.what] += 1
+        if incident.what == "crashed":
+            lost.add(incident.worker)
+        elif incident.what == "joined":
+            lost.discard(incident.worker)
+    del counts["joined"], counts["left"]
+    return ", ".join(f"{n:,} {INCIDENTS.get(what, (what, what))[n > 1]}" for what, n in counts.items())
+
+
+def _worker_lines(work: Work) -> list[list[str]]:
+    """The table of the workers, with its titles."""
+    lines = [
+        [str(number), f"{pace.gradients:,}", show("step", pace.usual()[0]), percent(pace.waiting)]
+        for number, pace in sorted(work.workers.items())
+    ]
+    return [["worker", "gradients", "seconds of a usual step", "waiting"], *lines]
 
 
 def _provenance(header: dict[str, Any]) -> list[str]:

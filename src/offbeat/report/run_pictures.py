@@ -6,13 +6,17 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-import torch
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
+from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
+from matplotlib.patches import Patch
+from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
+from .._base.work import Work, percent
 from ..experiment.summaries import learns
 from ..trace import Trace
+from ..watch.timeline import Timeline
 from .drawing import (
     Array,
     bin_edges,
@@ -27,13 +31,26 @@ from .drawing import (
 )
 from .theme import COLOURS, FAINT, INK, canvas
 
+WIDTH = 10.5
+"""Inches of a picture that is as wide as the page."""
+COMPUTING, WAITING, CRASH = COLOURS[0], "#f0b44c", COLOURS[9]
+BARS = 16
+"""Largest number of workers whose bars are divided between the two colours. Thinner bars have a mixture."""
+TITLES = {
+    "gain": "gain",
+    "size": "all steps over the fastest worker's",
+    "round": "seconds of a round",
+    "bits": "bits for each parameter",
+}
+"""Titles of the figures of a method that has a gain."""
+
 
 def progress(trace: Trace) -> Figure:
-    """The loss and one figure of the evaluations over time. Incidents are dotted lines."""
+    """The loss and one figure of the evaluations over time. Crashes are dotted lines."""
     names = sorted({name for e in trace.evaluations for name in e.figures} - {"loss"}, key=lambda n: n != "accuracy")
     tests = [(e.seconds, clipped("loss", e.figures["loss"])) for e in trace.evaluations if "loss" in e.figures]
     has_loss = bool(tests) or learns(trace)
-    figure = canvas(6.5 if not (names and has_loss) else 10, 3.9)
+    figure = canvas(WIDTH, 2.4)
     panels = np.atleast_1d(figure.subplots(1, has_loss + len(names[:1]))).tolist()
     if has_loss:
         _loss(panels[0], trace, tests)
@@ -46,8 +63,62 @@ def progress(trace: Trace) -> Figure:
         set_scale(other, name)
     for each in panels:
         each.grid(axis="y")
-        for incident in trace.incidents:
-            each.axvline(incident.seconds, color=FAINT, lw=0.9, ls=":", zorder=0)
+        for seconds, _ in crashes(trace):
+            each.axvline(seconds, color=FAINT, lw=0.9, ls=":", zorder=0)
+    if len(panels) == 1:
+        _align(figure, panels[0], trace, 0.1)
+    return figure
+
+
+def crashes(trace: Trace) -> list[tuple[float, int]]:
+    """The seconds and the worker of each crash."""
+    return [(incident.seconds, incident.worker) for incident in trace.incidents if incident.what == "crashed"]
+
+
+def _align(figure: Figure, axes: Axes, trace: Trace, top: float) -> None:
+    """Give the only panel of a picture the time axis that it shares with the others. ``top``: inches above it."""
+    height = figure.get_figheight()
+    figure.set_layout_engine("none")
+    axes.set_position((0.09, 0.48 / height, 0.725, 1 - (0.48 + top) / height))
+    axes.set_xlim(0, 1.005 * trace[-1].seconds or 1)
+
+
+def timeline(trace: Trace, work: Work) -> Figure:
+    """A row for each worker, which shows when it computed and when it waited."""
+    line = Timeline()
+    for times in trace.times():
+        line.add(*times)
+    rows = line.shares()
+    height = min(0.28 * len(rows), 2 + 0.01 * len(rows), 6)
+    figure = canvas(WIDTH, height + 0.8)
+    axes = figure.add_subplot()
+    waiting = np.array(list(rows.values()), dtype=np.float64)
+    edges = np.minimum(line.width * np.arange(waiting.shape[1] + 1), trace[-1].seconds)
+    if len(rows) > BARS:
+        mixture = LinearSegmentedColormap.from_list("waiting", [COMPUTING, WAITING])
+        axes.pcolormesh(edges, np.arange(len(rows) + 1) - 0.5, waiting, cmap=mixture, vmin=0, vmax=1)
+    else:
+        for row, shares in enumerate(waiting):
+            x, middle = edges.repeat(2)[1:-1], row - 0.42 + 0.84 * shares.repeat(2)
+            axes.fill_between(x, row - 0.42, middle, color=WAITING, lw=0, antialiased=False)
+            axes.fill_between(x, middle, row + 0.42, color=COMPUTING, lw=0, antialiased=False)
+    keys: list[Artist] = [Patch(color=COMPUTING, label="computing"), Patch(color=WAITING, label="waiting")]
+    row_of = {worker: row for row, worker in enumerate(rows)}
+    if marks := [(seconds, row_of[worker]) for seconds, worker in crashes(trace) if worker in row_of]:
+        keys += axes.plot(*zip(*marks, strict=True), "X", ms=8, color=CRASH, mec="white", mew=0.6, label="crash")
+    named = list(rows)[:: 1 if len(rows) <= 12 else 5 * math.ceil(len(rows) / 50)]
+    axes.set_yticks([row_of[worker] for worker in named], [f"worker {worker}" for worker in named])
+    axes.set(xlabel=clock_name(trace.header), ylim=(len(rows) - 0.45, -0.5))
+    for worker in named:
+        pace = work.workers[worker]
+        text, place = f"{pace.gradients:,} steps, {percent(pace.waiting)} waiting", (1, row_of[worker])
+        axes.annotate(text, place, (6, 0), axes.get_yaxis_transform(), "offset points", va="center", size=9)
+    axes.tick_params(axis="y", length=0)
+    axes.spines["left"].set_visible(False)
+    axes.legend(
+        handles=keys, loc="lower left", bbox_to_anchor=(0, 1), ncols=3, frameon=False, borderpad=0, borderaxespad=0.2
+    )
+    _align(figure, axes, trace, 0.32)
     return figure
 
 
@@ -66,13 +137,20 @@ def _loss(axes: Axes, trace: Trace, tests: list[tuple[float, Array]]) -> None:
     axes.set(xlabel=clock_name(trace.header), ylabel="loss", yscale="log" if positive else "linear")
     if positive and (top := 1000 * loss[0]) < loss.max():
         axes.set_ylim(0.7 * loss.min(), top)
+    low, high = axes.get_ylim()
+    if positive and high < 4 * low:
+        axes.set_yscale("linear")
+    elif positive:
+        axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 100 * low else (1,)))
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda y, _: f"{y:g}"))
+        axes.yaxis.set_minor_formatter(NullFormatter())
     axes.legend(frameon=False)
 
 
 def staleness(trace: Trace, columns: Sequence[str]) -> Figure:
-    """Histograms of ``columns``, and the number of gradients of each worker."""
-    figure = canvas(10 / 3 * (1 + len(columns)), 3.4)
-    *panels, share = np.atleast_1d(figure.subplots(1, 1 + len(columns))).tolist()
+    """Histograms of ``columns``."""
+    figure = canvas(WIDTH / 2 * len(columns), 2.6)
+    panels = np.atleast_1d(figure.subplots(1, len(columns))).tolist()
     for axes, column in zip(panels, columns, strict=True):
         values = finite_values(trace, column)
         bins = bin_edges([values], whole=column == "lag")
@@ -82,27 +160,24 @@ def staleness(trace: Trace, columns: Sequence[str]) -> Figure:
         axes.spines["left"].set_visible(False)
         axes.axvline(values.mean(), color=INK, lw=1)
         axes.set_title(f"{column}, mean {values.mean():.3g}")
-    counts = torch.bincount(trace.column("worker")).numpy()
-    share.bar(range(len(counts)), counts, color=COLOURS[2], width=0.85)
-    share.set(xlabel="worker", ylabel="gradients")
-    share.xaxis.set_major_locator(MaxNLocator(integer=True))
-    share.set_title("gradients by worker")
-    share.grid(axis="y")
-    share.set_axisbelow(True)
     return figure
 
 
 def method_figures(trace: Trace, names: Sequence[str]) -> Figure:
     """The method's own figures over time, a panel each."""
-    columns = min(3, len(names))
+    titles = TITLES if {"gain", "size"} <= set(names) else {}
+    names = [*(name for name in titles if name in names), *(name for name in names if name not in titles)]
+    columns = 2 if len(names) == 4 else min(3, len(names))
     lines = math.ceil(len(names) / columns)
-    figure = canvas(max(10 / 3 * columns, 5), 2.9 * lines)
+    figure = canvas(WIDTH if columns > 1 else WIDTH / 2, 2.4 * lines)
     for i, name in enumerate(names):
         axes = figure.add_subplot(lines, columns, i + 1)
         x, y = smoothed(trace, "seconds", name)
         axes.plot(x, y, color=COLOURS[i % len(COLOURS)], lw=1.8)
         wide = y.min(initial=1) > 0 and y.max(initial=0) > 1000 * y.min(initial=math.inf)
         axes.set(xlabel=clock_name(trace.header), yscale="log" if wide else "linear")
-        axes.set_title(escaped(name))
+        if name in titles and not wide:
+            axes.set_ylim(0, 1.1 * y.max(initial=0) or 1)
+        axes.set_title(escaped(titles.get(name, name)))
         axes.grid(axis="y")
     return figure

@@ -73,9 +73,9 @@ STYLE: dict[Any, Any] = {
 }
 
 
-def png(draw: Callable[[], Figure]) -> bytes:
+def png(draw: Callable[[], Figure], dpi: int = 150) -> bytes:
     """The picture that ``draw`` makes, as a PNG file."""
     with matplotlib.rc_context(STYLE):
         target = io.BytesIO()
-        draw().savefig(target, format="png", dpi=150)
+        draw().savefig(target, format="png", dpi=dpi)
     return target.getvalue()

@@ -40,6 +40,12 @@ class Run:
         - ``mean_lag``, ``mean_gap``: means over all gradients
         - ``mean_consensus``: the mean RMSE of the peers' parameters to their mean; 0 with a server
         - ``seconds``, ``gradients``, ``gradients_per_second``
+        - ``relative_work``: the gradients per second, over those of the fastest worker alone; without start-up. It is
+          throughput, not a speed-up at equal loss
+        - ``mean_waiting``, ``max_waiting``: the share of its time for which a worker has waited, over the workers;
+          ``trace.work().waiting`` has each one's. These three are missing if no worker has taken two steps
+        - ``mean_gain``, ``last_gain``: how many times as far the model moves in a round as with the fastest worker alone;
+          only of a method that has a gain
         - ``megabytes``: the messages of all workers
         - ``crashes``, ``lost_messages``
         - ``lost_gradients``: those that crashed workers had begun, and that other workers repeated
@@ -67,4 +73,5 @@ class Run:
                 "undone_gradients": float(sum(i.undone for i in self.trace.incidents)),
                 "lost_messages": float(happened["lost message"]),
             }
+            | self.trace.work().figures()
         )

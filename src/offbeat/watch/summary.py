@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
+from .._base.work import method_text
 from .curve import Curve
 from .status import RunStatus
-from .view import View, WorkerView
+from .timeline import Timeline
+from .view import Presence, View, WorkerView
 
 SHOWN = 60
 """Largest number of incidents, and of lines of the launcher's log, that the page shows."""
@@ -33,14 +36,22 @@ def time_left(view: View, status: RunStatus) -> float:
 def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ()) -> dict[str, Any]:
     """The data of the page. ``log`` has the last lines of the launcher's log. Numbers are rounded."""
     clock = run_clock(view, status)
-    curves = {"all": view.curve} | {str(n): w.curve for n, w in sorted(view.workers.items()) if w.curve is not None}
+    curves = {"all": _curve(view.curve, clock, ())} | {
+        str(n): _curve(w.curve, clock, w.incarnations) for n, w in sorted(view.workers.items()) if w.curve is not None
+    }
     figures = sorted({figure for _, _, figures in view.evaluations for figure in figures})
-    header = view.header
+    header, waiting = view.header, view.work.waiting
     return {
         "name": name,
         "phase": status.phase,
         "over": status.over,
-        "method": header.get("method", ""),
+        "method": method_text(header),
+        "optimizer": header.get("optimizer", ""),
+        "result": str(Path(name, "model.pt").absolute()) if header.get("engine") == "runtime" else "",
+        "work": view.work.sentences(),
+        "gain": _rounded(view.work.round.get("gain")),
+        "caveat": view.work.caveat(),
+        "timeline": _timeline(view.timeline),
         "about": {
             key: header[key] for key in ("problem", "parameters", "dtype", "seed", "transport") if header.get(key)
         },
@@ -54,8 +65,8 @@ def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ())
         "alive": len(view.alive),
         "launched": max(status.content.get("launched") or 0, len(view.workers)),
         "crashes": view.crashes,
-        "workers": [_worker(n, worker, clock) for n, worker in sorted(view.workers.items())],
-        "curves": {key: _curve(curve, clock) for key, curve in curves.items()},
+        "workers": [_worker(n, worker, waiting.get(n), clock) for n, worker in sorted(view.workers.items())],
+        "curves": curves,
         "evaluations": {
             f: [[_rounded(s), _rounded(v.get(f, math.nan))] for s, _, v in view.evaluations] for f in figures
         },
@@ -65,33 +76,54 @@ def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ())
     }
 
 
-def _worker(number: int, worker: WorkerView, clock: float) -> dict[str, Any]:
+def _worker(number: int, worker: WorkerView, waiting: float | None, clock: float) -> dict[str, Any]:
     return {
         "worker": number,
         "alive": worker.alive,
         "gradients": worker.gradients,
         "rate": _rounded(worker.rate(clock)),
+        "waiting": _rounded(waiting),
         "lag": worker.lag,
         "gap": _rounded(worker.gap),
         "loss": _rounded(worker.loss),
         "crashed": worker.crashed,
         "restarts": max(0, worker.joined - 1),
-        "silent": _rounded(clock - worker.moments[-1]) if worker.moments else None,
+        "silent": _rounded(clock - worker.moments[-1][0]) if worker.moments else None,
         "incarnations": [[_rounded(one.since), _rounded(one.until), one.outcome] for one in worker.incarnations],
     }
 
 
-def _curve(curve: Curve, clock: float) -> dict[str, Any]:
-    """The rate and the means of each bin, and its middle in seconds. The last bin ends at ``clock``."""
+def _timeline(timeline: Timeline) -> dict[str, Any]:
+    """The seconds of a bin, and a letter for each worker and bin: from a (it computed) to z (it waited), or a space."""
+    rows = {
+        worker: "".join(" " if share is None else chr(ord("a") + round(25 * share)) for share in shares)
+        for worker, shares in timeline.shares().items()
+    }
+    return {"width": timeline.width, "rows": rows}
+
+
+def _curve(curve: Curve, clock: float, incarnations: Sequence[Presence]) -> dict[str, Any]:
+    """The rate and the means of each bin, and its middle in seconds. The last bin ends at ``clock``.
+
+    A message may have the gradients of a long round. So those of a bin count for the empty bins before it too, back to
+    where its worker has joined. The rate since the last message is unknown, unless the worker is gone.
+    """
     bins = curve.until(clock)
     width = curve.width
     if len(bins) > 1 and clock - (len(bins) - 1) * width < width / 2:  # the last bin is too short to have a rate
         bins = bins[:-1]
     means = [one.means() for one in bins]
     spans = [min(width, clock - k * width) or width for k in range(len(bins))]
+    joins, rates = {int(one.since / width) for one in incarnations}, list[float]()
+    for k, one in enumerate(bins):
+        if k in joins:
+            rates += [0.0] * (k - len(rates))
+        if one.gradients:
+            rates += [one.gradients / sum(spans[len(rates) : k + 1])] * (k + 1 - len(rates))
+    rates += [0.0 if incarnations and incarnations[-1].outcome else math.nan] * (len(bins) - len(rates))
     return {
         "seconds": [_rounded(k * width + span / 2) for k, span in enumerate(spans)],
-        "rate": [_rounded(one.gradients / span) for one, span in zip(bins, spans, strict=True)],
+        "rate": [_rounded(rate) for rate in rates],
         **{name: [_rounded(m[name]) for m in means] for name in ("loss", "lag", "lag_max", "gap")},
     }
 
@@ -128,6 +160,13 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
     yield from family("gradients_per_second", "gauge", "Recent rate of all workers.", ("", float(view.rate(clock))))
     yield from family("loss", "gauge", "Mean of the last minibatch losses of all workers.", ("", view.loss))
     yield from family("workers_alive", "gauge", "Workers that are in the run.", ("", float(len(view.alive))))
+    figures = view.work.figures()
+    meaning = "Gradients per second of the run so far, over those of its fastest worker alone."
+    yield from family("relative_work", "gauge", meaning, ("", figures.get("relative_work", math.nan)))
+    meaning = "The model's move in the last round, over that of the fastest worker alone."
+    yield from family("gain", "gauge", meaning, ("", figures.get("last_gain", math.nan)))
+    shares = [(f'{{worker="{number}"}}', share) for number, share in view.work.waiting.items()]
+    yield from family("worker_waiting", "gauge", "The share of its time so far for which it has waited.", *shares)
     yield from family("worker_up", "gauge", "1 while the worker is in the run.", *per_worker(lambda w: w.alive))
     yield from family(
         "worker_gradients_total", "counter", "Gradients of the worker.", *per_worker(lambda w: w.gradients)

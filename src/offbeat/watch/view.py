@@ -12,7 +12,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from .._base.json import number as json_number
+from .._base.work import Work
 from .curve import Curve
+from .timeline import Timeline
 
 WORKER_CURVES = 8
 """Largest number of workers that have a curve each. A larger run has only the curve of all workers together."""
@@ -23,7 +26,7 @@ INCARNATIONS = 50
 EVALUATIONS = 400
 """Largest number of evaluations that are kept. If there are more, every second one is dropped, except the last."""
 RECENT = 50
-"""How many of its last gradients determine a worker's rate and loss."""
+"""How many of its last messages determine a worker's rate, and how many gradients its loss."""
 
 
 @dataclass
@@ -46,8 +49,9 @@ class WorkerView:
     gap: float = math.nan
     """The last gap that is known."""
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
-    moments: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
-    """When the last gradients of the current incarnation took effect, in seconds since the run began."""
+    moments: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=RECENT))
+    """When the last messages of the current incarnation took effect, in seconds since the run began, and the worker's
+    gradients until then."""
     joined: int = 0
     """How often it has joined."""
     crashed: int = 0
@@ -68,14 +72,14 @@ class WorkerView:
         return sum(self.losses) / len(self.losses) if self.losses else math.nan
 
     def rate(self, now: float) -> float:
-        """Recent gradients per second. If the next gradient is overdue, the rate falls as if it came ``now``."""
+        """Recent gradients per second. If the next message is overdue, the rate falls as if it came ``now``."""
         if not self.alive or len(self.moments) < 2:
             return 0.0
-        first, last, count = self.moments[0], self.moments[-1], len(self.moments)
-        usual = (last - first) / (count - 1)
-        if now - last > 2 * usual:
-            last, count = now, count + 1
-        return (count - 1) / (last - first) if last > first else 0.0
+        (first, before), (last, after), messages = self.moments[0], self.moments[-1], len(self.moments) - 1
+        count = float(after - before)
+        if now - last > 2 * (last - first) / messages:
+            last, count = now, count + count / messages
+        return count / (last - first) if last > first else 0.0
 
 
 class View:
@@ -87,7 +91,7 @@ class View:
         """The latest time in the trace, in seconds since the run began."""
         self.gradients = 0
         self.workers: dict[int, WorkerView] = {}
-        self.curve = Curve()
+        self.curve, self.work, self.timeline = Curve(), Work(), Timeline()
         self.incidents: deque[dict[str, Any]] = deque(maxlen=INCIDENTS)
         self.evaluations: list[tuple[float, int, dict[str, float]]] = []
         """Seconds, gradients and figures of each evaluation."""
@@ -103,6 +107,9 @@ class View:
             self._add_incident(entry["incident"])
         elif "evaluation" in entry:
             self._add_evaluation(entry["evaluation"])
+        elif "load" in entry:
+            load = entry["load"]
+            self.work.add_load(load["worker"], json_number(load["wall"]), json_number(load["queued"]))
         elif "notice" in entry:
             self.notices.append(dict(entry["notice"]))
         elif "format" in entry:
@@ -148,7 +155,9 @@ class View:
         worker.gradients += 1
         if not worker.alive:  # a simulation records no incident for the workers that it begins with
             worker.incarnations.append(Presence(seconds if worker.incarnations else 0.0))
-        worker.moments.append(seconds)
+        if worker.moments and worker.moments[-1][0] == seconds:
+            worker.moments.pop()
+        worker.moments.append((seconds, worker.gradients))
         worker.lag = lag
         worker.sent += entry.get("sent") or 0.0
         if gap is not None:
@@ -157,6 +166,10 @@ class View:
             worker.losses.append(loss)
         if len(entry) >= len(COLUMNS):  # a shorter line has no figures of the method's own
             self.extra |= {name: value for name, value in entry.items() if name not in COLUMNS and value is not None}
+            self.work.add_round(entry)
+        times = seconds, number, entry.get("compute") or 0.0, entry.get("waited") or 0.0
+        self.work.add(*times)
+        self.timeline.add(*times)
         if worker.curve is not None:
             worker.curve.at(seconds).add(loss, lag, gap)
         self.curve.at(seconds).add(loss, lag, gap)
@@ -166,6 +179,7 @@ class View:
         worker = self._worker(number)
         self.seconds = max(self.seconds, seconds)
         self.incidents.append(dict(incident))
+        self.work.add_incident(number, what)
         if what == "joined":
             worker.joined += 1
             if not worker.alive:

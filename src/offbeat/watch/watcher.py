@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from .._base.json import dumps
+from .._base.work import method_text
 from ..tracking import Tracker
 from . import summary
 from .feed import Feed
@@ -23,7 +24,18 @@ PAUSE = 0.25
 """Seconds between two readings of the folder."""
 REUSED = 0.5
 """Seconds for which the data made for one page are sent to others, too."""
-PARAMETERS = ("method", "problem", "gradients", "seed", "parameters", "dtype", "transport", "engine", "shard")
+PARAMETERS = (
+    "method",
+    "optimizer",
+    "problem",
+    "gradients",
+    "seed",
+    "parameters",
+    "dtype",
+    "transport",
+    "engine",
+    "shard",
+)
 """Fields of a trace's header that trackers get as the parameters of the run."""
 
 
@@ -105,7 +117,8 @@ class Watcher:
         if self._feed is None:
             if not self.view.header:
                 return
-            parameters = {name: self.view.header[name] for name in PARAMETERS if self.view.header.get(name) is not None}
+            header = self.view.header | {"method": method_text(self.view.header) or None}
+            parameters = {name: header[name] for name in PARAMETERS if header.get(name) is not None}
             launched = self.status.content.get("launched")
             parameters |= {} if launched is None else {"workers": launched}
             self._feed = Feed(self.trackers, self.folder, self.folder.resolve().name, parameters)

@@ -21,6 +21,7 @@ from torch import Tensor
 from ..._base.cpus import memory
 from ..._base.provenance import versions
 from ..._base.token import require_secret
+from ..._base.work import Work
 from ...auto.choice import Automatic
 from ...auto.pilot import Change
 from ...core.gossip import GossipMethod
@@ -30,7 +31,7 @@ from ...core.periodic import PeriodicMethod
 from ...core.problem import Problem, widened
 from ...kernels import pages
 from ...kernels.vector import dense
-from ...trace import Evaluation, Incident
+from ...trace import Evaluation, Incident, count
 from ..io.actor import Actor
 from ..io.network import ProcessNetwork
 from ..meter import Meter
@@ -91,6 +92,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.config, self.folder, self.parse, self.weights = config, folder, parse, weights
         self.archive = Archive(folder, log)
         self.traffic = TrafficCounter()
+        self.work = Work()  # since this process began
         self.machine = self._new_machine(config)
         self.stopping = threading.Event()  # ends the thread that serves connections
         self.attention = threading.Event()  # wakes the thread that calls `run`
@@ -312,6 +314,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 if isinstance(entry, Incident):  # so that the notes of two incarnations stay apart
                     self._record_traffic()
                 self.archive.trace.add(entry)
+                count(entry, self.work)
             case Save():
                 self.snapshot_requested = True
                 self.attention.set()
@@ -560,6 +563,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         return {
             "engine": "runtime",
             "method": repr(admission.automatic or admission.served),
+            **admission.optimizer_header(),
             "problem": admission.problem,
             "gradients": config.gradients,
             "seed": config.seed,
@@ -574,12 +578,13 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def status(self) -> dict[str, Any]:
         """The present state of the run and of each worker, for displays and for the launcher."""
         with self.lock:
-            machine, now = self.machine, self.network.now()
+            machine, now, waiting = self.machine, self.network.now(), self.work.waiting
             workers = [
                 {
                     "worker": s.worker,
                     "gradients": machine.records.steps.get(s.worker, 0),
                     "rate": _rate(s.moments),
+                    "waiting": waiting.get(s.worker, math.nan),
                     "lag": s.lag,
                     "gap": s.gap,
                     "loss": sum(s.losses) / len(s.losses) if s.losses else math.nan,
@@ -596,6 +601,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "launched": self.config.workers,
                 "refused": machine.records.refused,
                 "workers": workers,
+                "work": self.work.figures(),
                 "joins": dict(machine.joins),
                 "steps": dict(machine.records.steps),
                 "finished": sorted(machine.finished),

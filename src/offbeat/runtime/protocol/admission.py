@@ -17,6 +17,7 @@ from ...core.fragments import Contiguous, Fragments, tensors_of
 from ...core.groups import form_difference, grouped
 from ...core.method import Method, ServerMethod
 from ...core.old_names import with_earlier_defaults
+from ...core.rates import local_rule
 from ...core.server_optimizer import served_with
 from ...model.layout import Layout, ParameterEntry
 from .config import RunConfig
@@ -67,6 +68,7 @@ class Admission:
         self.optimizer: Rule | None = None  # the settings of the scripts' optimizer, if the server steps by them
         self.automatic: Automatic | None = None  # if it was named: `method` is then what it stands for at present
         self.has_code = False  # whether the optimizer of an automatic run has no settings that a server could use
+        self.optimizer_name = ""  # see `Hello.optimizer_name`; of the first worker
         self.problem = ""
         self.resumed = False
         self.default = False  # whether the run began with the default method of its script
@@ -93,6 +95,13 @@ class Admission:
     def rule(self) -> Rule | None:
         """The settings of the optimizer of an automatic run; None if it is code."""
         return None if self.has_code or self.automatic is None else self.optimizer or self.automatic.rule
+
+    def optimizer_header(self) -> dict[str, str]:
+        """The entries of a trace's header about the script's optimizer. Empty if the method does not step by it."""
+        rule = None if self.named is None else local_rule(self.named)
+        if not self.optimizer_name or (rule is None and self.optimizer is None):
+            return {}
+        return {"optimizer": self.optimizer_name} | ({} if rule is None else {"replaced_rule": repr(rule)})
 
     def agree(self, hello: Hello) -> str:
         """Raise `Refusal` or `OtherKind` if a worker does not fit the run. The first worker determines what is still
@@ -142,6 +151,7 @@ class Admission:
         if not self.parameters:
             self.parameters, self.dtype, self.layout, self.problem = parameters, dtype, layout, hello.problem
             self.whole, self.default = hello.parameters if hello.whole else 0, is_default
+            self.optimizer_name = hello.optimizer_name
         if self.layout_open:
             self.layout, self.layout_open = layout, False
         if not self.description.dtypes or (description.names and not self.description.names):  # see `resume`

@@ -33,6 +33,7 @@ class Introduction(TypedDict, total=False):
     method: str
     default: str
     optimizer: str
+    optimizer_name: str
 
 
 def task_hello(problem: Problem) -> Introduction:

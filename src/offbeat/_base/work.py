@@ -1,0 +1,197 @@
+"""What a run gains from its workers: its work in units of the fastest one, their waiting, and the method's gain.
+
+The terminal, the pages and the summary all get these figures here. They are summed up from the entries of a trace, in
+memory that does not grow with the length of the run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+OCTAVES, RARE = 2, 0.1
+"""A step includes a pause, such as an evaluation, if it is more than so many powers of two above the worker's median,
+and if at most this share of its steps is as long."""
+ENOUGH = 10
+"""Steps after which a worker can count as the fastest one, unless no worker has so many."""
+CROWDED = 0.2
+"""The share of its time for which the fastest worker may wait for a core before users are told."""
+LISTED = 8
+"""Largest number of workers that a sentence lists."""
+FIGURES = ("relative_work", "mean_waiting", "max_waiting", "mean_gain", "last_gain")
+"""The names that `Work.figures` may have."""
+
+
+@dataclass(slots=True)
+class Pace:
+    """The steps of one worker, over all its incarnations. The first step of each is start-up, and is not timed."""
+
+    gradients: int = 0
+    steps: int = 0  # that are timed
+    computed: float = 0.0
+    waited: float = 0.0
+    octaves: dict[int, list[float]] = field(default_factory=dict)  # number and seconds of steps, by binary exponent
+    wall: float = 0.0  # seconds between readings of its load
+    queued: float = 0.0  # those of them for which it had no core
+    reading: tuple[float, float] | None = None  # the last one of this incarnation
+
+    @property
+    def waiting(self) -> float:
+        """The share of its time for which it has waited; nan if unknown."""
+        return self.waited / (self.computed + self.waited) if self.steps else math.nan
+
+    def usual(self) -> tuple[float, float]:
+        """The mean seconds of a step without a pause, and the seconds of all pauses; nan if unknown."""
+        if not self.steps:
+            return math.nan, math.nan
+        count, seconds, median = 0.0, 0.0, math.inf
+        for octave, (more, took) in sorted(self.octaves.items()):
+            if octave > median + OCTAVES and self.steps - count <= RARE * self.steps:
+                break
+            count, seconds = count + more, seconds + took
+            if 2 * count >= self.steps:
+                median = min(median, octave)
+        return seconds / count, max(0.0, self.computed - self.steps * seconds / count)
+
+
+class Work:
+    """The work of a run, from its gradients and incidents in the order of its trace."""
+
+    def __init__(self) -> None:
+        self.workers: dict[int, Pace] = {}
+        self.round: dict[str, float] = {}
+        """``gain``, ``size``, ``round`` and ``bits`` of the last message that had them."""
+        self._gains, self._messages = 0.0, 0
+        self._first: dict[int, tuple[float, float]] = {}
+        """For each worker that trains: when its first message arrived, and when the first step in it had ended."""
+        self._before = 0.0  # seconds of training before the last time without any worker
+        self._begin, self._end = math.inf, 0.0  # of the training since then
+
+    def add(self, seconds: float, worker: int, compute: float, waited: float) -> None:
+        """Add a gradient: see `Event`. Unknown times are 0 or nan."""
+        pace = self.workers.get(worker) or self.workers.setdefault(worker, Pace())
+        pace.gradients += 1
+        self._end = seconds
+        first = self._first.get(worker)
+        if first is None:
+            self._first[worker], self._begin = (seconds, seconds), min(self._begin, seconds)
+        elif 0 < compute < math.inf and 0 <= waited < math.inf:
+            pace.steps += 1
+            pace.computed += compute
+            pace.waited += waited
+            octave = pace.octaves.setdefault(math.frexp(compute)[1], [0, 0.0])
+            octave[0] += 1
+            octave[1] += compute
+            if seconds == first[0]:  # all gradients of a message have the time of its arrival
+                ended = first[1] - compute - waited
+                self._first[worker], self._begin = (seconds, ended), min(self._begin, ended)
+
+    def add_round(self, extra: Mapping[str, Any]) -> None:
+        """Add a method's own figures of a gradient, if they are those of a round with a gain."""
+        if "gain" in extra:
+            known = {name: extra.get(name) for name in ("gain", "size", "round", "bits")}
+            found = {name: float(value) for name, value in known.items() if value is not None and math.isfinite(value)}
+            if "gain" in found and "size" in found:
+                self.round, self._gains, self._messages = found, self._gains + found["gain"], self._messages + 1
+
+    def add_incident(self, worker: int, what: str) -> None:
+        """Add an `Incident`."""
+        if what in ("joined", "left", "crashed") and worker in self._first:
+            del self._first[worker]
+            self.workers[worker].reading = None
+            if not self._first:
+                self._before, self._begin = self.seconds, math.inf
+
+    def add_load(self, worker: int, wall: float, queued: float) -> None:
+        """Add a `Load`."""
+        if worker in self._first and math.isfinite(wall + queued):
+            pace = self.workers[worker]
+            if pace.reading is not None:
+                pace.wall, pace.queued = pace.wall + wall - pace.reading[0], pace.queued + queued - pace.reading[1]
+            pace.reading = wall, queued
+
+    @property
+    def seconds(self) -> float:
+        """How long the run has trained: since the end of its first step, without the times that had no worker."""
+        return self._before + max(0.0, self._end - self._begin)
+
+    @property
+    def waiting(self) -> dict[int, float]:
+        """The share of its time for which each worker has waited, if it is known."""
+        return {number: pace.waiting for number, pace in sorted(self.workers.items()) if pace.steps}
+
+    def _usual(self) -> dict[int, tuple[float, float]]:
+        """`Pace.usual` of the workers that have taken enough steps."""
+        enough = max(1, min(ENOUGH, max((pace.steps for pace in self.workers.values()), default=0)))
+        return {number: pace.usual() for number, pace in self.workers.items() if pace.steps >= enough}
+
+    def figures(self) -> dict[str, float]:
+        """Those of `FIGURES` that are known: see `Run.summary`."""
+        figures = {}
+        if (usual := self._usual()) and self.seconds > 0:
+            # a pause that every worker makes is part of the script, and a worker alone would make it too
+            step, pauses = map(min, zip(*usual.values(), strict=True))
+            figures["relative_work"] = (step * sum(p.steps for p in self.workers.values()) + pauses) / self.seconds
+        if shares := self.waiting.values():
+            figures |= {"mean_waiting": sum(shares) / len(shares), "max_waiting": max(shares)}
+        if self.round:
+            figures |= {"mean_gain": self._gains / self._messages, "last_gain": self.round["gain"]}
+        return figures
+
+    def sentences(self) -> dict[str, tuple[str, str]]:
+        """The value and the explanation of ``work``, ``waiting`` and ``gain``, as far as they are known."""
+        figures, shares, said = self.figures(), self.waiting, {}
+        if "relative_work" in figures:
+            said["work"] = (
+                f"{times(figures['relative_work'])} times",
+                "the gradients per second of the fastest worker alone (throughput, not a speed-up at equal loss)",
+            )
+        if shares:
+            each = ", ".join(f"worker {number}: {percent(share)}" for number, share in shares.items())
+            if len(shares) > LISTED:
+                least, most = min(shares, key=shares.__getitem__), max(shares, key=shares.__getitem__)
+                each = f"from {percent(shares[least])} of worker {least} to {percent(shares[most])} of worker {most}"
+            whose = f"of a worker's time on average ({each})" if len(shares) > 1 else "of the worker's time"
+            said["waiting"] = percent(figures["mean_waiting"]), whose
+        if last := self.round:
+            more = [f"gain {times(last['gain'])} from {times(last['size'])} times its steps"]
+            more += [f"{last['round']:.3g} s"] if "round" in last else []
+            more += [f"{last['bits']:.3g} bits a parameter"] if "bits" in last else []
+            said["gain"] = (
+                times(figures["mean_gain"]),
+                "on average: the model moves so many times as far as with the fastest worker alone "
+                f"(last round: {', '.join(more)})",
+            )
+        return said
+
+    def caveat(self) -> str:
+        """Why the fastest worker would be faster alone than it was in the run; empty if nothing shows that."""
+        usual = self._usual()
+        if len(self.workers) < 2 or not usual:
+            return ""
+        pace = self.workers[min(usual, key=usual.__getitem__)]
+        if not pace.queued > CROWDED * pace.wall > 0:
+            return ""
+        return (
+            f"The fastest worker has waited for a free core for {percent(min(1.0, pace.queued / pace.wall))} of its "
+            "time. If other workers had that core, it would be faster alone, and the work is overstated: give each "
+            "worker a core of its own."
+        )
+
+
+def times(factor: float) -> str:
+    """A factor as text, with three digits at most."""
+    return f"{factor:.{2 if factor < 0.995 else 1 if factor < 99.95 else 0}f}"
+
+
+def percent(share: float) -> str:
+    """A share as text; a dash if it is unknown."""
+    return f"{100 * share:.0f} %" if math.isfinite(share) else "-"
+
+
+def method_text(header: Mapping[str, Any]) -> str:
+    """The method in the ``header`` of a trace, with the script's optimizer in the place of the rule that it replaces."""
+    method, rule = str(header.get("method") or ""), header.get("replaced_rule")
+    return method.replace(rule, header["optimizer"], 1) if rule and header.get("optimizer") else method

@@ -1,0 +1,56 @@
+"""The optimizer of a script as a short text for people."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+from torch import Tensor
+
+from .combined import CombinedOptimizer
+
+IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")
+"""Settings that choose how a step is computed, and not what it is."""
+LONGEST = 300
+"""Characters of a name."""
+
+
+def name_of(optimizer: Any) -> str:
+    """Such as ``AdamW(lr=0.001, weight_decay=0.1)``: the class, the rate, and the settings that are not its defaults.
+
+    A setting in which groups differ has each value, as in ``lr=0.1 or 0.01``. The name of None is empty.
+    """
+    if optimizer is None:
+        return ""
+    parts = optimizer.optimizers if isinstance(optimizer, CombinedOptimizer) else (optimizer,)
+    name = " + ".join(map(_name, parts))
+    return name if len(name) <= LONGEST else f"{name[: LONGEST - 3]}..."
+
+
+def _name(optimizer: Any) -> str:
+    if type(optimizer).__name__ in ("AcceleratedOptimizer", "LightningOptimizer"):
+        optimizer = optimizer.optimizer
+    try:
+        defaults = {name: p.default for name, p in inspect.signature(type(optimizer)).parameters.items()}
+    except (TypeError, ValueError):  # a compiled class
+        defaults = {}
+    settings = []
+    for name, default in ({"lr": None} | defaults).items():
+        # a scheduler has set `lr` already, to 0 if it begins with a warm-up
+        key = "initial_lr" if name == "lr" else name
+        values = (group.get(key, group.get(name)) for group in getattr(optimizer, "param_groups", ()))
+        texts = [text for text in dict.fromkeys(map(_text, values)) if text]
+        if texts and name not in ("params", *IMPLEMENTATION) and (name == "lr" or texts != [_text(default)]):
+            settings.append(f"{name}={' or '.join(texts if len(texts) <= 3 else [texts[0], '...', texts[-1]])}")
+    return f"{type(optimizer).__name__}({', '.join(settings)})"
+
+
+def _text(value: Any) -> str:
+    """A setting as text; empty unless it is made of numbers or of a word."""
+    if isinstance(value, Tensor) and value.numel() == 1:
+        value = value.item()
+    if isinstance(value, tuple | list):
+        return f"({', '.join(parts)})" if all(parts := list(map(_text, value))) else ""
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return repr(float(f"{value:.6g}")) if isinstance(value, float) and value else str(int(value))
+    return repr(value) if isinstance(value, bool | str) else ""
