@@ -206,7 +206,7 @@ def test_the_rate_of_a_worker_with_long_rounds_is_steady() -> None:
     view = view_of_trace(in_rounds((0.01,)))
     assert view.rate(view.seconds) == pytest.approx(90 / 1.2)
     rates = page_data(view, RunStatus(), "run")["curves"]["0"]["rate"]
-    assert all(70 < rate < 80 for rate in rates[len(rates) // 2 : 3 * len(rates) // 4])
+    assert all(rate == 90 / 1.2 for rate in rates[len(rates) // 2 : 3 * len(rates) // 4])
 
 
 def test_the_gradients_of_a_message_are_laid_out_backwards_from_its_arrival() -> None:

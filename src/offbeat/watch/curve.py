@@ -22,6 +22,7 @@ class Sums:
     max_lag: int = 0
     gap: float = 0.0
     gaps: int = 0  # gradients whose gap is known
+    last: float = 0.0  # in a bin of a curve: when its last gradient took effect
 
     def add(self, loss: float | None, lag: int, gap: float | None) -> None:
         """Add one gradient. None: unknown."""
@@ -45,6 +46,7 @@ class Sums:
         self.losses += other.losses
         self.gap += other.gap
         self.gaps += other.gaps
+        self.last = max(self.last, other.last)
 
     def means(self) -> dict[str, float]:
         """Mean loss, lag and gap, and the largest lag; nan for what is unknown."""
@@ -64,13 +66,14 @@ class Curve:
         self._bins: list[Sums] = []
 
     def at(self, seconds: float) -> Sums:
-        """The bin that contains the time ``seconds``."""
+        """The bin that contains the time ``seconds``, for a gradient that has taken effect then."""
         k = int(seconds / self.width)
         if k >= BINS:
             self._widen(seconds)
             k = int(seconds / self.width)
         while k >= len(self._bins):
             self._bins.append(Sums())
+        self._bins[k].last = seconds
         return self._bins[k]
 
     def until(self, seconds: float) -> list[Sums]:

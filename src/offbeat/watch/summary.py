@@ -47,7 +47,7 @@ def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ())
         "over": status.over,
         "method": method_text(header),
         "optimizer": header.get("optimizer", ""),
-        "result": str(Path(name, "model.pt").absolute()) if header.get("engine") == "runtime" else "",
+        "result": str(Path(name, "model.pt")) if header.get("engine") == "runtime" else "",
         "work": view.work.sentences(),
         "gain": _rounded(view.work.round.get("gain")),
         "caveat": view.work.caveat(),
@@ -105,8 +105,8 @@ def _timeline(timeline: Timeline) -> dict[str, Any]:
 def _curve(curve: Curve, clock: float, incarnations: Sequence[Presence]) -> dict[str, Any]:
     """The rate and the means of each bin, and its middle in seconds. The last bin ends at ``clock``.
 
-    A message may have the gradients of a long round. So those of a bin count for the empty bins before it too, back to
-    where its worker has joined. The rate since the last message is unknown, unless the worker is gone.
+    A message may have the gradients of a long round. So those of a bin count for the time since the last message before
+    it, or since its worker has joined. The rate since the last message is unknown, unless the worker is gone.
     """
     bins = curve.until(clock)
     width = curve.width
@@ -114,12 +114,13 @@ def _curve(curve: Curve, clock: float, incarnations: Sequence[Presence]) -> dict
         bins = bins[:-1]
     means = [one.means() for one in bins]
     spans = [min(width, clock - k * width) or width for k in range(len(bins))]
-    joins, rates = {int(one.since / width) for one in incarnations}, list[float]()
+    joins, rates, since = {int(one.since / width): one.since for one in incarnations}, list[float](), 0.0
     for k, one in enumerate(bins):
         if k in joins:
-            rates += [0.0] * (k - len(rates))
+            rates, since = rates + [0.0] * (k - len(rates)), joins[k]
         if one.gradients:
-            rates += [one.gradients / sum(spans[len(rates) : k + 1])] * (k + 1 - len(rates))
+            rates += [one.gradients / max(one.last - since, spans[k] / 2)] * (k + 1 - len(rates))
+            since = one.last
     rates += [0.0 if incarnations and incarnations[-1].outcome else math.nan] * (len(bins) - len(rates))
     return {
         "seconds": [_rounded(k * width + span / 2) for k, span in enumerate(spans)],

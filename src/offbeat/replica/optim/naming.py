@@ -11,6 +11,8 @@ from .combined import CombinedOptimizer
 
 IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")
 """Settings that choose how a step is computed, and not what it is."""
+WRAPPERS = ("AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer")
+"""Classes of other libraries that pass each step on to their ``optimizer``."""
 LONGEST = 300
 """Characters of a name."""
 
@@ -28,7 +30,7 @@ def name_of(optimizer: Any) -> str:
 
 
 def _name(optimizer: Any) -> str:
-    if type(optimizer).__name__ in ("AcceleratedOptimizer", "LightningOptimizer"):
+    if any(cls.__name__ in WRAPPERS for cls in type(optimizer).__mro__):
         optimizer = optimizer.optimizer
     try:
         defaults = {name: p.default for name, p in inspect.signature(type(optimizer)).parameters.items()}
