@@ -332,3 +332,11 @@ def test_a_logarithmic_axis_of_any_range_has_one_to_six_ticks(low: float, high: 
     ticks = axes.xaxis.get_major_locator()()
     assert 1 <= len(ticks) <= 6
     assert all(low <= tick <= high for tick in ticks)
+
+
+def test_a_comparison_may_have_cells_without_the_figures_of_work(comparison: Comparison) -> None:
+    """An earlier release has computed some of them."""
+    first, second, *others = comparison.cells
+    earlier = replace(second, figures={n: v for n, v in second.figures.items() if n != "relative_work"})
+    assert "relative_work" in comparison.rows()[0].mean
+    assert Comparison(comparison.header, [first, earlier, *others]).table() == comparison.table()
