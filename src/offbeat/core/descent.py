@@ -8,14 +8,14 @@ rate counts the steps that this state has taken, from 0.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import KW_ONLY, dataclass
-from typing import Any, NamedTuple
+from dataclasses import KW_ONLY, dataclass, replace
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor
 
 from .old_names import OldNames
-from .schedule import Rate, rate, require_rate
+from .schedule import Rate, rate, require_rate, scaled
 from .values import require, require_nonnegative
 
 
@@ -27,6 +27,23 @@ def count(x: Tensor) -> Tensor:
 def axpy(a: float | Tensor, x: Tensor, y: Tensor) -> Tensor:
     """``a x + y`` in one pass over the vectors [d]; ``a`` is a float, 0-dim, or a vector too."""
     return torch.addcmul(y, x, a) if isinstance(a, Tensor) else torch.add(y, x, alpha=a)
+
+
+class Tempo(NamedTuple):
+    """How the step of one worker among several differs from the step that it would take alone."""
+
+    rate: float = 1.0
+    """A factor for the learning rate."""
+    size: float = 1.0
+    """The run's steps for each one of its fastest worker. Momentum forgets as much in a step as alone in so many."""
+
+    def momentum(self, alone: float) -> float:
+        """The momentum, or the decay of Adam's first moment."""
+        return alone if self.size == 1 else float(max(alone**self.size, min(alone, 1e-9)))  # Nesterov's must not be 0
+
+    def momentum_rate(self, alone: float) -> float:
+        """`rate` for a rule that adds up gradients with the momentum ``alone``. A shorter sum needs a higher rate."""
+        return self.rate if self.size == 1 or alone >= 1 else self.rate * (1 - self.momentum(alone)) / (1 - alone)
 
 
 @dataclass(frozen=True)
@@ -52,6 +69,10 @@ class Rule(OldNames, ABC):
     @abstractmethod
     def step(self, state: Any, x: Tensor, g: Tensor) -> tuple[Any, Tensor]:
         """The new state and parameters [d] after the gradient ``g`` [d], which was computed at ``x`` [d]."""
+
+    def at_tempo(self, tempo: Tempo) -> Self:
+        """The rule with its numbers at this ``tempo``. It takes the same states."""
+        return self if tempo.rate == 1 else replace(self, lr=scaled(self.lr, tempo.rate))
 
     def slots(self, state: Any) -> tuple[Tensor, ...]:
         """The vectors [d] in the state. A method that averages slots averages these."""
@@ -104,6 +125,10 @@ class SGD(Rule):
 
     def init(self, x: Tensor) -> SGDState:
         return SGDState(count(x), count(x), torch.zeros_like(x))
+
+    def at_tempo(self, tempo: Tempo) -> Self:
+        lr = scaled(self.lr, tempo.momentum_rate(self.momentum))
+        return replace(self, lr=lr, momentum=tempo.momentum(self.momentum))
 
     def step(self, state: SGDState, x: Tensor, g: Tensor) -> tuple[SGDState, Tensor]:
         lr = rate(self.lr, state.step)
@@ -160,6 +185,9 @@ class Adam(Rule):
         lr = rate(self.lr, state.step)
         state = self.moments(state, axpy(self.weight_decay, x, g) if self.weight_decay else g)
         return state._replace(rates=state.rates + lr), axpy(-lr, self.direction(state), x)
+
+    def at_tempo(self, tempo: Tempo) -> Self:
+        return replace(self, lr=scaled(self.lr, tempo.rate), betas=(tempo.momentum(self.betas[0]), self.betas[1]))
 
     def restart(self, state: AdamState) -> AdamState:
         return super().restart(state)._replace(age=torch.zeros_like(state.age))  # type: ignore[no-any-return]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor
 
-from .descent import SGD, Adam, AdamW, Rule
+from .descent import SGD, Adam, AdamW, Rule, Tempo
 from .schedule import Constant, Rate, rate, require_rate, scaled
 from .values import require
 
@@ -53,6 +53,9 @@ class Grouped(Rule):
 
     def init(self, x: Tensor) -> Any:
         return self.groups[0].init(x)
+
+    def at_tempo(self, tempo: Tempo) -> Self:
+        return replace(self, groups=tuple(rule.at_tempo(tempo) for rule in self.groups))
 
     def restart(self, state: Any) -> Any:
         return self.groups[0].restart(state)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
+from .clocked import ClockedMethod
 from .gossip import GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
 from .method import Local, Message, Method, ServerMethod
 from .periodic import OuterMethod, PeriodicMethod, is_timed
@@ -146,6 +147,11 @@ class Node:
             self.state = state
         return state is not None
 
+    def clock(self, computed: float, waited: float) -> None:
+        """Count the seconds of the gradient that the loop gets next, and of the wait before it."""
+        if isinstance(self.method, ClockedMethod):
+            self.state = self.method.spent(self.state, computed, waited)
+
     def count_of(self, problem: Problem, step: int) -> None:
         """`count` the tokens of this worker's minibatch number ``step``, if ``problem`` tells them."""
         if hasattr(problem, "tokens"):
@@ -192,8 +198,34 @@ def _collect(method: ServerMethod, node: Node) -> Loop:
     node.state = method.arrived(node.state, reply)
 
 
+@loop.register
+def _clocked_loop(method: ClockedMethod, node: Node) -> Loop:
+    while True:
+        action = method.action(node.state)
+        if action == "push":
+            msg = method.push(node.state)
+            yield Post(SERVER, msg)
+            node.state = method.pull_after(node.state, msg, None)
+            del msg
+            continue
+        if action != "wait":
+            yield from _step(method, node, method.is_sent(node.state))
+            node.step += 1
+        if action != "step" and (reply := (yield Collect(wait=action == "wait"))) is not None:
+            node.state = method.arrived(node.state, reply)
+            del reply
+
+
+def hurried_loop(method: ClockedMethod, node: Node) -> Loop:
+    """A loop in place of one that waits for a gradient. It ends the worker's round before its next step."""
+    node.state = method.hurried(node.state)
+    return loop(method, node)
+
+
 def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Message]:
     """What a worker sends when its loop has ended, if the method `hands_in`. ``free``: see `Gradient.free`."""
+    if isinstance(method, ClockedMethod):
+        free = method.is_sent(node.state)  # the script may have changed the parameters after its last step
     for _ in range(method.fragments - free):  # no step has followed the message of the last one
         node.state = method.parting(node.state)
         yield (msg := method.push(node.state))

@@ -3,6 +3,7 @@
 
 from ..core.method import Method
 from .ad_psgd import ADPSGD as ADPSGD
+from .added_moves import AddedMoves as AddedMoves
 from .all_reduce import AllReduce as AllReduce
 from .asgd import ASGD as ASGD
 from .async_adam import AsyncAdam as AsyncAdam
@@ -69,12 +70,14 @@ from .staleness_aware import StalenessAware as StalenessAware
 from .staleness_aware import StalenessPenalty as StalenessPenalty
 from .streaming_diloco import StreamingDiLoCo as StreamingDiLoCo
 from .streaming_diloco import WeightedMean as WeightedMean
+from .ternary import Ternary as Ternary
 from .trimmed_mean import TrimmedMean as TrimmedMean
 
 __all__ = [
     "ADPSGD",
     "ASGD",
     "AdaptiveDelayCompensation",
+    "AddedMoves",
     "AllReduce",
     "AppliedGapPenalty",
     "AsyncAdam",
@@ -138,6 +141,7 @@ __all__ = [
     "Strided",
     "SyncPullGossip",
     "SyncPushGossip",
+    "Ternary",
     "TrimmedMean",
     "WeightedMean",
     "all_methods",

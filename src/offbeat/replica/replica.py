@@ -28,7 +28,6 @@ from ..runtime.worker.driver import MAX_NONFINITE, Driver
 from ..runtime.worker.entry import enter
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
-from ..runtime.worker.switching import Switching
 from .buffers import RULES, BufferPolicy, Policy
 from .data.passes import Passes
 from .data.schedulers import RunScheduler, StepsDue, advance, refuse_metric
@@ -38,12 +37,12 @@ from .exit import ExitGuard, failed, interrupted
 from .joining import choose_method, membership, refuse_second, register, warn_of_early_copy
 from .model_sync import ModelSync
 from .models import Model, one_module
+from .optim.adjustment import Adjustment
 from .optim.combined import CombinedOptimizer
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
 from .result import Result
 from .seeds import seed_streams
-from .warm_up import WarmUp
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed
@@ -171,8 +170,8 @@ class Replica(Optimizer):
         self._guard = ExitGuard(WORKER)
         try:
             host(rendezvous, failed, interrupted)
-            join = partial(
-                enter,
+            self.worker = enter(
+                rendezvous,
                 x0=self.flat.source,
                 method=method,
                 hello=hello,
@@ -183,8 +182,6 @@ class Replica(Optimizer):
                 ranks=self.ranks,
                 frozen=frozen,
             )
-            is_switching = is_automatic and rendezvous.servers
-            self.worker = cast(Driver, Switching(join, rendezvous)) if is_switching else join(rendezvous)
             self._guard.joined(self.worker, self, membership(rendezvous))
             if frozen is not None:
                 frozen.joined(self.ranks)
@@ -198,8 +195,7 @@ class Replica(Optimizer):
         self._share_groups()
         self.passes = Passes(self.worker, self.ranks, self._guard, self._sync, not rendezvous.servers)
         self.worker.max_nonfinite, self.worker.hands_in = MAX_NONFINITE, True
-        stepping = self._binding.optimizers if rendezvous.servers else ()
-        self._warm_ups = [WarmUp(one, self.passes) for one in stepping if WarmUp.suits(one)]
+        self._adjustments = [Adjustment(one, self.passes) for one in self._binding.optimizers]
         self._gauge = VitalsGauge(self.flat.tensors) if watchdog and rendezvous.servers else None
         self._rendezvous = rendezvous
         self._schedulers = 0  # how many `schedule` has wrapped
@@ -301,7 +297,10 @@ class Replica(Optimizer):
             if scale is not None and not skip:
                 self.flat.scale_gradients(scale)
             if not skip:
-                result = rule.take(closure)
+                with contextlib.ExitStack() as adjusted:
+                    for adjustment in self._adjustments:
+                        adjusted.enter_context(adjustment.applied())
+                    result = rule.take(closure)
                 loss = loss if closure is None else result
             self._advance(None, loss)
         else:
@@ -348,10 +347,9 @@ class Replica(Optimizer):
         self._advance(None, loss)
 
     def _report_vitals(self, with_gradient: bool, scale: Tensor | None, own_steps: bool) -> None:
-        """Give the worker what the watchdog and the automatic choice need to know of this step."""
+        """Give the worker what the watchdog needs to know of this step."""
         worker, gauge = self.worker, self._gauge
         has_rivals = own_steps and len(self._binding.optimizers) > 1
-        worker.own_steps = own_steps
         worker.objective = (
             "unknown" if gauge is None or has_rivals else "fixed" if self.passes.has_fixed_data else "moving"
         )
@@ -549,8 +547,8 @@ class Replica(Optimizer):
                         "model.pt, which has the server's: save the model in the script"
                     )
         self._guard.leave(done)
-        for warm_up in self._warm_ups:
-            warm_up.close()
+        for adjustment in self._adjustments:
+            adjustment.close()
 
     def __enter__(self) -> Self:
         return self

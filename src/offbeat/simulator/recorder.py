@@ -67,6 +67,8 @@ class Recorder:
         weights = math.nan if len(self.trace) % vitals.EVERY else vitals.size_of(x)
         if alarm := pilot.observe(event, Vitals(event.loss, event.lag, weights)):
             self.trace.note(alarm)
+        if outlook := pilot.forecast(event, self.trace.header["gradients"]):
+            self.trace.note(outlook)
         if pilot.watchdog.is_between_windows:
             self.kept.judge(pilot.watchdog)
             self.kept.offer(self.population.x(), pilot.watchdog)

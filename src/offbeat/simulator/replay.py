@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from ..auto.choice import Automatic
+from ..core.clocked import ClockedMethod
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from ..core.loops import (
     Ask,
@@ -28,6 +29,7 @@ from ..core.loops import (
     Reduce,
     Send,
     StepFits,
+    hurried_loop,
     last_messages,
     loop,
     neighbour,
@@ -59,9 +61,16 @@ class _ReplayedWorker:
 
         ``event`` is the gradient in the trace. If it has sent bytes in the middle of a block, the worker has left there.
         """
+        self.node.clock(event.compute, event.waited)
         request = self.loop.send(g)
         if isinstance(request, Collect):
             request = self.loop.send(None if event.extra.get("overdue") == 1 else self.reply)
+        if isinstance(self.method, ClockedMethod):
+            if isinstance(request, Gradient) and event.sent > 0:  # its script has asked for the run's model
+                self.loop = hurried_loop(self.method, self.node)
+                request = next(self.loop)
+            if isinstance(request, Collect):  # the reply is there, or the trace would have no message of this step
+                request = self.loop.send(self.reply)
         self.request = self.loop.send(None) if isinstance(request, Post) else request
         if isinstance(request, Ask | Post):
             return request.msg
@@ -69,7 +78,7 @@ class _ReplayedWorker:
 
     def take(self, reply: Message) -> None:
         """Handle a reply of the server."""
-        if isinstance(self.request, Ask):
+        if isinstance(self.request, Ask | Collect):
             self.request = self.loop.send(reply)
         else:
             self.reply = reply
@@ -83,7 +92,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
     shard of the model, or does not fit the method or the problem.
     """
     if isinstance(method, Automatic):
-        raise ValueError("cannot replay an automatic run: record one with the --method that it has chosen")
+        method = _added(trace, method)
     if trace.header.get("shard", [0, 1])[1] != 1:
         raise ValueError(
             "cannot replay this trace: its server had one shard of the model, and each shard took its own order; "
@@ -148,6 +157,13 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
                 deliver(server.leave(entry.worker))
     x = server.x()
     return Run(x, replayed, replayed[-1].seconds if len(replayed) else 0.0, problem.evaluate(x))
+
+
+def _added(trace: Trace, method: Automatic) -> Method:
+    """The method of an automatic run. Raises ``ValueError`` if it has had another one, or has gone back."""
+    if trace.header.get("messages") != "server" or any("goes back" in notice.text for notice in trace.notices):
+        raise ValueError("cannot replay an automatic run that has changed its method: record one with a --method")
+    return method.adding()
 
 
 def _with_dial(method: M) -> tuple[M, Dial]:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ..core.clocked import ClockedMethod
 from ..core.loops import SERVER, Collect, Gradient
 from ..core.method import Message
 from ..core.server import ParameterServer
@@ -55,6 +56,11 @@ class ServerVisits:
             act = self._deliver if late else self.resume
             self.transport.send(SERVER, node, reply, act, worker, reply, self.clock.now)
         self._set_alarm()
+
+    def catch_up(self) -> None:
+        """Tell a server whose workers go by the clock the time, before one joins or leaves."""
+        if isinstance(self.server.method, ClockedMethod):
+            self.release(self.server.elapse(self.clock.now))
 
     def _arrive(self, worker: SimulatedWorker, msg: Message, computed: Computed | None) -> None:
         """Handle the arrival of a worker's message at the server."""

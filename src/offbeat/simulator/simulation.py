@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from .._base.log import SIMULATOR
 from .._base.provenance import versions
 from ..auto.choice import Automatic
-from ..auto.pilot import Pilot, probe
+from ..auto.pilot import Pilot
 from ..core.gossip import PairGossipMethod
 from ..core.loops import (
     SERVER,
@@ -197,12 +197,10 @@ class Simulation:
         self.processors = None if cluster.machines is None else Processors(cluster.machines, self.clock)
         constant, header = self.constant_gradient is not None, self.trace.header
         self.transport = Transport(cluster, self.clock, self.processors, self.workers, header, constant)
-        if self.automatic is None:
-            self.pilot = Pilot(method, cluster.workers)
-        else:
-            rule = self.automatic.rule
-            self.pilot = Pilot(probe(rule), cluster.workers, True, rule, parameters=self.parameters)
-            method = self.automatic.running(self.pilot.method, 0, cluster.workers)
+        if self.automatic is not None:
+            method = self.automatic.adding()
+            header["messages"] = messages(method)
+        self.pilot = Pilot(method, cluster.workers, self.automatic is not None)
         fitted = self._prepare(method, self.x0)
         pilot = None if constant and self.automatic is None else self.pilot
         self.recorder = Recorder(
@@ -306,28 +304,23 @@ class Simulation:
                 self.trace.note(Traffic(seconds, number, "messages", size, 0.0))
 
     def _change_method(self) -> None:
-        """Carry out the pilot's change, as a host does: unless only the rounds get longer, all workers begin anew."""
+        """Carry out the pilot's change, as a host does: all workers begin anew, at the best model."""
         change, pilot = self.pilot.change, self.pilot
         if change is None or self.automatic is None or len(self.trace) >= self.gradients:
             return
-        if self.rounds and (clock := pilot.new_clock()) is not None:
-            self.rounds.retime(*clock)
-        else:
-            x = self.recorder.kept.best if change.goes_back else self.population.x()
-            waiting = self.peers.membership.newcomers if self.peers else {}
-            present = sorted({*waiting, *(n for n, w in self.workers.items() if w.returning or not w.leaving)})
-            for worker in list(self.workers.values()):
-                self._end_loop(worker)
-                if worker.node.id not in present:
-                    self.trace.note(Incident(self.clock.now, worker.node.id, "left"))
-            if self.rounds:
-                self.rounds.abandon()
-            self.granted, self.recorder.kept.candidate = len(self.trace), None
-            self._prepare(self.automatic.running(change.method, self.granted, self.cluster.workers), x)
-            self.recorder.population, nodes = self.population, [Node(number, self.method) for number in present]
-            self.population.begin(nodes)
-            for node in nodes:
-                self._start(node, SERVER)
+        present = sorted(n for n, w in self.workers.items() if w.returning or not w.leaving)
+        for worker in list(self.workers.values()):
+            self._end_loop(worker)
+            if worker.node.id not in present:
+                self.trace.note(Incident(self.clock.now, worker.node.id, "left"))
+        self.granted, self.recorder.kept.candidate = len(self.trace), None
+        self._prepare(
+            self.automatic.running(change.method, self.granted, self.cluster.workers), self.recorder.kept.best
+        )
+        self.recorder.population, nodes = self.population, [Node(number, self.method) for number in present]
+        self.population.begin(nodes)
+        for node in nodes:
+            self._start(node, SERVER)
         self.trace.note(pilot.changed(self.clock.now))
 
     # members
@@ -344,7 +337,7 @@ class Simulation:
             self._resume(worker, None)
         else:
             # after a change of the method no worker has the model with which the new one has begun
-            download = self.x0 if self.automatic else self.population.download(self.x0)
+            download = self.x0 if self.pilot.change or self.pilot.retreats else self.population.download(self.x0)
             self.transport.send(source, node.id, download, self._resume, worker, None)
 
     def _on_member(self, event: MemberEvent) -> None:
@@ -376,6 +369,8 @@ class Simulation:
     def _enter(self, number: int) -> None:
         """Let a worker become a newcomer."""
         node = self.newcomers[number] = Node(number, self.method)
+        if self.visits:
+            self.visits.catch_up()
         source = self.population.enter(node)
         if source is not None:
             self._start(node, source)
@@ -390,8 +385,9 @@ class Simulation:
 
     def _remove(self, worker: SimulatedWorker, what: str, lost: int = 0, undone: int = 0) -> None:
         """Remove a worker that has ``left`` or ``crashed``, and answer the requests that waited for it."""
+        if self.visits:
+            self.visits.catch_up()
         self._end_loop(worker)
-        self.pilot.remove(worker.node.id)
         self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
         orderly = what == "left"
         self.one_way.return_all(worker, orderly)
@@ -521,6 +517,7 @@ class Simulation:
         if gradient.error:
             raise self.recorder.diverged(gradient.error, worker.node.id, worker.steps - 1)
         worker.node.count_of(self.problem, worker.steps - 1)
+        worker.node.clock(worker.compute, worker.waited)
         computed = Computed(worker.steps - 1, worker.x, gradient.loss, worker.compute, worker.waited)
         self._advance(worker, gradient.g, computed)
 

@@ -53,15 +53,6 @@ class TimedRounds:
         self.rounds.remove(worker)
         self._settle()
 
-    def retime(self, seconds: float, grace: float | None) -> None:
-        """Change the length and the grace of the rounds that begin from now on."""
-        self.rounds.seconds, self.rounds.grace = seconds, grace
-
-    def abandon(self) -> None:
-        """Give up the present round, because the run goes on with another method."""
-        for worker in self.peers.nodes:
-            self.rounds.remove(worker)
-
     def _settle(self) -> None:
         """End the round if no member is missing, or else set the alarm for the next one that will be late."""
         now, members = self.clock.now, self.rounds.close(self.peers.nodes)

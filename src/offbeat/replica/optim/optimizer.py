@@ -90,7 +90,7 @@ class OptimizerBinding:
 
     def __call__(self, method: Method) -> Method:
         if self._is_automatic and self._text not in ("", repr(method)) and self.given is not None:
-            self.given.state.clear()  # it belongs to another model, differs between workers, or is no longer used
+            self.given.state.clear()  # the run has gone back, and it belongs to a model that has collapsed
         self.rule, self.served, self._text = None, None, repr(method)
         if self.given is not None:
             if takes_rule(method):

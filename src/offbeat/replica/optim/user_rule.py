@@ -8,12 +8,12 @@ import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor
 
-from ...core.descent import Rule, count
+from ...core.descent import Rule, Tempo, count
 from ...core.method import Method, ServerMethod
 from ...core.periodic import OuterMethod, PeriodicMethod
 from ...core.rates import local_rule, with_rule
@@ -86,6 +86,9 @@ class UserRule(Rule):
     @property
     def adaptive(self) -> bool:
         return self.optimizer is not None and "eps" in self.optimizer.param_groups[0]
+
+    def at_tempo(self, tempo: Tempo) -> Self:
+        return self  # an `Adjustment` applies it to the optimizer
 
     def init(self, x: Tensor) -> UserRuleState:
         return UserRuleState(count(x), count(x), count(x), ())

@@ -23,7 +23,6 @@ from ..._base.provenance import versions
 from ..._base.token import require_secret
 from ..._base.work import Work
 from ...auto.choice import Automatic
-from ...auto.pilot import Change
 from ...core.gossip import GossipMethod
 from ...core.loops import messages
 from ...core.method import Method
@@ -105,7 +104,6 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.is_written = False  # whether `close` has written the last snapshot and the model
         self.ending = ""  # what the host does after the end of the run, as text for users
         self.verdict = ""  # why the run has failed although it is complete: see `Trace.verdict`
-        self._change_due = math.inf  # since when a change of the method waits for the peers' models
         self.threads: list[threading.Thread] = []
         self.listener = self.network.listen(host, port, self, log.warning)
         self.port = self.listener.port
@@ -235,38 +233,23 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.perform(self.machine.disconnect_all())
             self.config = replace(self.config, method=self.machine.other_method)
             self.machine = self._new_machine(self.config, self.machine.resumed)
-        if (change := self.machine.change) is not None and not change.goes_back:
-            self._go_on_if_possible(change)
         if self.machine.over:
             self.attention.set()
 
-    def _go_on_if_possible(self, change: Change) -> None:
-        """Carry out the automatic choice, at once or as soon as the host has the present model."""
-        if effects := self.machine.retime():
-            self.perform(effects)
-            return
-        self._change_due = min(self._change_due, time.monotonic())
-        if self.has_model_since(self._change_due):
-            self._replace_machine(change, self.machine.x())
-
     def _go_back_if_due(self) -> None:
-        """Carry out a change that begins at the model of the best snapshot, or without one at the present model."""
+        """Carry out the pilot's change, from the model of the best snapshot, or without one from the present model."""
         with self.lock:
-            change = self.machine.change
-        if change is not None and change.goes_back:
-            best = self._best_model()
-            with self.network.locked():
-                if self.machine.change is not None:
-                    self._replace_machine(self.machine.change, self.machine.x() if best is None else best[0])
-
-    def _replace_machine(self, change: Change, x: Tensor) -> None:
-        """Go on from ``x`` [d] with the method of ``change``. The caller holds the lock."""
-        old, self._change_due = self.machine, math.inf
-        self.config = replace(self.config, method=old.running_method(change))
-        old.now = self.network.now()
-        self.perform(old.hand_over())
-        self.machine = self._new_machine(self.config)
-        self.perform(self.machine.take_over(old, x))
+            if self.machine.change is None:
+                return
+        best = self._best_model()
+        with self.network.locked():
+            old = self.machine
+            if old.change is not None:
+                x = old.x() if best is None else best[0]
+                self.config, old.now = replace(self.config, method=old.running_method(old.change)), self.network.now()
+                self.perform(old.hand_over())
+                self.machine = self._new_machine(self.config)
+                self.perform(self.machine.take_over(old, x))
 
     def _best_model(self) -> tuple[Tensor, int] | None:
         """The model [d] of the best snapshot, and the gradients until then. None if there is none, or it is damaged."""
@@ -666,7 +649,7 @@ class Evaluator:
 def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachine]:
     """The class of the machine that hosts a run with ``method``; a server's for None, if the first worker is to name
     it."""
-    return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod | Automatic) else ServerMachine
+    return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod) else ServerMachine
 
 
 def _rate(moments: deque[tuple[float, int]]) -> float:

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 
 from ...auto.choice import Automatic
-from ...auto.pilot import probe
 from ...core.descent import Rule
 from ...core.fragments import Contiguous, Fragments, tensors_of
 from ...core.groups import form_difference, grouped
@@ -67,7 +66,6 @@ class Admission:
         self.method = self.config.method
         self.optimizer: Rule | None = None  # the settings of the scripts' optimizer, if the server steps by them
         self.automatic: Automatic | None = None  # if it was named: `method` is then what it stands for at present
-        self.has_code = False  # whether the optimizer of an automatic run has no settings that a server could use
         self.optimizer_name = ""  # see `Hello.optimizer_name`; of the first worker
         self.problem = ""
         self.resumed = False
@@ -91,11 +89,6 @@ class Admission:
         """The method as launcher and scripts name it."""
         return self.automatic or self.method
 
-    @property
-    def rule(self) -> Rule | None:
-        """The settings of the optimizer of an automatic run; None if it is code."""
-        return None if self.has_code or self.automatic is None else self.optimizer or self.automatic.rule
-
     def optimizer_header(self) -> dict[str, str]:
         """The entries of a trace's header about the script's optimizer. Empty if the method does not step by it."""
         rule = None if self.named is None else local_rule(self.named)
@@ -110,8 +103,10 @@ class Admission:
             raise Refusal(f"this server has shard {self.config.shard}, and the worker requests {hello.shard}")
         self._agree_on_method(hello)
         assert self.method is not None
+        if isinstance(self.method, Automatic):
+            self.automatic, self.method = self.method, self.method.adding()
         is_served = isinstance(self.method, ServerMethod)
-        if (not hello.address and not is_served) or (hello.address and is_served and self.automatic):
+        if not hello.address and not is_served:
             raise OtherKind(self.method)
         dtype, parameters = DTYPES[hello.dtype], hello.parameters
         valid = all(len(shape) <= 64 and min(shape, default=0) >= 0 for _, shape in hello.layout)
@@ -144,9 +139,6 @@ class Admission:
             ours, theirs = (text[:300] or "a script of its own" for text in (self.problem, hello.problem))
             raise Refusal(f"the worker trains {theirs}, and the run {ours}: give the same task and settings everywhere")
         self._agree_on_optimizer(hello)
-        if isinstance(self.method, Automatic):
-            self.automatic, self.has_code = self.method, hello.optimizer == "None"
-            self.method = self.automatic.running(probe(self.rule), 0, self.config.workers)
         is_default = not hello.method and hello.default == repr(self.named)
         if not self.parameters:
             self.parameters, self.dtype, self.layout, self.problem = parameters, dtype, layout, hello.problem
@@ -195,23 +187,22 @@ class Admission:
             raise Refusal(str(error)) from None
         if not isinstance(method, Method):
             raise Refusal(f"{text[:200]} is not a method")
-        if not isinstance(method, self.kind):
+        if not isinstance(method, self.kind | Automatic):
             raise OtherKind(method, first=True)
         self.method = method
 
     def _agree_on_optimizer(self, hello: Hello) -> None:
         """The first worker determines whether the server steps by an optimizer's settings, and by which kind."""
         assert self.method is not None
-        is_automatic = isinstance(self.named, Automatic)
         try:
-            is_needed = hello.optimizer and (is_automatic or isinstance(self.method, ServerMethod))
+            is_needed = hello.optimizer and (self.optimizer is not None or isinstance(self.method, ServerMethod))
             rule = self.parse(hello.optimizer) if is_needed else None
             if rule is not None:
                 grouped(rule).require_size(hello.parameters)
         except ValueError as error:
             raise Refusal(f"the worker's optimizer: {error}") from None
         if not self.parameters:
-            self.optimizer = rule if is_automatic or served_with(self.method, rule) is not self.method else None
+            self.optimizer = rule if served_with(self.method, rule) is not self.method else None
         elif self.optimizer is not None and (different := form_difference(rule, self.optimizer)):
             raise Refusal(f"{different}: start the same script everywhere, and resume a run with its own optimizer")
 
@@ -249,7 +240,7 @@ class Admission:
         return {
             "method": repr(self.method),
             "optimizer": "" if self.optimizer is None else repr(self.optimizer),
-            "automatic": self.automatic and {"method": repr(self.automatic), "code": self.has_code},
+            "automatic": self.automatic and {"method": repr(self.automatic), "code": False},
             "default": self.default,
             "problem": self.problem,
             "layout": None if self.layout_open else [tuple(entry) for entry in self.layout],
@@ -276,7 +267,7 @@ class Admission:
         self.method, self.problem, self.default, self.resumed = method, content["problem"], content["default"], True
         self.optimizer = self.parse(rule) if (rule := content.get("optimizer")) else None
         if automatic := content.get("automatic"):
-            self.automatic, self.has_code = self.parse(automatic["method"]), automatic["code"]
+            self.automatic = self.parse(automatic["method"])
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]
         self.layout_open = content["layout"] is None
         self.parameters, self.whole = content["parameters"], content["whole"]

@@ -149,14 +149,6 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         self.averages, self.clock = Averages(self.membership), round_clock(method)
         self.has_rounds = isinstance(self.membership, RoundMembership)
 
-    def retime(self) -> list[Effect]:
-        self._effects, change, pilot = [], self.change, self.records.pilot
-        if change and pilot and self.clock and (clock := pilot.new_clock()):
-            self.clock.seconds, self.clock.grace = clock
-            self.admission.method = self.running_method(change)
-            self._announce_change()
-        return self._effects
-
     def content(self) -> Callable[[], dict[str, Any]]:
         x = self.x()
         content = {"version": 0, "x": x.alias() if isinstance(x, Vector) else x, "round": self.last_round}

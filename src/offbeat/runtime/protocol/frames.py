@@ -229,8 +229,6 @@ class Progress(Frame, tag=10):
     """For some gradients, by index: the size of the weights and that of the gradient. See `auto.watchdog.Vitals`."""
     objective: Literal["fixed", "moving", "unknown"] = "fixed"
     """What the losses mean: see `auto.watchdog.Objective`."""
-    own_steps: bool = False
-    """Whether the script takes the steps itself, so that an automatic run must choose a method without gradients."""
     used: list[Lease] = []
     """Minibatches that were used."""
     failed: list[Lease] = []
@@ -261,6 +259,8 @@ class Push(Frame, tag=11):
     """The fragment of the model that the message contains. The sizes of message and reply follow from it."""
     stamp: Count = 0
     """`Reply.version` of the last reply from the run's first server: see `ParameterServer.unblock`."""
+    lengths: list[Annotated[int, Meta(ge=0, lt=1 << 48)]] = []
+    """The length of each vector of the payload, if the method is a `ClockedMethod`."""
 
 
 class Reply(Frame, tag=12):

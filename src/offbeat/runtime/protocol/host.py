@@ -20,10 +20,8 @@ import torch
 from torch import Tensor
 
 from ...auto.best import BestModel
-from ...auto.choice import server, sparse_rounds
 from ...auto.pilot import Change, Pilot
 from ...core.method import Method
-from ...core.server_optimizer import with_server_rule
 from ...core.tree import finite
 from ...model.layout import Layout
 from ...trace import Incident
@@ -478,18 +476,7 @@ class HostMachine(ABC, Generic[S]):
         self.began, self.records.pilot = self.now, self._new_pilot()
 
     def _new_pilot(self) -> Pilot:
-        admission, workers = self.admission, self.config.workers
-        if admission.automatic is None:
-            return Pilot(admission.served, workers)
-
-        def fits(method: Method) -> bool:
-            needs = Needs.of(method, admission.parameters, admission.dtype, 2 * self.model_form.bytes)
-            return not needs.shortage(workers, self.memory_limit)
-
-        assert admission.method is not None
-        rule, sparse_fits = admission.rule, fits(sparse_rounds(1.0, admission.rule, 1, 0))
-        server_fits = rule is not None and fits(with_server_rule(server(rule, workers), rule))
-        return Pilot(admission.method, workers, True, rule, server_fits, admission.parameters, sparse_fits)
+        return Pilot(self.admission.served, self.config.workers, self.admission.automatic is not None)
 
     @property
     def model_form(self) -> Form:
@@ -572,8 +559,6 @@ class HostMachine(ABC, Generic[S]):
         returned = self.leases.leave(session.worker)
         lost = 0 if orderly else min(returned, session.undelivered)
         self.records.trace(Incident(self.seconds, session.worker, "left" if orderly else "crashed", lost))
-        if self.records.pilot is not None:
-            self.records.pilot.remove(session.worker)
         self._on_leave(session, orderly)
         if not orderly:
             self.model_state.buffers.pop(session.worker, None)
@@ -599,7 +584,7 @@ class HostMachine(ABC, Generic[S]):
             self.records.log_unused()
         return self._effects
 
-    # a change of the method
+    # going back to an earlier model
 
     @property
     def change(self) -> Change | None:
@@ -612,21 +597,12 @@ class HostMachine(ABC, Generic[S]):
         assert self.admission.automatic is not None
         return self.admission.automatic.running(change.method, self.gradients, self.config.workers)
 
-    def retime(self) -> list[Effect]:
-        """Carry out the `change` if it needs no new incarnations. Otherwise there are no effects."""
-        return []
-
-    def _announce_change(self) -> None:
-        assert self.records.pilot is not None
-        self.records.announce(self.records.pilot.changed(self.seconds))
-        self._emit(Save())
-
     def hand_over(self) -> list[Effect]:
-        """Let all workers join again, because a machine for another method takes over. None counts as crashed."""
+        """Let all workers join again, because a machine with an earlier model takes over. None counts as crashed."""
         self._effects = []
         for session in list(self.links.values()):
             if session.state != State.STAYING:
-                self._send_refusal(session.link, "the run goes on with another method", "lost")
+                self._send_refusal(session.link, "the run goes back to an earlier model", "lost")
         for session in list(self.links.values()):
             if session.state != State.STAYING:
                 self._end_session(session, True)
@@ -645,7 +621,9 @@ class HostMachine(ABC, Generic[S]):
         self._continue_from(content)
         self.records.pilot, self.records.notices = old.records.pilot, old.records.notices
         self.records.kept.candidate = None  # the next gradients say nothing about it
-        self._announce_change()
+        assert self.records.pilot is not None
+        self.records.announce(self.records.pilot.changed(self.seconds))
+        self._emit(Save())
         return self._effects
 
     # effects
@@ -664,11 +642,10 @@ class HostMachine(ABC, Generic[S]):
     def offer_snapshot(self, number: int) -> None:
         """Let the watchdog judge the model of the snapshot ``number``, which is about to be taken.
 
-        A coordinator's model may be old, so that the next gradients say nothing about it. It is offered only as the
-        first one that an automatic run could return to.
+        A coordinator's model may be old, so that the next gradients say nothing about it. Then it is not offered.
         """
         pilot, kept = self.records.pilot, self.records.kept
-        if pilot is not None and (self._take_freshness() or (pilot.is_automatic and not kept.best)):
+        if pilot is not None and self._take_freshness():
             kept.offer(number, pilot.watchdog)
 
     def _take_freshness(self) -> bool:

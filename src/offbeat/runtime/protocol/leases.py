@@ -108,7 +108,9 @@ class LeaseRequest(NamedTuple):
     """The name of a note that it requests, instead of minibatches, and a new text for it or None. Notes are what
     restarted workers must know about the training, such as its best checkpoint. Snapshots have them."""
     ahead: bool = False
-    """Whether the minibatches are a reserve. The worker then gets at most an equal share of what is left of its pass."""
+    """Whether the minibatches are a reserve. The worker then gets at most its share of what is left of its pass."""
+    pace: float = 0.0
+    """Its share of the run's steps, up to a factor that all workers have in common; 0: the shares are equal."""
 
 
 class Grant(NamedTuple):
@@ -236,6 +238,7 @@ class Leases:
         self.held: dict[int, dict[Lease, None]] = {}  # the leases of each worker that has joined
         self.current: dict[int, Opening] = {}  # the pass from which each worker takes minibatches
         self.reached: dict[int, dict[int, int]] = {}  # by worker and series: the last pass that it has opened
+        self.paces: dict[int, float] = {}  # the last `LeaseRequest.pace` of each worker
         self.starved: set[int] = set()  # workers that got nothing for their present loop
         self.notes: dict[str, str] = {}  # see `LeaseRequest.note`
 
@@ -250,7 +253,7 @@ class Leases:
         """Remove a worker. Returns how many minibatches it held, which other workers can lease now."""
         leases = list(self.held.get(worker, ()))
         self.give_back(worker, leases)
-        for known in (self.held, self.reached, self.current):
+        for known in (self.held, self.reached, self.current, self.paces):
             known.pop(worker, None)
         self.starved.discard(worker)
         for pass_ in self.passes.values():
@@ -429,6 +432,11 @@ class Leases:
             epochs = self.epochs * sum(self.lengths.values()) - self.skipped
         return min((n for n in (self.total, epochs) if n is not None), default=None)
 
+    @property
+    def length(self) -> int | None:
+        """`expected`, or else the minibatches of the longest unfinished pass; None: unknown."""
+        return self.expected or max((pass_.length or 0 for pass_ in self.passes.values()), default=0) or None
+
     # requests and snapshots
 
     def handle(self, worker: int, request: LeaseRequest) -> Grant:
@@ -458,12 +466,21 @@ class Leases:
         count = min(max(request.minibatches, 0), MAX_GRANT)
         if request.ahead and current is not None and (pass_ := self.passes.get(current.key)) is not None:
             left = min(pass_.new + len(pass_.returned), self.left)
-            count = math.ceil(min(count, max(1, left / max(len(self.held), self.workers))))
+            count = math.ceil(min(count, max(1, left * self._share(worker, request.pace))))
         grant = self.take(worker, count, request.served, request.this_pass_only)
         same = current is None or grant.order == current.order
         if request.open is not None and request.open.length is None:
             grant = self._with_place(grant, worker, request.open)
         return grant._replace(order="" if same else grant.order, warning=warning)
+
+    def _share(self, worker: int, pace: float) -> float:
+        """A worker's share of the run's steps, if it has this `LeaseRequest.pace`. Unknown paces are like the others."""
+        if 0 < pace < math.inf:
+            self.paces[worker] = pace
+        workers = max(len(self.held), self.workers)
+        if worker not in self.paces:
+            return 1 / workers
+        return self.paces[worker] / sum(self.paces.values()) * len(self.paces) / workers
 
     def _with_place(self, grant: Grant, worker: int, opening: Opening) -> Grant:
         """``grant``, with what a worker cannot know by itself about a pass without a length."""

@@ -104,10 +104,11 @@ class Records:
             )  # fmt: skip
             self.trace(entry)
             if self.pilot is not None:
-                self.pilot.own_steps |= report.own_steps
                 vitals = Vitals(losses[k], session.lag, *report.vitals.get(k, ()))
                 if alarm := self.pilot.observe(entry, vitals, report.objective):
                     self.announce(alarm)
+                if outlook := self.pilot.forecast(entry, self.leases.length):
+                    self.announce(outlook)
                 self.kept.judge(self.pilot.watchdog)
         if report.load is not None and (load := checked_load(report.load, now, session.worker)):
             self.trace(load)

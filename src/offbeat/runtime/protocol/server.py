@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ...core.clocked import ClockedMethod
 from ...core.compression import Malformed
 from ...core.fragments import Fragments
 from ...core.groups import Grouped
@@ -52,7 +53,7 @@ class VisitForms(NamedTuple):
     """The forms of the messages between a worker and its server."""
 
     push: list[Form]
-    """The form of a worker's message, for each fragment."""
+    """The form of a worker's message, for each fragment. For a `ClockedMethod` it is the largest one."""
     reply: list[Form]
     """The form of the reply to it. If the method replies with differences, `Reply.lengths` change it."""
     first_reply: Form
@@ -113,7 +114,7 @@ def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype, weight
         return Form(rebuild(message, sizes), narrow=set(weights) == {str(torch.bfloat16)})
 
     sizes = fragments.sizes
-    pushes = [scaled(push, method.packed(size)) for size in sizes]
+    pushes = [scaled(push, size if isinstance(method, ClockedMethod) else method.packed(size)) for size in sizes]
     if method.differences:
         whole = Form.of(reply).with_lengths([sum(sizes) if len(t) else 0 for t in leaves(reply) if t.dim()])
         return VisitForms(pushes, [whole] * len(sizes), whole)
@@ -216,12 +217,19 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._send_replies(self.server.leave(session.worker))
 
     def _payload_size(self, session: WorkerSession, frame: f.Frame) -> int:
-        if not isinstance(frame, f.Push):
-            return 0
+        return self._push_form(session, frame).bytes if isinstance(frame, f.Push) else 0
+
+    def _push_form(self, session: WorkerSession, push: f.Push) -> Form:
+        """The form of the message that comes with ``push``. Raises `Corrupt` if the method has no such form."""
         pushes = session.forms.push
-        if frame.fragment >= len(pushes):
-            raise f.Corrupt(f"worker {session.worker} sends fragment {frame.fragment} of a model of {len(pushes)}")
-        return pushes[frame.fragment].bytes
+        if push.fragment >= len(pushes):
+            raise f.Corrupt(f"worker {session.worker} sends fragment {push.fragment} of a model of {len(pushes)}")
+        largest = pushes[push.fragment]
+        if not isinstance(self.admission.method, ClockedMethod):
+            return largest
+        form = largest.with_lengths(push.lengths)
+        session.require(form.bytes <= largest.bytes, f"announces a message of {form.bytes:,} bytes")
+        return form
 
     def _on_ask_model(self, session: WorkerSession, ask: f.AskModel) -> None:
         server = self.server
@@ -233,7 +241,9 @@ class ServerMachine(HostMachine[WorkerSession]):
         if history == self._history:
             reply = server.method.shortened(server.state, reply, version)
         self._send(
-            session, f.Reply(0, server.version, Grant(), _lengths(reply), self._history), Form.of(reply).pack(reply)
+            session,
+            f.Reply(0, server.version, Grant(), vector_lengths(reply), self._history),
+            Form.of(reply).pack(reply),
         )
 
     def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Payload) -> None:
@@ -296,7 +306,7 @@ class ServerMachine(HostMachine[WorkerSession]):
                 f"worker {worker} sends {push.gradients} gradients from its step {push.step} on; expected: "
                 f"{length or 'some'} from step {step} on"
             )
-        message = session.forms.push[push.fragment].unpack(payload, self._vector_device)
+        message = self._push_form(session, push).unpack(payload, self._vector_device)
         if (fragment := server.method.fragment(message)) != push.fragment:
             raise f.Corrupt(f"worker {worker} announces fragment {push.fragment}, and sends fragment {fragment}")
         session.reply_form = session.forms.reply[fragment]
@@ -410,7 +420,7 @@ class ServerMachine(HostMachine[WorkerSession]):
     def _measure(self, session: WorkerSession, message: Message) -> tuple[float, dict[str, float]]:
         """The gap, and the method's own figures, for the trace; nan and none if this visit is not measured."""
         assert self.server is not None
-        if not self._is_measured(session):
+        if not (self._is_measured(session) or isinstance(self.server.method, ClockedMethod)):
             return math.nan, {}
         gap, point = math.nan, session.point
         if point is not None and is_large(self.admission.parameters):
@@ -424,13 +434,15 @@ class ServerMachine(HostMachine[WorkerSession]):
         method, server = self.admission.method, self.server
         assert isinstance(method, ServerMethod)
         assert server is not None
-        lengths = _lengths(reply) if method.differences else []
+        lengths = vector_lengths(reply) if method.differences else []
         form = session.reply_form.with_lengths(lengths) if lengths else session.reply_form
         payload, session.point = form.pack(reply, known), None
         if isinstance(method, GradientServer) and self._is_measured(session):
             point = method.params(method.init(reply))
             session.point = sample(point, GAP_SAMPLE) if is_large(point.numel()) else point
-        if type(method).length is ServerMethod.length:
+        if isinstance(method, ClockedMethod):
+            session.length = None
+        elif type(method).length is ServerMethod.length:
             session.length = method.period // method.fragments
         elif self.config.shard[1] == 1 and not method.differences:  # else this reply alone does not tell the length
             session.length = method.length(method.init(_one_parameter(reply)))
@@ -483,9 +495,9 @@ def needs_sums(method: ServerMethod) -> bool:
     return bool(method.sums(s, own, method.push(method.local(method.init(reply), x))))
 
 
-def _lengths(reply: Message) -> list[int]:
-    """See `Reply.lengths`."""
-    return [len(t) for t in leaves(reply) if t.dim()]
+def vector_lengths(message: Message) -> list[int]:
+    """See `Push.lengths` and `Reply.lengths`."""
+    return [len(t) for t in leaves(message) if t.dim()]
 
 
 def _one_parameter(message: Message) -> Message:

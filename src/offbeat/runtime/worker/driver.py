@@ -21,7 +21,6 @@ from ...core.tree import finite, leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected
 from ...trace import Trace
 from ..meter import Meter
-from ..protocol.admission import OtherKind
 from ..protocol.frames import Progress
 from ..protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, PassHistory, remedy
 from .host_link import HostLink
@@ -73,7 +72,6 @@ class Driver(ABC):
         self.settings: list[list[float]] = []  # see `Progress.settings`
         self.vitals: tuple[float, float] | None = None  # of the next gradient, if measured: see `Progress.vitals`
         self.objective: Objective = "fixed"
-        self.own_steps = False  # see `Progress.own_steps`
         self.max_nonfinite = 0  # how many gradients in a row may be skipped because they are not finite
         self.hands_in = False  # see `ServerMethod.hands_in`; the run of a task ends as its simulation does
         self.nonfinite = 0  # how many gradients in a row were not finite
@@ -82,13 +80,6 @@ class Driver(ABC):
         # when the current gradient or exchange began, and how many seconds the exchange before the gradient took
         self._phase_start, self._waited = time.perf_counter(), 0.0
         self.meter = Meter()
-
-    def succeed(self, old: Driver) -> None:
-        """Take the place of ``old``, which could not join again because the run's method is of another kind now."""
-        self.lock, self.joins, self.history = old.lock, old.joins + self.joins, old.history
-        self.current_pass, self.leases = old.current_pass, old.leases
-        self.max_nonfinite, self.hands_in = old.max_nonfinite, old.hands_in
-        self._drop_leases()
 
     @property
     def x(self) -> Tensor:
@@ -243,6 +234,9 @@ class Driver(ABC):
         if self.failures > 1:
             self._sleep(min(0.05 * 2**self.failures, 1.0))
 
+    def _now(self) -> float:
+        return time.perf_counter()
+
     def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
@@ -251,11 +245,9 @@ class Driver(ABC):
         raise lost
 
     def _rejoin_to_leave(self, lost: LinkLost) -> bool:
-        """`_rejoin`, and return whether that has succeeded. Raises `OtherKind`: a successor can leave in its place."""
+        """`_rejoin`, and return whether that has succeeded."""
         try:
             self._rejoin(lost)
-        except OtherKind:
-            raise
         except (LinkLost, ValueError):
             return False
         return True
@@ -270,7 +262,7 @@ class Driver(ABC):
 
     def _end_gradient(self, loss: float) -> None:
         """Report the gradient that was just computed. Its exchange begins."""
-        now = time.perf_counter()
+        now = self._now()
         self.meter.begin_exchange()
         self.history.stepped = self.current_pass
         report = self.report
@@ -279,7 +271,7 @@ class Driver(ABC):
         report.waited.append(self._waited)
         report.rates.append(self.rate)
         report.scheduled, report.settings = self.scheduled, self.settings
-        report.objective, report.own_steps = self.objective, self.own_steps
+        report.objective = self.objective
         if self.vitals is not None:
             report.vitals[len(report.losses) - 1], self.vitals = self.vitals, None
         self._waited, self._phase_start = 0.0, now
@@ -287,7 +279,7 @@ class Driver(ABC):
     def _begin_gradient(self) -> None:
         """Record that the exchange is over and the next gradient begins."""
         self.meter.end_exchange()
-        now = time.perf_counter()
+        now = self._now()
         self._waited, self._phase_start = now - self._phase_start, now
 
     @abstractmethod

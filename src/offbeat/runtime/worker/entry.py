@@ -121,7 +121,7 @@ def enter(
     hello = hello | Introduction(method="" if method is None else repr(method))
     applicant = Applicant(run, model, hello, parse, log, stopped, frozen)
     if isinstance(method, Automatic) and ranks.size > 1:
-        raise ValueError("the automatic choice is for workers of one rank: give a method, or --method to the launcher")
+        raise ValueError("the automatic mode is for workers of one rank: give a method, or --method to the launcher")
     if isinstance(method, ServerMethod):
         fitted(served(method))  # raises an error before any connection is made
         if ranks.size > 1:

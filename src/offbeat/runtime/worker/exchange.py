@@ -12,6 +12,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from ...core.clocked import ClockedMethod
 from ...core.compression import Malformed
 from ...core.fragments import Fragments
 from ...core.method import Message, ServerMethod, only_sends_gradients
@@ -26,7 +27,7 @@ from ..protocol import frames as f
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest
 from ..protocol.parcel import Payload, digests
-from ..protocol.server import VisitForms, forms, needs_sums
+from ..protocol.server import VisitForms, forms, needs_sums, vector_lengths
 from .driver import Terms
 from .host_link import HostLink
 from .joining import Applicant, agree_on_terms
@@ -100,6 +101,10 @@ class Exchange(Protocol):
     def sleep(self, seconds: float) -> None:
         """Sleep before the next attempt to join."""
         time.sleep(seconds)
+
+    def now(self) -> float:
+        """The time in seconds, on a monotonic clock."""
+        return time.monotonic()
 
 
 @dataclass(eq=False)
@@ -243,9 +248,13 @@ class RemoteServer(Exchange):
                 cut = [slice_of(self.fragments, self.fragment, t, *server.share) if t.dim() else t for t in leaves(msg)]
                 part = rebuild(msg, cut)
             leases = request if request is None or not k else LeaseRequest()
+            push = f.Push(server.step, self.pushed, leases, self.fragment, self.stamp)
+            if isinstance(self.method, ClockedMethod):
+                push.lengths = vector_lengths(msg)
+                form = form.with_lengths(push.lengths)
             with self._translated_errors(), self.network.locked():
                 link.send(report)
-                link.send(f.Push(server.step, self.pushed, leases, self.fragment, self.stamp), form.pack(part))
+                link.send(push, form.pack(part))
                 if request is not None and (home := self._reply_home()) is not None:
                     link.sinks[f.Reply] = server.forms.reply[0].sink(home.replace)
         if self.needs_sums and request is not None and self.rank is None:
@@ -342,6 +351,9 @@ class RemoteServer(Exchange):
 
     def sleep(self, seconds: float) -> None:
         self.network.sleep(seconds)
+
+    def now(self) -> float:
+        return self.network.now()
 
     @contextlib.contextmanager
     def _translated_errors(self) -> Iterator[None]:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 import math
-import time
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 
 from torch import Tensor
 
+from ...core.clocked import ClockedMethod
 from ...core.compression import Malformed
-from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, last_messages, loop
+from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, hurried_loop, last_messages, loop
 from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...errors import LinkLost
 from ..protocol.frames import Progress
@@ -35,6 +35,7 @@ class Worker(Driver):
         super().__init__(log)
         self.exchange, self.adapt = exchange, adapt
         self._unanswered = 0  # gradients in the message whose reply has not arrived yet
+        self._per_step = 1  # minibatches in the last step
         self._early_reply: Message = None  # a reply that has arrived before the loop asked for it
         terms = exchange.join()
         try:
@@ -42,7 +43,7 @@ class Worker(Driver):
         except ValueError:  # the script's optimizer does not fit the run's method
             exchange.leave(False, Progress())
             raise
-        self._phase_start = time.perf_counter()
+        self._phase_start = self._now()
 
     def _begin_incarnation(self, terms: Terms) -> None:
         """Start the loop at the first reply, which is in ``terms``."""
@@ -87,9 +88,22 @@ class Worker(Driver):
             self._await_reply()
             if request.minibatches and self._undrawn:
                 return Grant()
+            if request.minibatches and isinstance(self.method, ClockedMethod):  # those of the round, in one round trip
+                reserve = self._clocked_reserve(self.method)._replace(open=request.open)
+                if (grant := self.exchange.request_leases(self._full_request(reserve))).leases or grant.refused:
+                    return grant
             return self.exchange.request_leases(self._full_request(request))
 
-        return self._retry(call)
+        with self._waiting():
+            return self._retry(call)
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Count the time inside of ``with`` as a wait before the present gradient, and not as a part of it."""
+        began = self._now()
+        yield
+        seconds = self._now() - began
+        self._waited, self._phase_start = self._waited + seconds, self._phase_start + seconds
 
     def exclusive(self) -> AbstractContextManager[None]:
         return self.exchange.exclusive()
@@ -116,7 +130,13 @@ class Worker(Driver):
             self._record_leases(self.step_leases, True)
         else:
             g = self._finite_or_zero(g)
-        request = self.loop.send(g)
+        self._per_step = max(1, len(self.step_leases))
+        self.node.clock(self.report.compute[-1], self.report.waited[-1])
+        self._run_to_gradient(self.loop.send(g))
+        self._begin_gradient()
+
+    def _run_to_gradient(self, request: Request) -> None:
+        """Answer ``request`` and the following ones, until the loop needs a gradient."""
         try:
             while not isinstance(request, Gradient):
                 request = self.loop.send(self._answer(request))
@@ -126,7 +146,6 @@ class Worker(Driver):
             self._rejoin(LinkLost(f"the server sends {error}"))
         else:
             self.request = request
-        self._begin_gradient()
 
     def _answer(self, request: Request) -> Message:
         """The answer to a request of the loop other than `Gradient`."""
@@ -143,14 +162,30 @@ class Worker(Driver):
 
     def _push(self, msg: Message) -> None:
         """Send a message, with the report on its gradients and a request for the next leases."""
-        count = 0 if self.current_pass is None else self._reserve_leases()
+        request = LeaseRequest(this_pass_only=True, ahead=self.method.late > 0 and self.method.overtime > 0)
+        if self.current_pass is not None and isinstance(self.method, ClockedMethod):
+            request = self._clocked_reserve(self.method, pushes=True)
+        elif self.current_pass is not None:
+            request = request._replace(minibatches=self._reserve_leases())
         report, self.report = self.report, Progress()
         report.load = self.meter.read(self.node.step)
         self._unanswered = len(report.losses)
-        ahead = self.method.late > 0 and self.method.overtime > 0
-        self.exchange.push(
-            msg, report, LeaseRequest(self._pop_unused(), minibatches=count, this_pass_only=True, ahead=ahead)
-        )
+        self.exchange.push(msg, report, request._replace(returned=self._pop_unused()))
+
+    def _clocked_reserve(self, method: ClockedMethod, pushes: bool = False) -> LeaseRequest:
+        """The request for the leases that last until the next reply, or if the worker ``pushes`` now, the one after it.
+
+        No lease can arrive between a message and its reply. So those for these steps are fetched before the message.
+        """
+        ahead = method.ahead(self.node.state)
+        request = LeaseRequest(this_pass_only=True, ahead=True, pace=ahead.pace)
+        exchange = ahead.exchange * self._per_step
+        if not pushes:
+            return request._replace(minibatches=max(1, ahead.rest * self._per_step + exchange))
+        if 3 * self._undrawn < 2 * exchange:
+            missing = request._replace(minibatches=exchange - self._undrawn)
+            self._add_leases(self.exchange.request_leases(missing).leases)
+        return request._replace(minibatches=max(0, ahead.round * self._per_step + exchange - self._undrawn))
 
     def _reserve_leases(self) -> int:
         """Get the leases for the steps during the next exchange. Returns how many to request with its message.
@@ -168,6 +203,12 @@ class Worker(Driver):
         return max(0, used + reserve - self._undrawn)
 
     def master(self) -> Tensor:
+        if isinstance(self.method, ClockedMethod):  # a download would lack the steps of this round
+            with self._waiting():
+                self.loop = hurried_loop(self.method, self.node)
+                self._run_to_gradient(next(self.loop))
+            return self.x
+
         def call() -> Tensor:
             self._await_reply()
             self.exchange.hold(self.method.held(self.node.state))
@@ -213,6 +254,9 @@ class Worker(Driver):
             report, self.report = self.report, Progress()
             report.handed_in = hands_in
             self.exchange.push(msg, report, None)
+
+    def _now(self) -> float:
+        return self.exchange.now()
 
     def _sleep(self, seconds: float) -> None:
         self.exchange.sleep(seconds)

@@ -1,0 +1,59 @@
+"""The kind of server method whose workers decide by their own clock when a round ends."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
+
+from .descent import Tempo
+from .method import ServerMethod
+
+Action = Literal["step", "overlap", "push", "wait"]
+"""What a worker does next: take a step; take a step and then look for its reply; send its message; wait for the reply."""
+
+
+class Ahead(NamedTuple):
+    """The steps that a worker expects to take."""
+
+    rest: int  # until its next message
+    exchange: int  # from a message to its reply, with a margin
+    round: int  # from a reply to the next message, and then to its reply
+    pace: float  # its share of the steps of all workers
+
+
+@dataclass(frozen=True)
+class ClockedMethod(ServerMethod):
+    """Workers that take local steps in rounds by the clock, and may go on while their messages travel.
+
+    The loop keeps nothing of its own: it does what `action` says, and an engine may replace it by a new one whenever it
+    waits for a gradient. `pull` gets None right after a push, and `arrived` gets the reply. The vectors of a message may
+    have any length, as long as the message is no larger than one whose vectors are all as long as the model.
+    """
+
+    gated = timed = differences = hands_in = True
+    late = 1
+
+    @abstractmethod
+    def action(self, w: Any) -> Action:
+        """What the worker does next."""
+
+    @abstractmethod
+    def spent(self, w: Any, computed: float, waited: float) -> Any:
+        """The worker's state with the seconds of the gradient that `local` gets next, and of the wait before it."""
+
+    @abstractmethod
+    def hurried(self, w: Any) -> Any:
+        """The state of a worker that ends its round now, and takes no step until it has the round's result."""
+
+    @abstractmethod
+    def is_sent(self, w: Any) -> bool:
+        """Whether the worker has neither taken a step nor changed its parameters since its last message."""
+
+    @abstractmethod
+    def ahead(self, w: Any) -> Ahead:
+        """The steps for which the worker needs minibatches."""
+
+    @abstractmethod
+    def tempo(self, w: Any) -> Tempo:
+        """How the worker's next step differs from one of its rule. An engine applies it to a script's optimizer."""

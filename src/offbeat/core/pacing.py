@@ -1,0 +1,197 @@
+"""Plans a round of `AddedMoves` from measured times: its length, the code of its messages, and whether steps overlap them.
+
+Each plan has a *worth*: the work that it gets done, in units of the fastest worker alone, times what that work is worth
+to training. Long rounds, lossy codes and overlap all delay what the workers learn from each other. The cost of a delay
+is taken to be proportional to the minibatches that the others take meanwhile. `docs/decisions/automatic.md` has the
+reasons for the constants.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from statistics import median_low
+from typing import NamedTuple
+
+DELAY_COST = 0.008
+"""By this share a run needs more minibatches for each one that other workers take during a worker's delay."""
+OVERLAP_DELAY = 2.0
+"""The delay that a step during an exchange adds, in steps."""
+OVERLAP_ROUNDS = 2.5
+"""A round with overlap lasts at least so many exchanges. Momentum that arrives a whole round late makes a run swing."""
+FEW_OTHERS = 0.25
+"""Rounds are planned as if the others did at least this share of the fastest worker's work. So they stay short enough
+for a worker that joins."""
+ALONE_COST, ALONE_SECONDS, ALONE_DENSE = 0.01, 300.0, 5.0
+"""If the others do less, rounds grow until exchanges take this share of them, or they last so many seconds. The only
+worker sends its model whole if that takes at most so many seconds."""
+TRIAL_SECONDS, TRIAL_SHARE = 1.0, 0.02
+"""A finer code is tried for one round if that can cost at most so many seconds and this share of the run so far."""
+CHANGE = 1.02
+"""Another code must promise so many times the worth."""
+
+
+class Rung(NamedTuple):
+    """One of the codes among which a plan chooses. The first is dense, and each has fewer bytes than the one before."""
+
+    bytes: int  # of a message
+    delay: float  # rounds by which its errors delay a move
+
+
+class Pace(NamedTuple):
+    """What was measured of a worker, in seconds. Tuples have a number for each rung; 0: not measured."""
+
+    step: float
+    exchange: Sequence[float]  # a reply's way to it and a message's way back
+    blocked: Sequence[float]  # the part of that in which it could not compute, although it overlapped
+
+
+class Plan(NamedTuple):
+    """A round."""
+
+    rung: int
+    overlaps: bool
+    seconds: float
+    size: float  # the steps of all workers over those of the one that takes the most
+    worth: float  # the expected speed-up over the fastest worker alone; 0: not known yet
+    turns: Sequence[Turn]  # of each worker
+
+
+class Turn(NamedTuple):
+    """A worker's part of a round. It ends in a later round if these seconds and steps do not fit into this one."""
+
+    exchange: float  # seconds
+    steps: int  # after its reply
+    work: float  # steps in a round on average, also those during the exchange
+
+
+class _Costs(NamedTuple):
+    """A worker's seconds with one rung, with or without overlap."""
+
+    step: float
+    exchange: float
+    blocked: float
+
+
+def smoothed(usual: float, measured: float) -> float:
+    """The usual seconds after another measurement. One long one, such as a step that compiles, counts little."""
+    measured = max(measured, 1e-9)
+    return measured if not usual or measured < usual / 2 else usual + 0.3 * (min(measured, 3 * usual) - usual)
+
+
+def estimate(measured: Sequence[float], rungs: Sequence[Rung], rung: int) -> float:
+    """The seconds of an exchange with ``rung``: as ``measured``, or on the line through the nearest two measurements.
+
+    A single measurement is scaled by the bytes, which is the worst case for a finer code. Without any it is 0.
+    """
+    known = sorted((k for k, seconds in enumerate(measured) if seconds), key=lambda k: abs(k - rung))
+    if not known or known[0] == rung:
+        return measured[rung]
+    near, scaled = known[0], measured[known[0]] * rungs[rung].bytes / rungs[known[0]].bytes
+    if len(known) == 1:
+        return scaled
+    slope = (measured[known[1]] - measured[near]) / (rungs[known[1]].bytes - rungs[near].bytes)
+    on_line = measured[near] + slope * (rungs[rung].bytes - rungs[near].bytes)
+    return sorted((scaled, on_line, measured[near]))[1]
+
+
+class Planner(NamedTuple):
+    """Plans for workers with these ``paces``, who have been the same for ``settled`` seconds.
+
+    ``seconds`` and ``overlap`` fix these parts of a plan, unless they are None.
+    """
+
+    paces: Sequence[Pace]
+    rungs: Sequence[Rung]
+    settled: float
+    seconds: float | None = None
+    overlap: bool | None = None
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether an exchange has been timed."""
+        return any(any(pace.exchange) for pace in self.paces)
+
+    def best_rung(self, present: int) -> int:
+        """The rung with the highest worth, in a run that has the ``present`` one."""
+        if not self.is_measured:
+            return present
+        if len(self.paces) == 1 and self._exchanges(0)[0] <= ALONE_DENSE:
+            return 0
+        worths = [self._rough(rung).worth * (CHANGE if rung == present else 1) for rung in range(len(self.rungs))]
+        return worths.index(max(worths))
+
+    def trial(self, best: int, age: float) -> int:
+        """The finest rung that a run of this ``age`` in seconds can afford to try instead of its ``best`` one.
+
+        Only a trial shows whether an exchange takes its time for bytes, or for latency and for encoding.
+        """
+        if not self.is_measured:
+            return best
+        most = median_low(self._exchanges(best)) + TRIAL_SECONDS + TRIAL_SHARE * age
+        return next(rung for rung in range(best + 1) if median_low(self._exchanges(rung)) <= most)
+
+    def plan(self, rung: int) -> Plan:
+        """The best round with ``rung``. Its length suits the workers' steps, so that they end together."""
+        if not self.is_measured and self.seconds is None:
+            costs = self._costs(rung, False)
+            return self._evaluate(rung, False, costs, min(c.step for c in costs))._replace(worth=0.0)
+        rough = self._rough(rung)
+        costs, lengths = self._costs(rung, rough.overlaps), {rough.seconds}
+        if self.seconds is None and not rough.overlaps:
+            by_speed = sorted(costs)
+            for cost in by_speed[:: math.ceil(len(by_speed) / 8)]:
+                steps = math.floor((rough.seconds - cost.exchange) / cost.step)
+                lengths |= {cost.exchange + max(1, steps + more) * cost.step for more in (0, 1)}
+        plans = [self._evaluate(rung, rough.overlaps, costs, seconds) for seconds in sorted(lengths)]
+        return max(plans, key=lambda plan: plan.worth)
+
+    def _rough(self, rung: int) -> Plan:
+        """The better plan with or without overlap, as if workers could take parts of steps."""
+        plans = []
+        for overlaps in (False, True) if self.overlap is None else (self.overlap,):
+            costs = self._costs(rung, overlaps)
+            step, exchange, _ = fastest = min(costs, key=lambda cost: cost.step + cost.exchange / 100)
+            if not overlaps or exchange >= step or self.overlap:
+                seconds = self.seconds or self._length(rung, overlaps, costs, fastest)
+                plans.append(self._evaluate(rung, overlaps, costs, seconds, whole=False))
+        return max(plans, key=lambda plan: plan.worth)
+
+    def _length(self, rung: int, overlaps: bool, costs: Sequence[_Costs], fastest: _Costs) -> float:
+        """The seconds of a round at which a longer one would lose as much by its delay as it saves in exchanges."""
+        step, exchange, blocked = fastest
+        others = sum(step / cost.step for cost in costs) - 1
+        steps = math.sqrt(blocked / step / (DELAY_COST * max(others, FEW_OTHERS) * (1 + self.rungs[rung].delay)))
+        seconds = max(blocked + steps * step, exchange + step, OVERLAP_ROUNDS * exchange * overlaps)
+        if others < FEW_OTHERS:
+            seconds = max(seconds, min(blocked / max(ALONE_COST, others / 4), self.settled / 2, ALONE_SECONDS))
+        return seconds
+
+    def _evaluate(self, rung: int, overlaps: bool, costs: Sequence[_Costs], seconds: float, whole: bool = True) -> Plan:
+        """The plan for a round of so many ``seconds``. Unless ``whole``, parts of steps count as work."""
+        turns, useful = [], 0.0
+        for step, exchange, blocked in costs:
+            if fitting := max(0, math.floor((seconds - exchange) / step + 1e-6)):
+                turns.append(Turn(exchange, fitting, fitting if whole and not overlaps else (seconds - blocked) / step))
+            else:
+                steps = max(1, math.floor(seconds / step / 2))
+                turns.append(Turn(exchange, steps, steps / math.ceil((exchange + steps * step) / seconds)))
+            useful += turns[-1].work * (1.0 if fitting else 0.5)  # steps that arrive rounds later are stale
+        most, step = max(turn.work for turn in turns), min(cost.step for cost in costs)
+        size = sum(turn.work for turn in turns) / most
+        overlapped = median_low(cost.exchange - cost.blocked for cost in costs) / step
+        delay = most * (1 + self.rungs[rung].delay) + OVERLAP_DELAY * overlapped
+        others = max(size - 1, FEW_OTHERS / max(1.0, self.settled / seconds))
+        return Plan(rung, overlaps, seconds, size, useful * step / seconds / (1 + DELAY_COST * others * delay), turns)
+
+    def _exchanges(self, rung: int) -> list[float]:
+        """The seconds of each worker's exchange. A worker that has had none is taken to be like the others."""
+        seconds = [estimate(pace.exchange, self.rungs, rung) for pace in self.paces]
+        usual = median_low([each for each in seconds if each] or [0.0])
+        return [each or usual for each in seconds]
+
+    def _costs(self, rung: int, overlaps: bool) -> list[_Costs]:
+        return [
+            _Costs(pace.step, exchange, min(exchange, pace.blocked[rung] or exchange / 4) if overlaps else exchange)
+            for pace, exchange in zip(self.paces, self._exchanges(rung), strict=True)
+        ]
