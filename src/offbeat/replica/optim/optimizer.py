@@ -21,7 +21,7 @@ from ...model.parameters import Parameters
 from ...runtime.worker.driver import Driver
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer
-from .user_rule import UserRule, takes_rule, with_user_optimizer
+from .user_rule import UserRule, has_rates, takes_rule, with_user_optimizer
 
 
 class OptionalOptimizer:
@@ -44,6 +44,11 @@ class OptionalOptimizer:
                 f"{kind} takes one step on the gradient of the whole model, and this script has "
                 f"{len(self.optimizer.optimizers)} optimizers: take a method whose workers step themselves, such as "
                 "LocalSGD"
+            )
+        if not has_rates(self.optimizer):
+            raise ValueError(
+                f"{kind} takes the steps at the learning rate of {name}, which has lr = None: give it a number, or take "
+                "a method whose workers step themselves, such as LocalSGD"
             )
         inner = method
         while part := next((p for f in fields(inner) if isinstance(p := getattr(inner, f.name), Method)), None):

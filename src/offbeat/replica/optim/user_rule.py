@@ -112,7 +112,8 @@ class UserRule(Rule):
             flat.put_gradient(g)
             self.take()
             moved = flat.read()
-        lr = float(self.optimizer.param_groups[0]["lr"])
+        given = self.optimizer.param_groups[0].get("lr")
+        lr = 1.0 if given is None else float(given)  # methods only compare the rates of steps with each other
         if lr != cache.lr:  # making new tensors at each step would cost more than adding them
             cache.lr, cache.increments = lr, (count(x) + 1, count(x) + lr)
         one, rate = cache.increments
@@ -218,6 +219,11 @@ def _needs_closure(optimizer: Any) -> bool:
         return any(map(_needs_closure, optimizer.optimizers))
     _, *rest = inspect.signature(type(optimizer).step).parameters.values()
     return any(p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) for p in rest)
+
+
+def has_rates(optimizer: Any) -> bool:
+    """Whether each group has a learning rate. One that finds its own, as Adafactor of transformers does, has None."""
+    return all(group.get("lr") is not None for group in optimizer.param_groups)
 
 
 def rule_state(w: Any) -> UserRuleState:

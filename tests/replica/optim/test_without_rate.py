@@ -1,0 +1,50 @@
+"""An optimizer may find its learning rate itself, and have None in its groups."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.replica.optim.optimizer import OptionalOptimizer
+from tests.support.loaders import run_config
+from tests.support.runs import ServerThread
+
+
+def adafactor() -> tuple[torch.nn.Module, Any]:
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 2)
+    return model, pytest.importorskip("transformers.optimization").Adafactor(model.parameters())
+
+
+def train(model: torch.nn.Module, stepper: Any) -> float:
+    for _ in range(15):
+        model(torch.ones(3, 4)).square().mean().backward()
+        stepper.step()
+        stepper.zero_grad()
+    return model(torch.ones(4)).square().mean().item()
+
+
+def test_alone_it_takes_the_steps_of_the_plain_loop() -> None:
+    model, optimizer = adafactor()
+    with ob.Replica(model, optimizer=optimizer) as replica:
+        assert train(model, replica) == train(*adafactor())
+
+
+def test_a_restarted_worker_goes_on_with_it(serve: Callable[..., ServerThread]) -> None:
+    run, losses = serve(run_config(ob.methods.SlowMo(period=5), workers=1)), []
+    for _ in range(2):
+        model, optimizer = adafactor()
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(0))
+        losses.append(train(model, replica))
+        replica.leave(done=False)
+    assert losses[1] < losses[0]
+
+
+def test_a_server_that_needs_its_rate_refuses_it() -> None:
+    model, optimizer = adafactor()
+    with pytest.raises(ValueError, match=r"Adafactor, which has lr = None: give it a number"):
+        ob.Replica(model, ob.methods.ASGD(), optimizer=OptionalOptimizer(optimizer))
