@@ -44,7 +44,9 @@ def main() -> None:
     parser.add_argument("--examples", type=int, help="number of pieces of the text; default: all")
     parser.add_argument("--batch", type=int, default=32, help="pieces in a minibatch")
     parser.add_argument("--period", type=int, default=20, help="steps of a worker between two averages")
-    parser.add_argument("--warmup", type=int, default=20, help="steps over which the learning rate rises")
+    parser.add_argument(
+        "--warmup", type=int, default=20, help="steps of all workers over which the learning rate rises"
+    )
     args = parser.parse_args()
 
     torch.manual_seed(0)
@@ -53,7 +55,7 @@ def main() -> None:
     model = Chars(vocabulary, context=64)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: min(1.0, (k + 1) / args.warmup))
-    replica = ob.Replica(model, ob.methods.DiLoCo(period=args.period), optimizer=optimizer)
+    replica = ob.Replica(model, ob.methods.DiLoCo(period=args.period), optimizer=optimizer, scheduler=scheduler)
 
     def report(when: str) -> None:
         with torch.no_grad():

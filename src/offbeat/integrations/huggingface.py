@@ -22,8 +22,8 @@ import torch
 
 from .._base.json import dumps_note
 from ..core.method import Method
+from ..replica.data.following import advance, follows
 from ..replica.data.passes import Plan
-from ..replica.data.schedulers import RunScheduler, advance
 from ..replica.replica import Replica
 from ..replica.result import Result
 from ..runtime.rendezvous import Rendezvous
@@ -171,8 +171,9 @@ class _Distributed:
                 raise ValueError(
                     f"{name} depends on evaluations, which only worker 0 makes: take another lr_scheduler_type"
                 )
-        elif not isinstance(self.lr_scheduler, RunScheduler):
-            self.lr_scheduler = RunScheduler(self.lr_scheduler, lambda: self.replica.passes.position)  # type: ignore[union-attr]
+        else:
+            passes = self.replica.passes
+            self.replica._schedulers.follow(self.lr_scheduler, lambda: passes.position)
         return prepared
 
     # one epoch
@@ -214,7 +215,7 @@ class _Distributed:
             self.control.should_epoch_stop = True
             return [], None
         steps, position = self._steps, self.replica.passes.position
-        if isinstance(self.lr_scheduler, RunScheduler):
+        if follows(self.lr_scheduler):
             advance(self.lr_scheduler, position - 1)  # by the steps of the other workers
         minibatches, items = this.get_batch_samples(iter(step), len(step), device)
         self._step_length = len(minibatches)

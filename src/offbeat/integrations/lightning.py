@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ..core.method import Method
-from ..replica.data.schedulers import RunScheduler
+from ..replica.data.following import can_advance
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .lightning_loops import Fit, attach
@@ -147,7 +147,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         self.global_rank = rank_zero_only.rank = replica.id
         self.fit = fit = Fit(trainer, replica)
         for config in self.lr_scheduler_configs:
-            if not config.reduce_on_plateau and RunScheduler.can_advance(config.scheduler):
+            if not config.reduce_on_plateau and can_advance(config.scheduler):
                 fit.follow(config)
             elif replica.workers > 1 and (config.reduce_on_plateau or config.interval == "step"):
                 plateau = "depends on validation, which only worker 0 does"

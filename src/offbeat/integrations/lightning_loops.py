@@ -11,8 +11,8 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from ..replica.data.following import advance
 from ..replica.data.passes import Plan
-from ..replica.data.schedulers import RunScheduler, StepsDue, advance
 from ..replica.replica import Replica
 from ..replica.result import Result
 from .lightning_callbacks import dump_states, load_states
@@ -83,7 +83,7 @@ class Fit:
         """Let the scheduler of ``config`` count the steps or epochs of the run."""
         trainer, passes, scheduler = self.trainer, self.replica.passes, config.scheduler
         is_automatic = trainer.lightning_module.automatic_optimization
-        by_hand = StepsDue(scheduler, passes, f"scheduler {len(self._schedulers)} of the module")
+        by_hand = self.replica._schedulers.steps_due(scheduler, f"scheduler {len(self._schedulers)} of the module")
 
         def due(is_after_step: bool = True) -> int:
             if is_automatic:
@@ -94,7 +94,7 @@ class Fit:
                 return by_hand() if is_after_step else 0
             return int(trainer.current_epoch + is_after_step)
 
-        config.scheduler = RunScheduler(scheduler, due)
+        self.replica._schedulers.follow(scheduler, due)
         self._schedulers.append((config, due))
 
     def advance_schedulers(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, SupportsFloat, TypeVar, cast, overload
@@ -31,7 +32,8 @@ from ..runtime.worker.ranks import RankGroup
 from ..runtime.worker.switching import Switching
 from .buffers import RULES, BufferPolicy, Policy
 from .data.passes import Passes
-from .data.schedulers import RunScheduler, StepsDue, advance, refuse_metric
+from .data.rates import RunRates
+from .data.schedulers import Schedulers, checked
 from .data.shard import Shard
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard, failed, interrupted
@@ -40,6 +42,7 @@ from .model_sync import ModelSync
 from .models import Model, one_module
 from .optim.combined import CombinedOptimizer
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
+from .optim.user_rule import has_rates
 from .result import Result
 from .seeds import seed_streams
 from .warm_up import WarmUp
@@ -70,7 +73,8 @@ class Replica(Optimizer):
 
     **Learning rate.** ``param_groups[0]["lr"]`` is the rate of this worker's gradients, at the worker or at the server,
     and schedulers of torch may set it. The rate of a method that was given a schedule cannot be set. With
-    ``optimizer``, groups and state are those of that optimizer.
+    ``optimizer``, groups and state are those of that optimizer. A rate that the script sets by hand or by
+    ``ReduceLROnPlateau``, at one worker or at all, becomes that of all workers.
 
     **Random numbers.** In a run of several workers, torch (on all devices), ``random`` and numpy are seeded here. The
     seed follows from the script's own seed, the run's seed, the worker's number and the steps that it has taken. So
@@ -89,6 +93,7 @@ class Replica(Optimizer):
             uses the learning rate of the first), or an object with ``param_groups``, ``state`` and ``step``. If the
             method's workers step, it takes their steps. If its server steps, that uses the settings of each group of
             an ``SGD``, ``Adam`` or ``AdamW``: see `ServerOptimizer`.
+        scheduler: A scheduler of ``optimizer``, or a list of them. Its ``step()`` then follows the run: see `schedule`.
         group: The process group of the ranks that form this worker, with the model in `DistributedDataParallel` or
             after ``fully_shard``.
         rendezvous: How to reach the run; None reads it from the environment.
@@ -103,7 +108,8 @@ class Replica(Optimizer):
         watchdog: Whether the run raises an alarm, and counts as failed, if this worker's training collapses.
 
     Raises:
-        ValueError: If the model cannot be flattened, or if the run has another model or method.
+        ValueError: If the model cannot be flattened, if the run has another model or method, or if
+            ``scheduler`` is no scheduler of ``optimizer``.
         RuntimeError: If this process has trained a model in the run before.
         LinkLost: If the run cannot be reached.
         PermissionError: For a wrong token.
@@ -134,6 +140,7 @@ class Replica(Optimizer):
         *,
         default: Method | None = None,
         optimizer: Optimizer | Sequence[Optimizer] | OptionalOptimizer | None = None,
+        scheduler: Any = None,
         group: ProcessGroup | None = None,
         rendezvous: Rendezvous | None = None,
         buffers: Policy = "fresh",
@@ -158,6 +165,7 @@ class Replica(Optimizer):
         monitor.owner = id(self)
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
         self._monitor, self._binding = monitor, OptimizerBinding(own, self.flat, monitor, is_automatic)
+        schedulers = checked(scheduler, self._binding.given)
         self._parameter_guard = ParameterGuard(module, self.flat.tensors) if self.flat.whole else None
         frozen = FrozenState(module, buffers != "own", self.ranks.whole) if rendezvous.servers else None
         self._buffers = BufferPolicy(buffers, module, frozen, rendezvous, self.ranks)
@@ -197,12 +205,16 @@ class Replica(Optimizer):
         self.passes = Passes(self.worker, self.ranks, self._guard, self._sync, not rendezvous.servers)
         self.worker.max_nonfinite, self.worker.hands_in = MAX_NONFINITE, True
         stepping = self._binding.optimizers if rendezvous.servers else ()
-        self._warm_ups = [WarmUp(one, self.passes) for one in stepping if WarmUp.suits(one)]
+        self._warm_ups = [WarmUp(one, self.passes) for one in stepping if WarmUp.suits(one) and has_rates(one)]
         self._gauge = VitalsGauge(self.flat.tensors) if watchdog and rendezvous.servers else None
         self._rendezvous = rendezvous
-        self._schedulers = 0  # how many `schedule` has wrapped
+        holder = weakref.ref(self)  # a replica leaves its run when the script drops it
+        self._rates = RunRates(partial(_groups, self._binding.given, holder), self.passes, not self._binding.optional)
+        self._schedulers = Schedulers(self.passes, self._rates)
         self._evaluating = False  # whether `eval` has switched an optimizer
         register(self.worker, rendezvous)
+        for one in schedulers:
+            self.schedule(one)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Raises ``ValueError``: the parameters are those that the model had when the replica was made."""
@@ -288,6 +300,7 @@ class Replica(Optimizer):
         if callable(loss):
             loss, closure = None, loss
         binding, method = self._binding, self.worker.terms.method
+        self._rates.before_step()
         self._share_groups()
         if (stepped := self._check()) is not None and not binding.custom:
             raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
@@ -342,6 +355,7 @@ class Replica(Optimizer):
         self._check()
         if self._binding.direct is None:
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
+        self._rates.before_step()
         self._report_vitals(False, None, own_steps=True)
         self._advance(None, loss)
 
@@ -365,7 +379,7 @@ class Replica(Optimizer):
             sync.begin_step()
             self.worker.step(IN_PLACE if gradient is None else gradient(), number)
             self._guard.stepped()
-            ended, passes.ended = passes.ended, False
+            ended, passes.ended, passes.has_stepped = passes.ended, False, True
             sync.load(keep_gradients=self._keeps_gradients and gradient is None)
             if ended and not passes.running:  # the pass ended before this step: its data were read ahead
                 sync.show_shipped()
@@ -445,8 +459,7 @@ class Replica(Optimizer):
         where the others are. ``scheduler``, of ``torch.optim.lr_scheduler`` and stepped once an epoch, is advanced to
         there as well. Raises ``ValueError`` for ``ReduceLROnPlateau``, whose steps depend on a metric.
         """
-        refuse_metric(scheduler)
-        return self.passes.epochs(range(*bounds), None if scheduler is None else partial(advance, scheduler))
+        return self.passes.epochs(range(*bounds), None if scheduler is None else self._schedulers.by_epochs(scheduler))
 
     def steps(self, count: int) -> Shard[int]:
         """Share the numbers 0, ..., ``count`` - 1 among all workers, which together take ``count`` steps.
@@ -483,14 +496,15 @@ class Replica(Optimizer):
                     p.grad = gradient
 
     def schedule(self, scheduler: S) -> S:
-        """``scheduler``, of ``torch.optim.lr_scheduler``, whose ``step()`` then follows the progress of the run.
+        """Let the ``step()`` of ``scheduler``, of ``torch.optim.lr_scheduler``, follow the run. Returns ``scheduler``.
 
         For schedulers that count the steps of a plain script, such as ``OneCycleLR``, or its epochs. A call within a
         pass of `shard` counts the run's minibatches, and a call after it the passes. So all workers go through the
-        schedule once together, and a restarted worker continues it from its first step on.
+        schedule once together, and a restarted worker continues it from its first step on. In a script that
+        runs alone, each call is one step. Raises ``ValueError`` for anything else than a scheduler.
         """
-        self._schedulers += 1
-        return cast(S, RunScheduler(scheduler, StepsDue(scheduler, self.passes, f"scheduler {self._schedulers}")))
+        self._schedulers.add(scheduler)
+        return scheduler
 
     def finish(self) -> None:
         """Leave the run as done, wait until no other worker trains, and put the result of the run into the model.
@@ -573,3 +587,8 @@ class Replica(Optimizer):
         if self._parameter_guard is not None:
             self._parameter_guard.check()
         return self._monitor.take()
+
+
+def _groups(optimizer: Any, replica: Callable[[], Replica | None]) -> list[dict[str, Any]]:
+    """The groups whose rates the script sets: those of its ``optimizer``, or else those of the replica."""
+    return getattr(replica() if optimizer is None else optimizer, "param_groups", [])

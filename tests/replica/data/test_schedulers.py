@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+import io
+import pickle
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -20,6 +24,7 @@ from tests.support.loaders import (
     make_replicas,
     run_config,
     standalone_replica,
+    train_by_turns,
     train_step,
 )
 from tests.support.runs import ServerThread
@@ -207,3 +212,182 @@ def test_a_scheduler_can_set_the_learning_rate_of_the_scripts_own_optimizer() ->
         scheduler.step()
         assert optimizer.param_groups[0]["lr"] == pytest.approx(0.1 * 0.5**k)
     replica.leave()
+
+
+# ---------------------------------------------------------------- schedulers that are given to the replica
+
+STEPS = 3 * PASS_LENGTH
+
+
+def of_transformers(optimizer: Any) -> Any:
+    return pytest.importorskip("transformers").get_linear_schedule_with_warmup(optimizer, 4, STEPS)
+
+
+def parts(optimizer: Any) -> list[Any]:
+    return [schedulers.LinearLR(optimizer, 0.1, total_iters=2), schedulers.ExponentialLR(optimizer, 0.9)]
+
+
+KINDS: dict[str, Callable[[Any], Any]] = {
+    "cosine": lambda o: schedulers.CosineAnnealingLR(o, STEPS),
+    "one cycle": lambda o: schedulers.OneCycleLR(o, 25 * SGD.lr, total_steps=STEPS, cycle_momentum=False),
+    "sequential": lambda o: schedulers.SequentialLR(o, parts(o), [2]),
+    "chained": lambda o: schedulers.ChainedScheduler(parts(o)),
+    "transformers": of_transformers,
+    "list": parts,
+}
+
+
+class Script:
+    """A script of three epochs that gives its schedulers to the replica. Without a ``run`` it is the plain script."""
+
+    def __init__(self, make: Callable[[Any], Any], run: ServerThread | None = None, worker: int = 0) -> None:
+        self.model = torch.nn.Linear(1, 1)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), SGD.lr)
+        self.scheduler = given = make(self.optimizer)
+        self.replica: Any = run and ob.Replica(
+            self.model, optimizer=self.optimizer, scheduler=given, rendezvous=run.rendezvous(worker)
+        )
+        self.rates: dict[int, float] = {}  # of each step, by its position in the run
+
+    def train(self, when: str) -> Iterator[list[int]]:
+        replica = self.replica
+        for epoch in replica.epochs(3) if replica else range(3):
+            self.step_schedulers(when == "before each epoch")
+            for _ in replica.shard(loader()) if replica else loader():
+                self.model(torch.ones(1)).sum().backward()
+                (replica or self.optimizer).step()
+                position = replica.passes.position if replica else len(self.rates) + 1
+                self.rates[position] = self.optimizer.param_groups[0]["lr"]
+                self.step_schedulers(when == "step")
+                yield []
+            self.step_schedulers(when == "epoch" or (when == "later epochs" and epoch > 0))
+
+    def step_schedulers(self, is_due: bool) -> None:
+        for scheduler in self.scheduler if isinstance(self.scheduler, list) else [self.scheduler]:
+            if is_due:
+                scheduler.step()
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize(
+    ("kind", "when"),
+    [(kind, "step") for kind in KINDS] + [("list", when) for when in ("epoch", "later epochs", "before each epoch")],
+)
+def test_each_minibatch_has_the_rate_of_the_plain_script(kind: str, when: str, serve: Serve) -> None:
+    """Worker 1 joins late, and worker 0 is restarted in the last epoch."""
+    plain, run = Script(KINDS[kind]), serve(run_config())
+    list(plain.train(when))
+    first = Script(KINDS[kind], run)
+    loop = first.train(when)
+    list(islice(loop, PASS_LENGTH + 3))
+    late = Script(KINDS[kind], run, 1)
+    late_loop = late.train(when)
+    train_by_turns(islice(loop, 7), islice(late_loop, 7))
+    first.replica.leave(done=False)
+    again = Script(KINDS[kind], run)
+    train_by_turns(again.train(when), late_loop)
+    leave_run(run, again.replica, late.replica)
+    assert late.rates
+    assert again.rates
+    assert first.rates | late.rates | again.rates == plain.rates
+
+
+def test_a_worker_that_has_no_step_of_an_epoch_does_not_count_it_twice(serve: Serve) -> None:
+    """A restarted script without `epochs` goes through the earlier passes again."""
+    run = serve(run_config(workers=1))
+    for steps in (2 * PASS_LENGTH + 1, 4):
+        script, rates = Script(lambda o: schedulers.ExponentialLR(o, 0.5), run), []
+        for _ in range(3):
+            for (x,) in islice(script.replica.shard(loader()), steps - len(rates)):
+                rates.append(script.optimizer.param_groups[0]["lr"])
+                train_step(script.replica, x)
+            if len(rates) < steps:
+                script.scheduler.step()
+        script.replica.leave(done=False)
+    assert rates == [SGD.lr / 4] * 4
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_alone_a_given_scheduler_makes_the_weights_of_the_plain_loop(kind: str) -> None:
+    """Also with steps of three minibatches that do not fill a pass."""
+    weights = []
+    for is_plain in (True, False):
+        torch.manual_seed(0)
+        script, data = Script(KINDS[kind]), [torch.randn(2, 1) for _ in range(10)]
+        model, optimizer = script.model, script.optimizer
+        replica = None if is_plain else ob.Replica(model, optimizer=optimizer, scheduler=script.scheduler)
+        for _ in range(3):
+            for k, x in enumerate(replica.shard(data) if replica else data):
+                model(x).square().mean().backward()
+                if k % 3 == 0:
+                    (replica or optimizer).step()
+                    optimizer.zero_grad()
+                    script.step_schedulers(True)
+        weights.append(torch.cat([model.weight[0], model.bias]))
+    assert torch.equal(*weights)
+
+
+@pytest.mark.parametrize("kind", ["cosine", "sequential", "chained"])
+def test_a_given_scheduler_is_saved_and_copied_as_a_plain_one(kind: str, serve: Serve) -> None:
+    run = serve(run_config(workers=1))
+    plain, script = Script(KINDS[kind]), Script(KINDS[kind], run)
+    for one in (plain, script):
+        list(islice(one.train("step"), 5))
+    assert isinstance(script.scheduler, type(plain.scheduler))
+    assert script.replica.schedule(script.scheduler) is script.scheduler
+
+    def saved(value: Any, weights_only: bool) -> Any:
+        torch.save(value, file := io.BytesIO())
+        return torch.load(io.BytesIO(file.getvalue()), weights_only=weights_only)
+
+    assert saved(script.scheduler.state_dict(), True) == plain.scheduler.state_dict()
+    for twin in (
+        saved(script.scheduler, False),
+        pickle.loads(pickle.dumps(script.scheduler)),
+        copy.deepcopy(script.scheduler),
+    ):
+        assert type(twin) is type(plain.scheduler)
+        assert twin.state_dict() == plain.scheduler.state_dict()
+    script.replica.leave()
+
+
+def test_one_cycle_is_not_stepped_beyond_its_end(serve: Serve) -> None:
+    """The script's steps of five minibatches leave two of each pass over, which the run counts too."""
+    run = serve(run_config(workers=1))
+    script = Script(lambda o: schedulers.OneCycleLR(o, 25 * SGD.lr, total_steps=6, cycle_momentum=False), run)
+    for _ in range(3):
+        for k, (x,) in enumerate(script.replica.shard(loader())):
+            if k % 5 == 0 and k:
+                train_step(script.replica, x)
+                script.scheduler.step()
+    assert script.scheduler.last_epoch == 6
+    script.replica.leave()
+
+
+def test_what_is_no_scheduler_of_the_optimizer_is_refused() -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer, other = (torch.optim.SGD(model.parameters(), 0.1) for _ in range(2))
+    own, inner = schedulers.StepLR(optimizer, 1), parts(optimizer)
+    for given, scheduler, message in [
+        (None, own, r"scheduler = StepLR without an optimizer: give optimizer="),
+        (other, own, r"scheduler = StepLR: it sets the rate of another SGD .* make it of the optimizer"),
+        (optimizer, "cosine", r"scheduler = 'cosine': must be a scheduler.*such as"),
+        (optimizer, [own, None], r"scheduler = None: must be a scheduler"),
+        (optimizer, schedulers.StepLR, r"scheduler = <class .*StepLR'>: must be a scheduler"),
+        (optimizer, optimizer, r"scheduler = SGD \(.*must be a scheduler"),
+        (optimizer, [*inner, schedulers.ChainedScheduler(inner)], r"LinearLR: it is a part of the ChainedScheduler"),
+    ]:
+        with pytest.raises(ValueError, match=message):
+            ob.Replica(model, ob.methods.LocalSGD(), optimizer=given, scheduler=scheduler)
+
+
+def test_each_of_several_optimizers_may_have_a_scheduler(serve: Serve) -> None:
+    run, model = serve(run_config(ob.methods.LocalSGD(period=2), workers=1)), torch.nn.Linear(1, 1)
+    optimizers = [torch.optim.SGD([p], 0.1) for p in model.parameters()]
+    given = [schedulers.ExponentialLR(optimizer, 0.5) for optimizer in optimizers]
+    with ob.Replica(model, optimizer=optimizers, scheduler=given, rendezvous=run.rendezvous(0)) as replica:
+        for (x,) in islice(replica.shard(loader(), 0, skip=3), 1):
+            train_step(replica, x)
+            for scheduler in given:
+                scheduler.step()
+        assert [scheduler.last_epoch for scheduler in given] == [4, 4]

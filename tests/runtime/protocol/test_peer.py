@@ -15,6 +15,7 @@ from offbeat.core.topology import Ring
 from offbeat.runtime.protocol import coordinator
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Closed, Received
+from offbeat.runtime.protocol.leases import LeaseRequest
 from offbeat.runtime.protocol.mailbox import MAX_INBOX
 from offbeat.runtime.protocol.peer import MAX_OPERATIONS, PeerMachine, PeerState
 from offbeat.trace import Operations
@@ -253,6 +254,19 @@ def test_a_leaving_peer_does_not_wait_for_a_newcomer_without_a_state(method: ob.
             end.delayed = True
     leaver.leave(False)
     world.run_until(lambda: leaver.worker not in world.peers and newcomer.incarnation_steps)
+
+
+def test_a_report_of_several_gradients_has_their_vitals_and_their_objective() -> None:
+    """Also after the report with which the peer leaves, which is about no gradient."""
+    machine = founded(ob.methods.LocalSGD(period=50), 2).peers[0].machine
+    machine.report = f.Progress()
+    for vitals in ({}, {0: (1.0, 2.0)}, {0: (3.0, 4.0)}):
+        machine.set_report(f.Progress(losses=[1.0], vitals=vitals, objective="unknown"), LeaseRequest())
+        machine._add_report()
+    machine.set_report(f.Progress(), LeaseRequest())
+    machine._add_report()
+    assert machine.report.vitals == {1: (1.0, 2.0), 2: (3.0, 4.0)}
+    assert machine.report.objective == "unknown"
 
 
 def test_a_gradient_is_reported_after_the_beginning_of_its_round() -> None:

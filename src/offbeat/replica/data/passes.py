@@ -54,6 +54,8 @@ class Passes:
         """Whether the last pass was over a data set, and not over numbers or a stream that may depend on the model."""
         self.ended = False
         """Whether a pass has ended since the last step."""
+        self.has_stepped = False
+        """Whether this process has taken a step."""
         self.completed = 0
         """Number of epochs that have ended, or of passes outside of epochs."""
         self.minibatches = 0
@@ -62,8 +64,10 @@ class Passes:
         """The position of the last one among all minibatches of all passes in the run, from 1 on."""
         self.reached = 0
         """The position at which the last complete pass has ended."""
-        self.before_first: list[Callable[[int, int], None]] = []
-        """Called before this worker's first minibatch, with the passes and the minibatches that precede it in the run."""
+        self.number = 0
+        """The number of the last pass that the script has begun: its epoch, if it has one."""
+        self.before_minibatch: list[Callable[[int, int], None]] = []
+        """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
         self._script_epochs = ScriptEpochs()
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
@@ -131,8 +135,8 @@ class Passes:
         """Count a minibatch that this worker begins, at ``position`` in the run."""
         if lease.series > 0:  # only the first pass of an epoch counts
             return
-        while self.before_first:
-            self.before_first.pop(0)(lease.number, position - 1)
+        for prepare in self.before_minibatch:
+            prepare(lease.number, position - 1)
         self.minibatches += 1
         self.position = max(self.position, position)
 
@@ -144,6 +148,7 @@ class Passes:
         """Send a request about passes to the host: see `LeaseRequest`. Raises ``ValueError`` if it refuses."""
         with self.guard.driving():
             grant = self.worker.request_leases(request)
+        self.worker.learn_rates(grant.shared_rates)
         if grant.refused:
             raise ValueError(grant.refused)
         if grant.warning:

@@ -7,70 +7,137 @@ worker would also begin the schedule again.
 
 from __future__ import annotations
 
-import warnings
+import inspect
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
-from torch.optim.lr_scheduler import ChainedScheduler, ReduceLROnPlateau
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from .following import advance, can_advance, follow, steps_taken
 from .passes import Passes
+from .rates import Group, RunRates
 
 
-def advance(scheduler: Any, steps: int) -> None:
-    """Step a scheduler of ``torch.optim.lr_scheduler`` until it has taken ``steps`` steps in all."""
-    with warnings.catch_warnings():  # torch warns if this optimizer has not stepped yet; other workers may have
-        warnings.filterwarnings("ignore", "Detected call of")
-        while steps_taken(scheduler) < steps:
-            scheduler.step()
+def checked(given: Any, optimizer: Any) -> list[Any]:
+    """The argument ``scheduler`` of a replica, as a list. Raises ``ValueError`` unless all are of ``optimizer``."""
+    schedulers = [] if given is None else list(given) if isinstance(given, list | tuple) else [given]
+    for scheduler in schedulers:
+        require_scheduler(scheduler)
+        name = type(scheduler).__name__
+        if optimizer is None:
+            raise ValueError(
+                f"scheduler = {name} without an optimizer: give optimizer= too, or make the scheduler of the replica, "
+                "and call replica.schedule(scheduler)"
+            )
+        if not set(map(id, _groups(scheduler))) <= set(map(id, optimizer.param_groups)):
+            raise ValueError(
+                f"scheduler = {name}: it sets the rate of another {type(scheduler.optimizer).__name__} than that of "
+                "optimizer=; make it of the optimizer that the replica gets"
+            )
+        if whole := next((other for other in schedulers if scheduler in getattr(other, "_schedulers", ())), None):
+            raise ValueError(f"scheduler = {name}: it is a part of the {type(whole).__name__}; give only that one")
+    return schedulers
 
 
-def steps_taken(scheduler: Any) -> int:
-    """How many steps a scheduler of torch has taken."""
-    if isinstance(scheduler, RunScheduler):
-        return steps_taken(scheduler._scheduler)
-    if isinstance(scheduler, ChainedScheduler):  # it has no count of its own, and steps all of its parts together
-        return steps_taken(scheduler._schedulers[0])
-    return int(scheduler.last_epoch)
-
-
-def refuse_metric(scheduler: Any) -> None:
-    """Raise ``ValueError`` for a scheduler that cannot be advanced, because its steps depend on a metric."""
-    if isinstance(scheduler._scheduler if isinstance(scheduler, RunScheduler) else scheduler, ReduceLROnPlateau):
+def require_scheduler(scheduler: Any) -> None:
+    """Raise ``ValueError`` unless ``scheduler`` counts its steps, or is told at each step where it is."""
+    is_steppable = not isinstance(scheduler, type | Optimizer) and callable(getattr(scheduler, "step", None))
+    if not (is_steppable and (can_advance(scheduler) or _takes_argument(scheduler))):
         raise ValueError(
-            "scheduler = ReduceLROnPlateau: its steps depend on a metric, so it cannot be advanced to the run's epoch: "
-            "leave out scheduler=, and call scheduler.step(metric) after each epoch"
+            f"scheduler = {' '.join(repr(scheduler).split())[:60]}: must be a scheduler, with step() and last_epoch, "
+            "such as torch.optim.lr_scheduler.StepLR(optimizer, 10)"
         )
 
 
-class RunScheduler:
-    """Wraps a scheduler of torch: ``step()`` advances it to ``steps_due()`` steps. All other attributes are the
-    scheduler's."""
+def _takes_argument(scheduler: Any) -> bool:
+    """Whether ``step`` needs an argument, such as a metric."""
+    try:
+        inspect.signature(scheduler.step).bind()
+    except TypeError:
+        return True
+    return False
 
-    def __init__(self, scheduler: Any, steps_due: Callable[[], int]) -> None:
-        self._scheduler, self._steps_due = scheduler, steps_due
 
-    @staticmethod
-    def can_advance(scheduler: Any) -> bool:
-        """Whether ``scheduler`` counts its steps as those of torch do."""
-        return hasattr(scheduler, "last_epoch") or isinstance(scheduler, ChainedScheduler)
+def _groups(scheduler: Any) -> list[Group]:
+    return list(getattr(getattr(scheduler, "optimizer", None), "param_groups", ()))
 
-    def step(self, *args: Any, **kwargs: Any) -> None:
-        """Advance to the run's progress. With arguments, such as the metric of ``ReduceLROnPlateau``, step once."""
-        if args or kwargs:
-            self._scheduler.step(*args, **kwargs)
-        else:
-            advance(self._scheduler, self._steps_due())
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.__dict__["_scheduler"], name)
+class Schedulers:
+    """The schedulers of one replica."""
+
+    def __init__(self, passes: Passes, rates: RunRates) -> None:
+        self.passes, self.rates = passes, rates
+        self._given: list[Any] = []  # by `add`; the place of each names its note
+        self._followed: list[Any] = []
+        self._unused: list[Any] = []  # those that have not stepped here yet
+        self._dues: list[StepsDue] = []
+        if not passes.alone:
+            passes.before_minibatch.append(self._before_minibatch)
+
+    def add(self, scheduler: Any) -> None:
+        """Let a scheduler of the script follow the run. Alone, and if it needs a metric, it stays as it is."""
+        require_scheduler(scheduler)
+        if scheduler in self._given:
+            return
+        self._given.append(scheduler)
+        if not (self.passes.alone or _takes_argument(scheduler)):
+            due, worker = self.steps_due(scheduler, f"scheduler {len(self._given)}"), self.passes.worker
+            self.follow(scheduler, lambda: steps_taken(scheduler) + 1 if worker.left else due())
+            if due.unit == "call":
+                advance(scheduler, worker.terms.step * worker.terms.workers)
+
+    def steps_due(self, scheduler: Any, name: str) -> StepsDue:
+        """A `StepsDue` that is told of each minibatch."""
+        self._dues.append(StepsDue(scheduler, self.passes, name))
+        return self._dues[-1]
+
+    def follow(self, scheduler: Any, due: Callable[[], int]) -> None:
+        """Let ``scheduler.step()`` advance it to ``due()`` steps."""
+        if scheduler not in self._followed:
+            self._followed.append(scheduler)
+            self._unused.append(scheduler)
+            self.rates.add_scheduler(_groups(scheduler))
+        follow(scheduler, due, self._stepping)
+
+    def by_epochs(self, scheduler: Any) -> Callable[[int], None]:
+        """The function that advances ``scheduler`` to an epoch: see `Replica.epochs`."""
+        if isinstance(scheduler, ReduceLROnPlateau):
+            raise ValueError(
+                "scheduler = ReduceLROnPlateau: its steps depend on a metric, so it cannot be advanced to the run's "
+                "epoch: leave out scheduler=, and call scheduler.step(metric) after each epoch"
+            )
+        if not (self.passes.alone or scheduler in self._followed):
+            self.follow(scheduler, lambda: steps_taken(scheduler) + 1)
+        return partial(advance, scheduler)
+
+    @contextmanager
+    def _stepping(self) -> Iterator[None]:
+        self._find_loaded()
+        with self.rates.scheduling():
+            yield
+
+    def _find_loaded(self) -> None:
+        """A scheduler that has steps before its first one here comes from a checkpoint."""
+        if any(steps_taken(scheduler) > 0 for scheduler in self._unused):
+            self.rates.note_loaded()
+        self._unused.clear()
+
+    def _before_minibatch(self, passes: int, minibatches: int) -> None:
+        self._find_loaded()
+        for due in self._dues:
+            due.before_minibatch(passes, minibatches)
+        self.rates.before_minibatch(passes)
 
 
 class StepsDue:
     """How many steps the scheduler of a plain script, without other workers, would have taken by now.
 
     - Called within a pass: one for each optimizer step up to the current minibatch.
-    - Called after a pass: one for each completed pass.
+    - Called after a pass: one for each call, because each worker goes through all passes.
     - In a script without passes: at each call as many as the run has workers.
 
     Only the calls show which of these it is. The run keeps a note of it, by which a worker that joins later advances
@@ -84,21 +151,25 @@ class StepsDue:
         """How often each number of minibatches occurred between two calls. It is above 1 if the script accumulates."""
         self.unit = "" if passes.alone else passes.note(name)
         """What a step of the scheduler stands for: "pass", "call", or a number of minibatches; empty if unknown."""
-        if self.unit == "call":
-            advance(scheduler, passes.worker.terms.step * passes.worker.terms.workers)
-        elif self.unit:
-            passes.before_first.append(self._catch_up)
+        self._origin, self._stride = 0, 1  # step k is due after `origin + k * stride` passes
+        self._called_after: int | None = None  # the passes before the last call
+        self._joined_after: int | None = None  # those before this worker's first minibatch
+        self._is_called = False  # whether there was a call since the last minibatch began
 
     def __call__(self) -> int:
-        passes = self.passes
+        passes, self._is_called = self.passes, True
         since_last, self.minibatches = passes.minibatches - self.minibatches, passes.minibatches
         if passes.running:
             # the most frequent number: that of the first call, and of the last one in a pass, may differ
             self.per_step[max(since_last, 1)] += 1
             size = max(self.per_step, key=lambda n: (self.per_step[n], n))
             unit, due = str(size), passes.position // size
+        elif passes.completed and self.per_step:  # the next call within a pass counts its last minibatches
+            unit, due = self.unit, 0
         elif passes.completed:
-            unit, due = self.unit if self.per_step else "pass", passes.completed
+            unit, due = "pass", self._after_pass()
+        elif not passes.has_stepped:  # the script calls it at the beginning of each epoch
+            unit, due = self.unit, steps_taken(self.scheduler) + 1
         else:
             unit, due = "call", steps_taken(self.scheduler) + passes.worker.terms.workers
         if unit != self.unit and not (passes.alone or passes.worker.left):
@@ -106,5 +177,28 @@ class StepsDue:
             passes.note(self.name, unit)
         return due
 
-    def _catch_up(self, passes: int, minibatches: int) -> None:
-        advance(self.scheduler, passes if self.unit == "pass" else minibatches // int(self.unit))
+    def _after_pass(self) -> int:
+        """The steps that are due at a call after a pass. Not each pass needs to be followed by one."""
+        passes, taken = self.passes, steps_taken(self.scheduler)
+        if self._joined_after is not None and passes.completed <= self._joined_after:
+            return taken  # the script goes through passes that the run has left behind
+        last, self._called_after = self._called_after, passes.completed
+        stride = self._stride if last is None else max(1, passes.completed - last)
+        line = passes.completed - (taken + 1) * stride, stride
+        if line != (self._origin, self._stride) and self._joined_after is not None and not passes.worker.left:
+            self._origin, self._stride = line
+            passes.note(f"passes of {self.name}", f"{self._origin} {self._stride}")
+        return taken + 1
+
+    def before_minibatch(self, passes: int, minibatches: int) -> None:
+        """Advance the scheduler by the ``passes`` and ``minibatches`` of the run that precede this worker's next one."""
+        is_first, is_called, self._is_called = self._joined_after is None, self._is_called, False
+        if is_first:
+            self._joined_after = passes
+            if minibatches and not self.unit:
+                self.unit = self.passes.note(self.name)
+            if self.unit == "pass":
+                self._origin, self._stride = map(int, (self.passes.note(f"passes of {self.name}") or "0 1").split())
+                advance(self.scheduler, (passes - self._origin) // self._stride)
+        if self.unit.isdigit() and (is_first or is_called):  # without a call, the script may have ended this schedule
+            advance(self.scheduler, minibatches // int(self.unit))

@@ -73,6 +73,7 @@ class Shard(Generic[T]):
         model.offer_initial()
         model.show_own()
         passes.running += 1
+        passes.number = key[1]
         passes.has_fixed_data = isinstance(source, DataSource) and not isinstance(self._data, range)
         try:
             current: LeasedPass | StreamedPass

@@ -27,6 +27,7 @@ from ...trace import Load
 from .description import ModelDescription, StateAccount
 from .fields import Count, Endpoint, Members, Short
 from .leases import Grant, Lease, LeaseRequest
+from .shared_rates import SharedRates
 
 
 class Corrupt(ValueError):
@@ -243,6 +244,8 @@ class Progress(Frame, tag=10):
     """What a peer has done and received, in order, for a replay: see `simulator.replay`."""
     handed_in: bool = False
     """Whether the `Push` that follows is one of the `core.protocol.last_messages`."""
+    shared_rates: SharedRates | None = None
+    """The newest learning rates that a script has set, as far as the worker knows."""
 
 
 class Push(Frame, tag=11):

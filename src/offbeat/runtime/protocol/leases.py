@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from .fields import Count
+from .shared_rates import NOTE, SharedRates, newer
 
 Key = tuple[int, int]
 """The series and the number of a pass. Series 0, 1, ... are the passes within an epoch, and the number is the epoch."""
@@ -109,6 +110,8 @@ class LeaseRequest(NamedTuple):
     restarted workers must know about the training, such as its best checkpoint. Snapshots have them."""
     ahead: bool = False
     """Whether the minibatches are a reserve. The worker then gets at most an equal share of what is left of its pass."""
+    shared_rates: SharedRates | None = None
+    """Learning rates that its script has set, for all workers."""
 
 
 class Grant(NamedTuple):
@@ -137,6 +140,8 @@ class Grant(NamedTuple):
     """Of a stream that it has opened: whether it was at a later pass before it was restarted."""
     note: str = ""
     """The text of the note that was requested; empty if there is none."""
+    shared_rates: SharedRates | None = None
+    """The newest learning rates that a script has set; None if none has."""
 
 
 class Numbered(NamedTuple):
@@ -238,6 +243,7 @@ class Leases:
         self.reached: dict[int, dict[int, int]] = {}  # by worker and series: the last pass that it has opened
         self.starved: set[int] = set()  # workers that got nothing for their present loop
         self.notes: dict[str, str] = {}  # see `LeaseRequest.note`
+        self.shared_rates: SharedRates | None = None  # see `Grant.shared_rates`
 
     # workers
 
@@ -433,6 +439,15 @@ class Leases:
 
     def handle(self, worker: int, request: LeaseRequest) -> Grant:
         """Handle a worker's request, and return the answer."""
+        self.learn_rates(request.shared_rates)
+        grant = self._answer(worker, request)
+        return grant if self.shared_rates is None else grant._replace(shared_rates=self.shared_rates)
+
+    def learn_rates(self, rates: SharedRates | None) -> None:
+        """Keep the learning rates that a worker reports, unless the run has newer ones."""
+        self.shared_rates = newer(self.shared_rates, rates)
+
+    def _answer(self, worker: int, request: LeaseRequest) -> Grant:
         self.give_back(worker, request.returned)
         try:
             for opening in request.finished:
@@ -509,7 +524,7 @@ class Leases:
             "skipped": self.skipped,
             "stopped": self.stopped,
             "numbered": self.numbered and tuple(self.numbered),
-            "notes": dict(self.notes),
+            "notes": self.notes | ({} if self.shared_rates is None else {NOTE: self.shared_rates.as_note()}),
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -518,6 +533,7 @@ class Leases:
         self.skipped, self.stopped = state.get("skipped", 0), state.get("stopped", False)
         self.numbered = Numbered(*state["numbered"]) if state.get("numbered") else None
         self.notes = dict(state.get("notes", {}))
+        self.shared_rates = SharedRates.from_note(self.notes.pop(NOTE)) if NOTE in self.notes else None
         self.over = {series: set(numbers) for series, numbers in state["over"].items()}
         for saved in state["passes"]:
             pass_ = self.passes[saved["key"][0], saved["key"][1]] = Pass(saved["length"], saved["order"])

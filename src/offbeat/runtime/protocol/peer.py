@@ -54,6 +54,7 @@ from .leases import Grant, Lease, LeaseRequest
 from .mailbox import Forms, Mailbox
 from .parcel import Payload, max_whole
 from .reduce import IncarnationLost, Reducer
+from .shared_rates import SharedRates
 
 T = TypeVar("T")
 
@@ -140,6 +141,7 @@ class PeerMachine:
         self._known_finite: Callable[[], Tensor | None] = lambda: None  # the last gradient, as long as it exists
         self.lease_request = LeaseRequest()  # for the next `BeginRound`
         self.new_leases: list[Lease] = []  # minibatches that have arrived and that the driver has not taken yet
+        self.shared_rates: SharedRates | None = None  # those of the last `Proceed`
         self.grant: Grant | None = None  # the answer to `request_leases`
         self.next_begin = 0  # the first round that needs another `BeginRound`
         self.newcomers: list[tuple[int, int]] = []  # peers that wait for a first state: worker and incarnation
@@ -232,6 +234,9 @@ class PeerMachine:
             return
         (report, request), self._next_report, total = self._next_report, None, self.report
         report.sent, self.delivery.sent = [self.delivery.sent], 0
+        if report.losses:  # the last report of a peer that leaves is about no gradient
+            total.objective, total.shared_rates = report.objective, report.shared_rates
+        total.vitals.update({len(total.losses) + k: sizes for k, sizes in report.vitals.items()})
         for name in ("losses", "compute", "waited", "rates", "sent", "used", "failed"):
             getattr(total, name).extend(getattr(report, name))
         total.load = report.load or total.load
@@ -604,6 +609,7 @@ class PeerMachine:
                     raise IncarnationLost("the coordinator's list of members does not include this worker")
                 self._proceed_awaited, self._proceed = False, frame
                 self.new_leases += frame.leases.leases
+                self.shared_rates = frame.leases.shared_rates
             case f.LeaseAnswer(grant):
                 self.grant = grant
             case f.Group():

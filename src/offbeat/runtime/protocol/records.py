@@ -65,6 +65,7 @@ class Records:
             self.leases.used += len(report.used)
         else:
             self.leases.use(session.worker, report.used)
+            self.leases.learn_rates(report.shared_rates)
             self.add_failures(session, report.failed)
 
     def add_failures(self, session: Session, leases: list[Lease]) -> None:

@@ -24,6 +24,7 @@ from ..meter import Meter
 from ..protocol.admission import OtherKind
 from ..protocol.frames import Progress
 from ..protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, PassHistory, remedy
+from ..protocol.shared_rates import SharedRates, newer
 from .host_link import HostLink
 
 T = TypeVar("T")
@@ -71,6 +72,7 @@ class Driver(ABC):
         self.rate: float | None = None  # the learning rate, if the script has set one; None: the method's own
         self.scheduled = False  # see `Progress.scheduled`
         self.settings: list[list[float]] = []  # see `Progress.settings`
+        self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
         self.vitals: tuple[float, float] | None = None  # of the next gradient, if measured: see `Progress.vitals`
         self.objective: Objective = "fixed"
         self.own_steps = False  # see `Progress.own_steps`
@@ -145,6 +147,7 @@ class Driver(ABC):
                 if grant.warning:
                     self.log.warning(grant.warning)
                 queue.extend(grant.leases)
+                self.learn_rates(grant.shared_rates)
                 self.drawn_order, self.may_get_more = grant.order or opening.order, grant.wait
             self.history.empty = None if served or queue else opening
             return queue.popleft() if queue and not self.left else None
@@ -175,6 +178,15 @@ class Driver(ABC):
             self.examples[lease] = examples
             if len(self.examples) > 2 * SHOWN:
                 del self.examples[next(iter(self.examples))]
+
+    def learn_rates(self, rates: SharedRates | None) -> None:
+        """Keep learning rates that a script has set, here or at another worker, unless newer ones are known."""
+        self.shared_rates = newer(self.shared_rates, rates)
+
+    def _add_grant(self, grant: Grant) -> None:
+        """Store the leases and the learning rates that came with a reply."""
+        self._add_leases(grant.leases)
+        self.learn_rates(grant.shared_rates)
 
     def _add_leases(self, leases: Iterable[Lease]) -> None:
         """Store leases that came with a reply. Those of a pass that is closed here are unused."""
@@ -278,7 +290,7 @@ class Driver(ABC):
         report.compute.append(now - self._phase_start)
         report.waited.append(self._waited)
         report.rates.append(self.rate)
-        report.scheduled, report.settings = self.scheduled, self.settings
+        report.scheduled, report.settings, report.shared_rates = self.scheduled, self.settings, self.shared_rates
         report.objective, report.own_steps = self.objective, self.own_steps
         if self.vitals is not None:
             report.vitals[len(report.losses) - 1], self.vitals = self.vitals, None

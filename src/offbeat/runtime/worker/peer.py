@@ -266,10 +266,10 @@ class Peer(Driver):
         """Store the leases that the first rank has received, at all ranks."""
         machine = self.machine
         with self.network.lock:
-            new_leases, machine.new_leases = machine.new_leases, []
+            grant, machine.new_leases = Grant(machine.new_leases, shared_rates=machine.shared_rates), []
             if machine.begin_round_count != self.begin_round_count:
                 self.block_minibatches, self.begin_round_count = 0, machine.begin_round_count
-        self._add_leases(self.ranks.broadcast(new_leases))
+        self._add_grant(self.ranks.broadcast(grant))
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
         with self.network.locked():

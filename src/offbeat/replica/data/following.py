@@ -1,0 +1,81 @@
+"""Makes the ``step()`` of one scheduler object go as far as something else says.
+
+The object gets a subclass of its own class. An attribute ``step`` would be simpler, but the attributes of a scheduler
+are its ``state_dict()``. Copies and pickles have the original class, and follow nothing.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple
+
+from torch.optim.lr_scheduler import ChainedScheduler, OneCycleLR
+
+
+class _Lead(NamedTuple):
+    """What a scheduler follows: see `follow`."""
+
+    kind: type[Any]  # the scheduler's original class
+    due: Callable[[], int]
+    around: Callable[[], AbstractContextManager[None]]
+
+
+def can_advance(scheduler: Any) -> bool:
+    """Whether ``scheduler`` counts its steps as those of torch do."""
+    return hasattr(scheduler, "last_epoch") or isinstance(scheduler, ChainedScheduler)
+
+
+def steps_taken(scheduler: Any) -> int:
+    """How many steps a scheduler of torch has taken."""
+    if isinstance(scheduler, ChainedScheduler):  # it has no count of its own, and steps all of its parts together
+        return steps_taken(scheduler._schedulers[0])
+    return int(scheduler.last_epoch)
+
+
+def follows(scheduler: Any) -> bool:
+    """Whether `follow` was called for ``scheduler``."""
+    return hasattr(type(scheduler), "_offbeat_lead")
+
+
+def follow(scheduler: Any, due: Callable[[], int], around: Callable[[], AbstractContextManager[None]]) -> None:
+    """From now on ``scheduler.step()`` advances it to ``due()`` steps; with arguments it steps once. All its steps are
+    taken inside of ``with around()``."""
+    kind = _lead(scheduler).kind
+    members: dict[str, Any] = {"__slots__": (), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    members |= {"step": _step, "__reduce_ex__": _reduce, "_offbeat_lead": _Lead(kind, due, around)}
+    scheduler.__class__ = type(kind.__name__, (kind,), members)
+
+
+def advance(scheduler: Any, steps: int) -> None:
+    """Step a scheduler of ``torch.optim.lr_scheduler`` until it has taken ``steps`` steps in all."""
+    if isinstance(scheduler, OneCycleLR):  # it raises beyond its end, and accumulated steps are only estimated
+        steps = min(steps, scheduler.total_steps)
+    if steps_taken(scheduler) >= steps:
+        return
+    lead = _lead(scheduler)
+    with lead.around(), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Detected call of")  # this optimizer has not stepped yet, but others have
+        while steps_taken(scheduler) < steps:
+            lead.kind.step(scheduler)
+
+
+def _lead(scheduler: Any) -> _Lead:
+    kind = type(scheduler)
+    return getattr(kind, "_offbeat_lead", None) or _Lead(kind, int, nullcontext)
+
+
+def _step(scheduler: Any, *args: Any, **kwargs: Any) -> None:
+    lead = _lead(scheduler)
+    if args or kwargs:
+        with lead.around():
+            lead.kind.step(scheduler, *args, **kwargs)
+    else:
+        advance(scheduler, lead.due())
+
+
+def _reduce(scheduler: Any, protocol: int) -> Any:
+    plain = object.__new__(_lead(scheduler).kind)
+    plain.__dict__ = scheduler.__dict__
+    return plain.__reduce_ex__(1)  # pickle checks the result of later protocols against the class of the object

@@ -1,0 +1,201 @@
+"""One learning rate for all workers, if a script sets it by hand or by a metric, as ``ReduceLROnPlateau`` does.
+
+Before each step a worker compares the rates of its groups with those that it has left there. A difference is a change
+by the script, and goes to the run. Any number of workers may make the same change:
+
+- A worker takes over a change only once it has come to the place in the run where that was made. If its script makes
+  the change there too, both have the same result.
+- It may make the change later, as when its own metric stalls an epoch later. So each factor that a worker has taken
+  over cancels one change of its script by the same factor.
+
+A scheduler that counts gives each place in the run its own rate. Beside one, changes are shared as factors.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from ...runtime.protocol.leases import LeaseRequest
+from ...runtime.protocol.shared_rates import MAX_GROUPS, MAX_RATE, Numbers, SharedRates
+from .passes import Passes
+
+Group = dict[str, Any]
+MAX_OWED = 32
+"""How many changes of other workers a worker remembers, in case its script repeats them."""
+MAX_MERGED = 8
+"""How many equal changes may arrive as one, and still cancel as many of the script."""
+NOT_GIVEN = (
+    "a scheduler changes the learning rate within a pass, and counts only the steps of this worker, so with several "
+    "workers its schedule ends unfinished: give it to the replica, as in Replica(model, optimizer=optimizer, "
+    "scheduler=scheduler), or call replica.schedule(scheduler)"
+)
+
+
+class RunRates:
+    """Keeps the rates of one worker's parameter groups equal to those of the run."""
+
+    def __init__(self, groups: Callable[[], list[Group]], passes: Passes, reports: bool) -> None:
+        """``reports``: whether to warn of a scheduler that steps within a pass, and that was not given."""
+        self.groups, self.passes, self.reports = groups, passes, reports
+        self._scheduled = set[int]()  # the groups of the schedulers that were given, each by its `_key`
+        self._seen = self._read()  # the rates as they were left in the groups
+        self._factors: Numbers = (1.0,) * len(self._seen)  # see `SharedRates.factors`
+        self._current: SharedRates | None = None  # the last change that the groups have had
+        self._owed: deque[Numbers] = deque(maxlen=MAX_OWED)  # factors taken over, and not repeated by the script
+        self._is_changed = False  # whether the script has changed the rates since the last step
+        self._has_begun = self._is_loaded = False
+        self._stepped_in: int | None = None  # the number of the pass of the last step
+        self._sent_in: int | None = None  # that of the last change that was sent at once
+        self._minibatch_in = 0  # that of the present minibatch, which is later if the script lags behind the run
+
+    def add_scheduler(self, groups: Sequence[Group]) -> None:
+        """Record that a scheduler that counts sets the rates of ``groups``, inside of `scheduling`."""
+        self._scheduled.update(map(_key, groups))
+        self._seen = self._read()  # making a scheduler sets its first rates
+
+    def note_loaded(self) -> None:
+        """Record that the script has loaded a scheduler from a checkpoint, whose rates have the changes so far."""
+        self._is_loaded = True
+
+    @contextlib.contextmanager
+    def scheduling(self) -> Iterator[None]:
+        """Changes inside of ``with`` follow from the place in the run, so each worker makes them by itself."""
+        self._notice()
+        try:
+            yield
+        finally:
+            self._seen = self._read()
+
+    def before_minibatch(self, number: int) -> None:
+        """Prepare for a minibatch of the pass ``number``. A worker that joins late begins with the run's rates."""
+        self._minibatch_in = number
+        if not self._has_begun:
+            self._begin()
+
+    def before_step(self) -> None:
+        """Give the run a change that the script has made, or else take over that of another worker."""
+        passes, worker = self.passes, self.passes.worker
+        if passes.alone or worker.left:
+            return
+        if not self._has_begun:
+            if worker.terms.step:  # a restarted script without passes has had no grant yet
+                passes.request(LeaseRequest())
+            self._begin()
+        is_within, self._stepped_in = self._stepped_in == passes.number, passes.number
+        if unknown := self._of_unknown_schedulers():  # their changes cannot be told from others
+            before, self._seen = self._seen, self._read()
+            is_comparable = is_within and passes.running and len(before) == len(self._seen) > 0
+            if self.reports and is_comparable and any(before[k] != self._seen[k] for k in unknown):
+                passes.warn_once("scheduler", NOT_GIVEN)
+            return
+        self._notice()
+        run, is_changed, self._is_changed = worker.shared_rates, self._is_changed, False
+        if is_changed and (run is None or run.number <= passes.number):
+            self._offer(passes.position if is_within else 0)
+        elif run is None or (run.number, run.position) > (max(self._minibatch_in, passes.number), passes.position):
+            return
+        elif is_changed:  # the script goes through passes that the run has left behind
+            self._take(run)
+        elif self._current is None or run > self._current:
+            before = self._seen
+            self._take(run)
+            if before != self._seen and (factors := _ratios(self._seen, before)):
+                self._owed.append(factors)
+
+    def _begin(self) -> None:
+        """Begin with the rates of the run, if it has any."""
+        self._has_begun, run = True, self.passes.worker.shared_rates
+        self._notice()
+        if self._scheduled:  # a change so far is a checkpoint that was loaded
+            self._is_changed, self._factors = False, (1.0,) * len(self._seen)
+        if run is not None and not self._of_unknown_schedulers():
+            if self._is_loaded and len(run.factors) == len(self._seen):
+                self._factors = run.factors
+            self._is_changed = False
+            self._take(run)
+
+    def _notice(self) -> None:
+        """Record a change that the script has made, or undo it if it repeats that of another worker."""
+        before, now = self._seen, self._read()
+        if now == before:
+            return
+        self._seen = now
+        if len(now) != len(before):
+            self._factors = (1.0,) * len(now)
+        elif (factors := _ratios(now, before)) and self._cancel(factors):
+            self._write(before)
+        else:
+            self._is_changed = True
+            self._factors = tuple(
+                min(factor * new / old, MAX_RATE) if old else factor
+                for factor, new, old in zip(self._factors, now, before, strict=True)
+            )
+
+    def _cancel(self, factors: Numbers) -> bool:
+        """Whether a change by ``factors`` is one that was taken over already. It is then no longer owed."""
+        for owed in self._owed:
+            rest = owed
+            for count in range(MAX_MERGED):
+                rest = _ratios(rest, factors)
+                if rest and all(math.isclose(factor, 1.0, rel_tol=1e-6) for factor in rest):
+                    self._owed.remove(owed)
+                    self._owed.extend([factors] * count)
+                    return True
+        return False
+
+    def _offer(self, position: int) -> None:
+        """Make the present rates those of the run, unless it has newer ones."""
+        passes, worker = self.passes, self.passes.worker
+        serial = 1 if worker.shared_rates is None else worker.shared_rates.serial + 1
+        self._current = SharedRates(passes.number, position, serial, worker.terms.worker, self._seen, self._factors)
+        worker.learn_rates(self._current)
+        # the next report may be a round away; but a request needs all ranks, and only one may have made the change
+        if self._sent_in != passes.number and passes.ranks.size == 1:
+            self._sent_in = passes.number
+            passes.request(LeaseRequest(shared_rates=self._current))
+
+    def _take(self, run: SharedRates) -> None:
+        """Put the rates of the run into the groups."""
+        self._current = run
+        if not len(run.rates) == len(run.factors) == len(self._seen) > 0:
+            return
+        rates = list(run.rates)
+        for k, group in enumerate(self.groups()):
+            if _key(group) in self._scheduled and self._factors[k]:
+                rates[k] = self._seen[k] * (run.factors[k] / self._factors[k])
+        self._factors = run.factors
+        self._write(rates)
+
+    def _of_unknown_schedulers(self) -> list[int]:
+        """The indices of the groups that have a scheduler that was not given. A scheduler adds ``initial_lr``."""
+        groups = enumerate(self.groups())
+        return [k for k, group in groups if "initial_lr" in group and _key(group) not in self._scheduled]
+
+    def _read(self) -> Numbers:
+        """The rate of each group; none at all unless each is a valid number."""
+        rates = tuple(math.nan if group.get("lr") is None else float(group["lr"]) for group in self.groups())
+        return rates if len(rates) <= MAX_GROUPS and all(0 <= rate <= MAX_RATE for rate in rates) else ()
+
+    def _write(self, rates: Sequence[float]) -> None:
+        for group, rate in zip(self.groups(), rates, strict=True):
+            if hasattr(group["lr"], "fill_"):  # a compiled step refers to this tensor
+                group["lr"].fill_(rate)
+            else:
+                group["lr"] = rate
+        self._seen = self._read()
+
+
+def _key(group: Group) -> int:
+    """Identifies a group, also after ``load_state_dict`` has replaced its dictionary."""
+    return id(next(iter(group["params"]), None))
+
+
+def _ratios(new: Numbers, old: Numbers) -> Numbers:
+    """The factors that lead from ``old`` to ``new``; none if a number has left 0."""
+    if len(new) != len(old) or any(a and not b for a, b in zip(new, old, strict=True)):
+        return ()
+    return tuple(a / b if b else 1.0 for a, b in zip(new, old, strict=True))

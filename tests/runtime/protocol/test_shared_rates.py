@@ -1,0 +1,30 @@
+"""A run keeps the newest learning rates that a script has set, and each grant has them."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.leases import LeaseRequest, Leases
+from offbeat.runtime.protocol.shared_rates import SharedRates
+
+EARLY, LATE = SharedRates(1, 30, 7, 1, (0.1,), (1.0,)), SharedRates(2, 0, 1, 0, (0.01,), (0.1,))
+
+
+def test_the_change_that_is_latest_in_the_run_holds_and_is_in_snapshots() -> None:
+    leases, resumed = Leases(), Leases()
+    assert leases.handle(0, LeaseRequest()).shared_rates is None
+    assert leases.state()["notes"] == {}
+    for rates, newest in ((EARLY, EARLY), (LATE, LATE), (EARLY, LATE), (None, LATE)):
+        assert leases.handle(0, LeaseRequest(shared_rates=rates)).shared_rates == newest
+    resumed.load(leases.state())
+    assert resumed.handle(0, LeaseRequest(epoch=True)).shared_rates == LATE
+
+
+@pytest.mark.parametrize("rate", [-1.0, math.nan, math.inf])
+def test_a_frame_with_an_invalid_rate_is_refused(rate: float) -> None:
+    assert f.decode(f.encode(f.Progress(shared_rates=LATE))) == f.Progress(shared_rates=LATE)
+    with pytest.raises(f.Corrupt):
+        f.decode(f.encode(f.Progress(shared_rates=LATE._replace(rates=(rate,)))))
