@@ -164,7 +164,7 @@ def _recorded_method(record: Fit) -> Method:
     except ValueError as error:
         raise ValueError(f"{error}; name the module of a method of your own with --import") from None
     if isinstance(method, Automatic):
-        raise ValueError("the recorded run has changed its method: record one with the --method that it has chosen")
+        method = method.adding()
     if not isinstance(method, Method):
         raise ValueError(f"the record's method is {record.method[:200]!r}, which is no method")
     return method

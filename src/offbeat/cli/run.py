@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import torch
 import tyro
@@ -241,7 +241,6 @@ class Work(Command):
         from ..runtime.rendezvous import Rendezvous
         from ..runtime.worker.describe import task_hello
         from ..runtime.worker.entry import enter
-        from ..runtime.worker.switching import Switching
 
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
         with usage_errors():
@@ -250,8 +249,7 @@ class Work(Command):
             problem, place = widened(read(self.problem)), Rendezvous.read()
             method = launched_method(place.method)
             try:
-                arguments = problem.x0(), method, task_hello(problem), read, WORKER, guard.terminating
-                worker = cast("Driver", Switching(lambda run: enter(run, *arguments), place))
+                worker = enter(place, problem.x0(), method, task_hello(problem), read, WORKER, guard.terminating)
                 guard.joined(worker)
                 train(worker, problem, self.speed, self.faults, guard.terminating)
             except (LinkLost, Failure) as error:

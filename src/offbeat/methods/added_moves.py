@@ -374,7 +374,7 @@ class AddedMoves(ClockedMethod):
     def refresh(self, s: Hub, own: Member, reply: Update) -> tuple[Member, Update]:
         row, round, held = _row(s.roster, int(own.row)), s.round, int(own.orders.version)
         orders = self._orders(s, row)
-        is_own = s.was_own * (held == own.round == s.version - 1)
+        is_own = s.was_own * bool(held == own.round == s.version - 1)
         if is_own and own.orders.is_alone and not own.has_base:
             reply = _update(s, orders, int(s.version))  # it has sent the model itself
         else:
@@ -630,4 +630,4 @@ def _with_end(s: Hub) -> Hub:
     row = Row(*s.roster[:, : len(Row._fields)].T)
     end = s.round.began + s.round.seconds * (1 + 1e-6) + 1e-9
     is_awaited = (row.is_waiting == 0) & (row.due <= end)
-    return s._replace(closes=(row.deadline * is_awaited).max().clamp(min=s.now))  # type: ignore[union-attr]
+    return s._replace(closes=(row.deadline * is_awaited).max().clamp(min=s.now))

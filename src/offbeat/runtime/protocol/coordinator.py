@@ -38,7 +38,7 @@ from . import frames as f
 from .admission import Parse, Refusal
 from .averages import Average, Averages, Member
 from .config import RunConfig
-from .events import Effect, Link, Save, Store
+from .events import Link, Save, Store
 from .host import HostMachine, NotFiniteRefusal
 from .parcel import Payload
 from .peer_models import PeerModels

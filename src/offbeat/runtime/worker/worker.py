@@ -119,7 +119,7 @@ class Worker(Driver):
         self._unanswered = self.failures = 0
         if isinstance(self.method, GradientServer):
             self.nonfinite = 0
-        self._add_leases(grant.leases)
+        self._add_grant(grant)
         return reply
 
     def step(self, g: Tensor, loss: float) -> None:
