@@ -116,7 +116,6 @@ def test_each_cut_reaches_all_workers_once(method: Any, first: Any, second: Any,
     assert all(min(script.rates.values()) == pytest.approx(0.25) for script in scripts)
 
 
-@pytest.mark.xfail(strict=True, reason="`Worker._take_reply` must pass its grant to `_add_grant`")
 def test_a_change_within_a_pass_comes_with_the_replies_of_a_server(serve: Serve) -> None:
     run = serve(run_config(ASGD))
     a, b = Script(run, 0), Script(run, 1)
