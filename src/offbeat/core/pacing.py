@@ -27,6 +27,8 @@ ALONE_COST, ALONE_SECONDS, ALONE_DENSE = 0.01, 300.0, 5.0
 worker sends its model whole if that takes at most so many seconds."""
 TRIAL_SECONDS, TRIAL_SHARE = 1.0, 0.02
 """A finer code is tried for one round if that can cost at most so many seconds and this share of the run so far."""
+QUEUE = 2.5
+"""The last worker in the queue at the host needs at most so many times the usual seconds for an exchange."""
 CHANGE = 1.02
 """Another code must promise so many times the worth."""
 
@@ -135,7 +137,7 @@ class Planner(NamedTuple):
         """The best round with ``rung``. Its length suits the workers' steps, so that they end together."""
         if not self.is_measured and self.seconds is None:
             costs = self._costs(rung, False)
-            return self._evaluate(rung, False, costs, min(c.step for c in costs))._replace(worth=0.0)
+            return self._evaluate(rung, False, costs, 1.9 * min(costs).step)._replace(worth=0.0)
         rough = self._rough(rung)
         costs, lengths = self._costs(rung, rough.overlaps), {rough.seconds}
         if self.seconds is None and not rough.overlaps:
@@ -185,10 +187,15 @@ class Planner(NamedTuple):
         return Plan(rung, overlaps, seconds, size, useful * step / seconds / (1 + DELAY_COST * others * delay), turns)
 
     def _exchanges(self, rung: int) -> list[float]:
-        """The seconds of each worker's exchange. A worker that has had none is taken to be like the others."""
+        """The seconds of each worker's exchange.
+
+        Workers queue at the host's link, in an order that changes. So all count with the longest time that is not far
+        above the usual one, and only a worker with a slow link of its own counts with more.
+        """
         seconds = [estimate(pace.exchange, self.rungs, rung) for pace in self.paces]
         usual = median_low([each for each in seconds if each] or [0.0])
-        return [each or usual for each in seconds]
+        common = max(each for each in seconds if each <= QUEUE * usual)
+        return [max(each, common) for each in seconds]
 
     def _costs(self, rung: int, overlaps: bool) -> list[_Costs]:
         return [

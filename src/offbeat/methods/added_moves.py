@@ -47,6 +47,8 @@ SKETCH = 4093
 """The numbers to which a move is folded, to compare it with others. A prime, so that the rows of no matrix line up."""
 LOG = 16
 """The most updates that the server keeps for workers that lack them."""
+ROWS = 16
+"""The roster has room for so many workers, and doubles when it is full."""
 ABSENT = 4
 """A worker that is overdue, and has missed so many rounds, is not planned with."""
 
@@ -151,6 +153,7 @@ class Round(NamedTuple):
     size: Tensor
     worth: Tensor
     work: Tensor  # steps of all workers that are expected
+    workers: Tensor  # that are planned with
     gain: Tensor  # G
     messages: Tensor
     changes: Tensor  # the sum of the changes of the workers' sketches [1, SKETCH]
@@ -172,7 +175,7 @@ class Hub(NamedTuple):
     was_own: Tensor  # whether the last round had one worker, whose move it has taken as it was, 0-dim
     best_rung: Tensor  # that of the rounds that are no trial, 0-dim
     next_trial: Tensor  # in seconds of the run, as the next three, 0-dim
-    changed: Tensor  # when a worker last joined or left
+    changed: Tensor  # when the number of workers in the plan last changed
     closes: Tensor  # when the round ends, if it has a message
     now: Tensor
 
@@ -311,9 +314,9 @@ class AddedMoves(ClockedMethod):
     def init_server(self, x: Tensor) -> Hub:
         zero, zeros = count(x), torch.zeros_like(x)
         rung, one = zero + self._first_rung(len(x)), zero + 1
-        round = Round(zero, zero, rung, zero, one, zero, one, one, zero, zero.new_zeros(1, SKETCH), zero, zero)
+        round = Round(zero, zero, rung, zero, one, zero, one, zero, one, zero, zero.new_zeros(1, SKETCH), zero, zero)
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        roster = zero.new_zeros(16, len(Row._fields) + 2 * RUNGS)
+        roster = zero.new_zeros(ROWS, len(Row._fields) + 2 * RUNGS)
         return Hub(x, zeros, zeros, *log, roster, round, zero, zero, zero - 2, zero, rung, zero, zero, zero, zero)
 
     def admit(self, s: Hub) -> tuple[Hub, Member, Update]:
@@ -321,7 +324,7 @@ class AddedMoves(ClockedMethod):
         if roster[:, 0].all():
             roster = torch.cat((roster, torch.zeros_like(roster)))
         place = int(roster[:, 0].argmin())
-        s = s._replace(roster=_with_row(roster, place, Row(is_present=1.0)), changed=s.now)
+        s = s._replace(roster=_with_row(roster, place, Row(is_present=1.0)))
         orders = self._orders(s, Row())
         sketch = torch.zeros_like(s.round.changes)
         own = Member(zero + place, orders, zero, zero, s.now, zero, zero - 1, zero, zero, sketch, zero, zero)
@@ -332,7 +335,9 @@ class AddedMoves(ClockedMethod):
 
     def leave(self, s: Hub, own: Member) -> Hub:
         roster = s.roster.index_fill(0, own.row.long()[None], 0.0)
-        return _with_end(s._replace(roster=roster, changed=s.now))
+        if len(roster) > ROWS and not roster[len(roster) // 2 :].any():
+            roster = roster[: len(roster) // 2]
+        return _with_end(s._replace(roster=roster)) if s.round.messages else s._replace(roster=roster)
 
     def serve(self, s: Hub, own: Member, msg: Move) -> tuple[Hub, Member, Update]:
         move, steps = _unpacked(s.x, msg), max(0.0, float(msg.effort.steps))
@@ -401,8 +406,7 @@ class AddedMoves(ClockedMethod):
         round, zero, row = s.round, count(s.x), _row(s.roster, int(own.row))
         bits = zero + 8 * _rungs(len(s.x), s.x.dtype)[int(s.best_rung)].bytes / len(s.x)
         figures = {"gain": self.scale * round.gain, "size": round.size, "round": round.seconds, "bits": bits}
-        planned = s.roster[:, Row._fields.index("is_planned")].sum()
-        return figures | {"worth": round.worth, "planned": planned, "exchange": zero + row.exchange}
+        return figures | {"worth": round.worth, "planned": round.workers, "exchange": zero + row.exchange}
 
     def master(self, s: Hub) -> Tensor:
         return s.x
@@ -434,7 +438,8 @@ class AddedMoves(ClockedMethod):
         round = s.round._replace(began=s.now, messages=zero, changes=0 * s.round.changes, lengths=zero, squares=zero)
         if not places:
             one = zero + 1
-            return s._replace(round=round._replace(seconds=zero, size=one, worth=zero, work=one, gain=one))
+            return s._replace(round=round._replace(seconds=zero, size=one, worth=zero, work=one, workers=zero, gain=one))
+        s = s if len(places) == s.round.workers else s._replace(changed=s.now)
         rungs = _rungs(len(s.x), s.x.dtype)
         paces = [Pace(rows[k].step, table[k][-2 * RUNGS : -RUNGS], table[k][-RUNGS:]) for k in places]
         planner = Planner(paces, rungs, now - float(s.changed), self.seconds, self.overlap)
@@ -443,16 +448,17 @@ class AddedMoves(ClockedMethod):
             s = s._replace(next_trial=2 * s.now)
         plan = planner.plan(rung)
         fastest = min(pace.step for pace in paces)
+        patience = plan.seconds / 2 if planner.is_measured else now - float(s.round.began)
         for k, row in rows.items():
             row = row._replace(is_planned=float(k in places))
             if row.is_planned:
                 turn = plan.turns[places.index(k)]
                 row = row._replace(exchange=turn.exchange, work=turn.work)
-                row = _started(row, turn.steps, now, plan.seconds, fastest) if row.is_waiting else row
+                row = _started(row, turn.steps, now, patience, fastest) if row.is_waiting else row
             table[k][: len(row)] = row._replace(is_waiting=0.0)
         worth = plan.worth if rung == best else planner.plan(best).worth
         work, gain = sum(turn.work for turn in plan.turns), _gain(plan.size, float(s.agreement))
-        numbers = s.now.new_tensor([plan.seconds, rung, plan.overlaps, plan.size, worth, work, gain]).unbind()
+        numbers = s.now.new_tensor([plan.seconds, rung, plan.overlaps, plan.size, worth, work, len(places), gain]).unbind()
         round = Round(round.began, *numbers, *round[-4:])  # type: ignore[call-arg]
         return s._replace(round=round, roster=s.roster.new_tensor(table), best_rung=zero + best)
 
@@ -595,11 +601,11 @@ def _is_alone(s: Hub) -> bool:
     return _present(s) == 1 and bool(s.round.size == 1)
 
 
-def _started(row: Row, steps: int, now: float, seconds: float, fastest: float) -> Row:
-    """The ``row`` of a worker that gets its reply now, in a round of so many ``seconds``. The slower a worker is than the
-    ``fastest``, the less a round loses without it, and the less it waits."""
+def _started(row: Row, steps: int, now: float, patience: float, fastest: float) -> Row:
+    """The ``row`` of a worker that gets its reply now. A round waits up to ``patience`` seconds longer for the
+    ``fastest`` worker. It loses less without a slower one, and waits less."""
     due = now + row.exchange + steps * row.step
-    return row._replace(steps=steps, due=due, deadline=due + seconds / 2 * min(1.0, fastest / row.step))
+    return row._replace(steps=steps, due=due, deadline=due + patience * min(1.0, fastest / row.step))
 
 
 def _timed(s: Hub, own: Member, effort: Effort) -> tuple[Hub, bool]:
@@ -620,9 +626,13 @@ def _timed(s: Hub, own: Member, effort: Effort) -> tuple[Hub, bool]:
     rest = float(s.round.began + s.round.seconds) - now - row.exchange
     goes_on = bool(row.is_planned and not is_hurried and own.orders.version < s.version and rest >= row.step)
     if goes_on:
-        row = _started(row, math.floor(rest / row.step), now, float(s.round.seconds), 0.5 * row.step)
+        row = _started(row, math.floor(rest / row.step), now, float(s.round.seconds) / 4, row.step)
     row = row._replace(is_waiting=float(not goes_on))
-    return s._replace(roster=_with_row(s.roster, place, (*row, *times))), not goes_on
+    roster = _with_row(s.roster, place, (*row, *times))
+    if not s.round.workers:  # the run begins, and the first messages of others may be just behind this one
+        table = Row(*roster[:, : len(row)].T)
+        table.deadline.copy_(table.is_present * (now + (now - float(own.replied)) / 3))  # type: ignore[attr-defined]
+    return s._replace(roster=roster), not goes_on
 
 
 def _with_end(s: Hub) -> Hub:

@@ -78,8 +78,8 @@ class Recorder:
         if self.evaluate_every and len(self.trace) % self.evaluate_every == 0:
             self.evaluate()
 
-    def evaluate(self) -> None:
-        """Evaluate the model after the gradients so far, once."""
+    def evaluate(self, earliest: float = 0.0) -> None:
+        """Evaluate the model after the gradients so far, once. It exists with the last one, and at ``earliest``."""
         if self.evaluated == len(self.trace):
             return
         self.evaluated = len(self.trace)
@@ -87,7 +87,7 @@ class Recorder:
         if not bool(torch.isfinite(x).all()):
             raise self.diverged("the parameters are not finite", self.trace[-1].worker, self.trace[-1].step)
         figures = {name: float(value) for name, value in self.problem.evaluate(x).items()}
-        self.trace.note(Evaluation(self.trace[-1].seconds, len(self.trace), figures))
+        self.trace.note(Evaluation(max(earliest, self.trace[-1].seconds), len(self.trace), figures))
 
     def diverged(self, reason: str, worker: int, step: int) -> Diverged:
         """The failure of a run that diverges at this gradient."""

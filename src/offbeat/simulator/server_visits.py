@@ -34,6 +34,7 @@ class ServerVisits:
         self.population = population
         self.record, self.advance, self.resume, self.grant = record, advance, resume, grant
         self.alarm = math.inf  # when `ParameterServer.elapse` is called next
+        self.last = 0.0  # when the last message was served
 
     @property
     def server(self) -> ParameterServer:
@@ -75,7 +76,7 @@ class ServerVisits:
             return  # it has crashed meanwhile
         if computed:
             self.record(worker, computed, msg)
-        worker.undelivered = 0
+        worker.undelivered, self.last = 0, self.clock.now
         node = worker.node.id
         replies = self.server.elapse(self.clock.now) | self.server.visit(node, msg)
         self._update_gap()

@@ -21,6 +21,7 @@ from .._base.log import SIMULATOR
 from .._base.provenance import versions
 from ..auto.choice import Automatic
 from ..auto.pilot import Pilot
+from ..core.clocked import ClockedMethod
 from ..core.gossip import PairGossipMethod
 from ..core.loops import (
     SERVER,
@@ -35,6 +36,7 @@ from ..core.loops import (
     Reduce,
     Send,
     StepFits,
+    hurried_loop,
     loop,
     messages,
 )
@@ -285,7 +287,7 @@ class Simulation:
         """The result, once no event is left."""
         if self.granted < self.gradients:
             raise self._stuck_failure()
-        self.recorder.evaluate()
+        self.recorder.evaluate(self.visits.last if self.visits and isinstance(self.method, ClockedMethod) else 0.0)
         last = self.trace.evaluations[-1]
         self._record_traffic(last.seconds)
         if (verdict := self.pilot.verdict(last.seconds)) is not None:
@@ -438,7 +440,11 @@ class Simulation:
             if worker.owed:
                 return  # it leaves when the reply has arrived
             self._remove(worker, "left")
-        elif self.granted < self.gradients:
+        elif self.granted >= self.gradients:
+            if isinstance(self.method, ClockedMethod) and not request.free:  # it sends its last steps
+                worker.loop = hurried_loop(self.method, worker.node)
+                self._resume(worker, None)
+        else:
             now, number = self.clock.now, worker.node.id
             if self.rounds and request.free:
                 self.rounds.begin(worker)

@@ -1,7 +1,8 @@
 """Run schedules of failures.
 
 ``python -m tests.system.disaster SEED`` runs one schedule and prints all its events. ``python -m tests.system.disaster FIRST LAST``
-runs those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints the violated guarantees.
+runs those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints the violated guarantees. A last word, such as
+``automatic``, limits both to the kinds of method whose names begin with it.
 """
 
 from __future__ import annotations
@@ -10,20 +11,25 @@ import gc
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 import torch
 from rich.progress import track
 
 from offbeat._base.cpus import cpus
 
-from .schedule import Run, play, unmeasured
+from .schedule import METHODS, Run, play, unmeasured
 
 
 def main(argv: list[str]) -> int:
     torch.set_num_threads(1)
+    word = argv.pop() if argv and not argv[-1].isdecimal() else ""
+    kinds = [kind for kind in METHODS if word and kind.startswith(word)]
+    if word and not kinds:
+        raise SystemExit(f"no kind of method begins with {word!r}: take one of {', '.join(METHODS)}")
     if len(argv) == 1:
         with unmeasured():
-            run = Run(int(argv[0]), print)
+            run = Run(int(argv[0]), print, kinds)
             print(f"{run.kind}: {run.method!r}, {run.workers} workers, {run.gradients} minibatches")
             violations = run.play()
         print("\n".join(violations) or "all guarantees hold")
@@ -32,7 +38,7 @@ def main(argv: list[str]) -> int:
     gc.freeze()  # each full collection would visit all objects of torch
     start, failed = time.perf_counter(), 0
     with ProcessPoolExecutor(cpus()) as pool:
-        results = enumerate(pool.map(play, range(first, last), chunksize=100), first)
+        results = enumerate(pool.map(partial(play, kinds=kinds), range(first, last), chunksize=100), first)
         for seed, violations in track(results, "schedules", last - first):
             if violations:
                 failed += 1

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import count, islice
 from random import Random
@@ -52,6 +52,8 @@ METHODS: dict[str, Callable[[], ob.Method]] = {
     "server, blocks": lambda: M.AsyncLocalSGD(ob.SGD(0.05), period=3),
     "server, sparse": lambda: M.SparseLoCo(ob.SGD(0.05), period=2, overtime=1, log=6),
     "server, sparse by the clock": lambda: M.SparseLoCo(ob.SGD(0.05), period=2, seconds=3.0, overtime=1, clip=2.0),
+    "automatic": lambda: ob.Automatic(ob.SGD(0.05)),
+    "automatic, overlapped": lambda: M.AddedMoves(ob.SGD(0.05), seconds=3.0, bits=2, overlap=True),
     "rounds": lambda: M.DPSGD(topology=Ring()),
     "rounds, push-sum": lambda: M.SGP(),
     "rounds, overlapped": lambda: M.OSGP(),
@@ -68,6 +70,8 @@ ADDED_LATER = "server, fragments", "server, quorum", "server, blocks", "server, 
 """Kinds that were added later. They share the seeds of "server, overlapped"; other seeds keep their schedules."""
 SPARSE = "server, sparse", "server, sparse by the clock"
 """Kinds that share the seeds of "server, some wait" in the same way. Their replies are differences."""
+AUTOMATIC = "automatic", "automatic, overlapped"
+"""Kinds that share the seeds of "server" in the same way. Their workers end rounds by their own clocks."""
 TIMED = "rounds by the clock"
 """A kind that shares the seeds of "blocks" in the same way."""
 WITH_WEIGHTS = "rounds, push-sum", "rounds, overlapped", "pushes"
@@ -141,6 +145,8 @@ class Host(Actor):
 
     def __init__(self, process: Process, config: RunConfig, log: logging.Logger, snapshot: Any, resumed: bool) -> None:
         super().__init__(process, log)  # type: ignore[arg-type]
+        if snapshot is not None and snapshot["automatic"]:
+            config = replace(config, method=read(snapshot["method"]))
         self.machine: Any = machine_kind(config.method)(config, read, process.now(), int(process.now() * 1000), resumed)
         self.process, self.snapshot, self.disk_full = process, snapshot, False
         self.on_commit: Callable[[Any], None] = lambda states: None  # is called before new states are computed
@@ -198,21 +204,27 @@ class Run:
 
     seed: int
     log: Callable[[str], None] | None = None
+    kinds: Sequence[str] = ()
+    """The kinds of method among which the seed chooses; (): all."""
     violations: list[str] = field(default_factory=list)
     """Descriptions of the violated guarantees."""
 
     def __post_init__(self) -> None:
         rng = self.rng = Random(self.seed)
-        self.kind = rng.choice([kind for kind in METHODS if kind not in (*ADDED_LATER, *SPARSE, TIMED)])
+        self.kind = rng.choice([kind for kind in METHODS if kind not in (*ADDED_LATER, *SPARSE, *AUTOMATIC, TIMED)])
         if self.kind == "blocks":
             self.kind = Random(f"{self.seed}, which blocks").choice([self.kind, TIMED])
         if self.kind == "server, overlapped":
             self.kind = Random(f"{self.seed}, which server").choice([self.kind, *ADDED_LATER])
         if self.kind == "server, some wait":
             self.kind = Random(f"{self.seed}, which wait").choice([self.kind, self.kind, *SPARSE])
+        if self.kind == "server":
+            self.kind = Random(f"{self.seed}, which rounds").choice([self.kind, self.kind, *AUTOMATIC])
+        if self.kinds:
+            self.kind = Random(f"{self.seed}, which kind").choice(self.kinds)
         self.method = METHODS[self.kind]()
         self.workers, self.gradients = rng.randint(2, 4), rng.randint(6, 16)
-        self.gradients *= 3 if self.kind == TIMED else 1  # so that late workers come back before the end
+        self.gradients *= 3 if self.kind in (TIMED, *AUTOMATIC) else 1  # so that late workers come back before the end
         self.chunks = Random(f"{self.seed}, chunks")  # decides on failures in the middle of transfers and commits
         self.in_blocks = self.chunks.random() < 0.1  # whether the model counts as large
         self.world = World(self.seed, self.log, as_bytes=rng.random() < 0.1 or self.in_blocks)
@@ -255,7 +267,7 @@ class Run:
             self.world.at(self.rng.random() ** 4 * 20.0, self._start_worker, worker)
         if self.kind == "pairs" and self.rng.random() < 0.2:
             self.faulty.add(0)
-        if isinstance(self.method, ob.ServerMethod) and Random(f"{self.seed}, handler").random() < 0.1:
+        if isinstance(self.method, ob.ServerMethod | ob.Automatic) and Random(f"{self.seed}, handler").random() < 0.1:
             self.faulty.add(SERVER)
             self.host.machine.handler = lambda method: failing(transaction(method))
         self.disasters = self.rng.choice([0, 1, 1, 2, 3, 5, 8])
@@ -356,6 +368,8 @@ class Run:
     def _train(self, process: Process, worker: int) -> None:
         """The training script of a worker."""
         size = 24 if self.kind in SPARSE else 7 if self.in_blocks else 2  # some messages must be shorter than the model
+        if self.kind in AUTOMATIC and not self.in_blocks:  # a smaller model has no codes
+            size = 320
         problem, pace = Slope(size), self.rng.uniform(0.3, 2.0)
         self.asked_to_leave.discard(worker)
         backend = "nccl" if worker < self.with_backend and isinstance(self.method, ob.PeriodicMethod) else ""
@@ -394,6 +408,8 @@ class Run:
                     served = True
                     yield lease
             driver.close_pass(opening)
+            if self.kind in AUTOMATIC:  # as a script that evaluates, which ends the round
+                driver.master()
 
     # disasters
 
@@ -519,7 +535,7 @@ def unmeasured() -> Iterator[None]:
         driver_module.Meter = meter  # type: ignore[misc]
 
 
-def play(seed: int, log: Callable[[str], None] | None = None) -> list[str]:
+def play(seed: int, log: Callable[[str], None] | None = None, kinds: Sequence[str] = ()) -> list[str]:
     """Run the schedule of a seed, and return the violated guarantees."""
     with unmeasured():
-        return Run(seed, log).play()
+        return Run(seed, log, kinds).play()

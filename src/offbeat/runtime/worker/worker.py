@@ -246,7 +246,8 @@ class Worker(Driver):
         """Send the steps that the server does not have yet."""
         method, node = self.method, self.node
         messages: Iterable[Message]
-        if hands_in := self.hands_in and method.hands_in and node.step > self.terms.step:
+        is_wanted = self.hands_in or isinstance(method, ClockedMethod)  # which is simulated with its last messages
+        if hands_in := is_wanted and method.hands_in and node.step > self.terms.step:
             messages = last_messages(method, node, self.free)
         else:
             messages = () if self.free else (method.push(node.state),)
