@@ -327,7 +327,9 @@ class Trace(Sequence[Event]):
         values: dict[str, Any] = dict(zip(_COLUMNS, self._rows[start : start + len(_COLUMNS)], strict=True))
         values |= {name: int(values[name]) for name in _INTEGERS}
         # one object for all nan, so that equal events compare as equal
-        extra = {name: math.nan if math.isnan(figures[index]) else figures[index] for name, figures in self._extra.items()}
+        extra = {
+            name: math.nan if math.isnan(figures[index]) else figures[index] for name, figures in self._extra.items()
+        }
         return Event(**values, extra=extra)
 
     def __iter__(self) -> Iterator[Event]:

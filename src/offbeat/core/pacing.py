@@ -84,13 +84,14 @@ def smoothed(usual: float, measured: float) -> float:
 def estimate(measured: Sequence[float], rungs: Sequence[Rung], rung: int) -> float:
     """The seconds of an exchange with ``rung``: as ``measured``, or on the line through the nearest two measurements.
 
-    A single measurement is scaled by the bytes, which is the worst case for a finer code. Without any it is 0.
+    With a single one, or for a finer code than all, the nearest is scaled by the bytes. That is the worst case for a
+    finer code. Without any measurement it is 0.
     """
     known = sorted((k for k, seconds in enumerate(measured) if seconds), key=lambda k: abs(k - rung))
     if not known or known[0] == rung:
         return measured[rung]
     near, scaled = known[0], measured[known[0]] * rungs[rung].bytes / rungs[known[0]].bytes
-    if len(known) == 1:
+    if len(known) == 1 or rung < min(known):
         return scaled
     slope = (measured[known[1]] - measured[near]) / (rungs[known[1]].bytes - rungs[near].bytes)
     on_line = measured[near] + slope * (rungs[rung].bytes - rungs[near].bytes)
@@ -114,11 +115,12 @@ class Planner(NamedTuple):
         """Whether an exchange has been timed."""
         return any(any(pace.exchange) for pace in self.paces)
 
-    def best_rung(self, present: int) -> int:
-        """The rung with the highest worth, in a run that has the ``present`` one."""
+    def best_rung(self, present: int, is_exact: bool) -> int:
+        """The rung with the highest worth, in a run that has the ``present`` one. If it ``is_exact``, it has had one
+        worker only, and ends with that worker's model to the bit if the messages are dense."""
         if not self.is_measured:
             return present
-        if len(self.paces) == 1 and self._exchanges(0)[0] <= ALONE_DENSE:
+        if is_exact and len(self.paces) == 1 and self._exchanges(0)[0] <= ALONE_DENSE:
             return 0
         worths = [self._rough(rung).worth * (CHANGE if rung == present else 1) for rung in range(len(self.rungs))]
         return worths.index(max(worths))

@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from ..core.clocked import Action, Ahead, ClockedMethod
-from ..core.compression import Code, Malformed, chunk_of, chunks, decoded, encoded, encoded_size
+from ..core.compression import CHUNK, Code, Malformed, chunk_of, chunks, decoded, encoded, encoded_size
 from ..core.descent import SGD, Rule, Tempo, axpy, count
 from ..core.pacing import Pace, Planner, Rung, smoothed
 from ..core.values import require, require_kind
@@ -35,12 +35,14 @@ CODES: tuple[tuple[Code, float], ...] = (
 )
 """The rungs from 1 on, each with its `Rung.delay`. Rung 0 is dense."""
 RUNGS = 1 + len(CODES)
-FIRST_BYTES = 4_000_000
-"""Until the link is measured, messages are ternary, or coarser if they would have more bytes."""
+LARGE, FIRST_OVERLAP = 5_000_000, 8
+"""The first messages are ternary. From so many parameters on they take long on any link, so workers go on,
+and expect so many steps until the reply."""
 INNER = 1 / 3
 """This power of the gain multiplies the workers' rate. The server's momentum supplies the rest."""
 BOLDNESS = 0.3
 """By this share the gain exceeds what the workers' agreement allows, as long as that is small."""
+STEADY = 1.0
 JUMP = 5.0
 """A move that is so many times as long as usual is an edit by the script, which other workers may have made too."""
 SKETCH = 4093
@@ -143,8 +145,30 @@ class Row(NamedTuple):
     deadline: float = 0.0  # until when a round waits for that
 
 
+class Changes(NamedTuple):
+    """Sums over the sketches of a round's moves, and of the same workers' moves before."""
+
+    new: Tensor  # [1, SKETCH]
+    old: Tensor  # [1, SKETCH]
+    products: Tensor  # of each worker's new and old move, 0-dim
+    lengths: Tensor  # of each worker's change, 0-dim
+    squares: Tensor  # of these lengths, 0-dim
+
+    def add(self, new: Tensor, old: Tensor) -> Changes:
+        length = (new - old).norm()
+        return Changes(*map(torch.add, self, (new, old, (new * old).sum(), length, length * length)))
+
+    def agreement(self) -> float | None:
+        """c of this round; None unless two workers have moved. Changes that are small beside a steady move count little."""
+        squares, pairs = float(self.squares), float(self.lengths**2 - self.squares)
+        if not pairs > 1e-9 * squares:
+            return None
+        steady = max(0.0, float((self.new * self.old).sum() - self.products))
+        return (float((self.new - self.old).square().sum()) - squares) / (pairs + STEADY * steady)
+
+
 class Round(NamedTuple):
-    """The present round: its plan, and what has arrived of it; 0-dim each, except the sum."""
+    """The present round: its plan, and what has arrived of it; 0-dim each."""
 
     began: Tensor  # in seconds of the run
     seconds: Tensor  # `Plan.seconds`, as the next four
@@ -156,9 +180,7 @@ class Round(NamedTuple):
     workers: Tensor  # that are planned with
     gain: Tensor  # G
     messages: Tensor
-    changes: Tensor  # the sum of the changes of the workers' sketches [1, SKETCH]
-    lengths: Tensor  # the sum of their lengths
-    squares: Tensor  # and of the squares of these
+    changes: Changes
 
 
 class Hub(NamedTuple):
@@ -314,7 +336,7 @@ class AddedMoves(ClockedMethod):
     def init_server(self, x: Tensor) -> Hub:
         zero, zeros = count(x), torch.zeros_like(x)
         rung, one = zero + self._first_rung(len(x)), zero + 1
-        round = Round(zero, zero, rung, zero, one, zero, one, zero, one, zero, zero.new_zeros(1, SKETCH), zero, zero)
+        round = Round(zero, zero, rung, zero, one, zero, one, zero, one, zero, _no_changes(zero))
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
         roster = zero.new_zeros(ROWS, len(Row._fields) + 2 * RUNGS)
         return Hub(x, zeros, zeros, *log, roster, round, zero, zero, zero - 2, zero, rung, zero, zero, zero, zero)
@@ -326,7 +348,7 @@ class AddedMoves(ClockedMethod):
         place = int(roster[:, 0].argmin())
         s = s._replace(roster=_with_row(roster, place, Row(is_present=1.0)))
         orders = self._orders(s, Row())
-        sketch = torch.zeros_like(s.round.changes)
+        sketch = torch.zeros_like(s.round.changes.new)
         own = Member(zero + place, orders, zero, zero, s.now, zero, zero - 1, zero, zero, sketch, zero, zero)
         return s, own, _whole(s.x, orders)
 
@@ -357,11 +379,8 @@ class AddedMoves(ClockedMethod):
             s = s._replace(owed=axpy(weight * (1 + momentum), move, s.owed), velocity=velocity)
         round = s.round._replace(messages=s.round.messages + 1)
         if not is_edit:
-            change = sketch - steps * own.sketch
-            size, own = change.norm(), own._replace(sketch=sketch / steps)
-            round = round._replace(
-                changes=round.changes + change, lengths=round.lengths + size, squares=round.squares + size * size
-            )
+            round = round._replace(changes=round.changes.add(sketch, steps * own.sketch))
+            own = own._replace(sketch=sketch / steps)
         s = s._replace(round=round, position=s.position + steps)
         s, is_waiting = _timed(s, own, msg.effort)
         own = own._replace(
@@ -396,16 +415,25 @@ class AddedMoves(ClockedMethod):
     def _orders(self, s: Hub, row: Row) -> Orders:
         """The orders for a worker with this ``row``. One that is not planned with takes one step, which is timed."""
         round, is_alone = s.round, _is_alone(s)
-        overlaps = round.overlaps and row.is_planned and not (is_alone and not round.rung)
-        overlap = math.ceil(max(row.exchange / row.step, 1)) if overlaps else 0
+        if is_alone and not round.rung:
+            overlap = 0
+        elif row.is_planned and round.worth:
+            overlap = math.ceil(max(row.exchange / row.step, 1)) if round.overlaps else 0
+        else:
+            overlap = FIRST_OVERLAP * (len(s.x) >= LARGE if self.overlap is None else self.overlap)
         stride, seconds = float(round.work) / row.work, (row.steps + 0.5) * row.step
         numbers = stride, float(round.gain) ** INNER, float(round.size), seconds, row.steps, overlap
         return Orders(s.version, s.position, *s.now.new_tensor([*numbers, float(round.rung), is_alone]).unbind())
 
     def measure(self, s: Hub, own: Member, msg: Move) -> dict[str, Tensor]:
+        gain, size = s.round.gain, s.round.size
+        if (
+            not s.round.worth and own.is_timed
+        ):  # the first exchange is timed now, and the user should not wait for a plan
+            s = self._planned(_timed(s, own, msg.effort)[0])
         round, zero, row = s.round, count(s.x), _row(s.roster, int(own.row))
         bits = zero + 8 * _rungs(len(s.x), s.x.dtype)[int(s.best_rung)].bytes / len(s.x)
-        figures = {"gain": self.scale * round.gain, "size": round.size, "round": round.seconds, "bits": bits}
+        figures = {"gain": self.scale * gain, "size": size, "round": round.seconds, "bits": bits}
         return figures | {"worth": round.worth, "planned": round.workers, "exchange": zero + row.exchange}
 
     def master(self, s: Hub) -> Tensor:
@@ -435,15 +463,19 @@ class AddedMoves(ClockedMethod):
         rows = {k: Row(*numbers[: len(Row._fields)]) for k, numbers in enumerate(table) if numbers[0]}
         is_absent = {k: row.deadline < now and row.round < s.version - ABSENT for k, row in rows.items()}
         places = [k for k, row in rows.items() if row.step and not is_absent[k]]
-        round = s.round._replace(began=s.now, messages=zero, changes=0 * s.round.changes, lengths=zero, squares=zero)
+        round = s.round._replace(began=s.now, messages=zero, changes=_no_changes(zero))
         if not places:
             one = zero + 1
-            return s._replace(round=round._replace(seconds=zero, size=one, worth=zero, work=one, workers=zero, gain=one))
+            return s._replace(
+                round=round._replace(seconds=zero, size=one, worth=zero, work=one, workers=zero, gain=one)
+            )
         s = s if len(places) == s.round.workers else s._replace(changed=s.now)
         rungs = _rungs(len(s.x), s.x.dtype)
         paces = [Pace(rows[k].step, table[k][-2 * RUNGS : -RUNGS], table[k][-RUNGS:]) for k in places]
         planner = Planner(paces, rungs, now - float(s.changed), self.seconds, self.overlap)
-        rung = best = planner.best_rung(int(s.best_rung)) if self.bits is None else int(s.best_rung)
+        rung = best = (
+            planner.best_rung(int(s.best_rung), bool(s.agreement < -1)) if self.bits is None else int(s.best_rung)
+        )
         if self.bits is None and now >= s.next_trial and (rung := planner.trial(best, now)) != best:
             s = s._replace(next_trial=2 * s.now)
         plan = planner.plan(rung)
@@ -458,18 +490,18 @@ class AddedMoves(ClockedMethod):
             table[k][: len(row)] = row._replace(is_waiting=0.0)
         worth = plan.worth if rung == best else planner.plan(best).worth
         work, gain = sum(turn.work for turn in plan.turns), _gain(plan.size, float(s.agreement))
-        numbers = s.now.new_tensor([plan.seconds, rung, plan.overlaps, plan.size, worth, work, len(places), gain]).unbind()
-        round = Round(round.began, *numbers, *round[-4:])  # type: ignore[call-arg]
+        numbers = s.now.new_tensor(
+            [plan.seconds, rung, plan.overlaps, plan.size, worth, work, len(places), gain]
+        ).unbind()
+        round = Round(round.began, *numbers, *round[-2:])  # type: ignore[call-arg]
         return s._replace(round=round, roster=s.roster.new_tensor(table), best_rung=zero + best)
 
     def _first_rung(self, d: int) -> int:
         """The rung with which a run of a model [d] begins. With ``bits`` it stays."""
-        rungs, chunk = _rungs(d, torch.float32), _rungs(1 << 18, torch.float32)
+        rung = 2
         if self.bits is not None:
-            fitting = [k for k, rung in enumerate(chunk) if 8 * rung.bytes / (1 << 18) <= self.bits]
-        else:
-            fitting = [k for k, rung in enumerate(rungs) if k >= 2 and rung.bytes <= FIRST_BYTES]
-        return min([*fitting, len(rungs) - 1])
+            rung = sum(8 * each.bytes > self.bits * CHUNK for each in _rungs(CHUNK, torch.float32))
+        return min(rung, len(_rungs(d, torch.float32)) - 1)
 
 
 # the gain
@@ -490,14 +522,16 @@ def _signs(start: int, n: int) -> Tensor:
     return torch.tensor([1.0 - 2 * (pow(start + k + 2, 65537, 2**31 - 1) & 1) for k in range(n)])
 
 
+def _no_changes(zero: Tensor) -> Changes:
+    sketch = zero.new_zeros(1, SKETCH)
+    return Changes(sketch, sketch, zero, zero, zero)
+
+
 def _agreement(s: Hub) -> Tensor:
-    """c after the present round. A round in which only one worker has moved says nothing."""
-    round = s.round
-    pairs = round.lengths**2 - round.squares
-    if not pairs > 1e-9 * round.squares:
+    """c after the present round."""
+    if (measured := s.round.changes.agreement()) is None:
         return s.agreement
-    cosine = ((round.changes.square().sum() - round.squares) / pairs).clamp(-1, 1)
-    return cosine if s.agreement < -1 else (s.agreement + cosine) / 2
+    return s.agreement.new_tensor(max(measured, -1.0)) if s.agreement < -1 else (s.agreement + max(measured, -1.0)) / 2
 
 
 def _gain(size: float, agreement: float) -> float:
