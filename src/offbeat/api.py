@@ -39,6 +39,7 @@ from .simulator.processors import Machines
 from .simulator.run import Run
 from .simulator.simulation import simulate
 from .simulator.speed import Fixed, Gamma, LogNormal, Recorded, Speed
+from .simulator.speedup import Alone
 from .tasks import Supervised
 from .trace import Event, Incident, Trace
 
@@ -46,6 +47,7 @@ __all__ = [
     "SGD",
     "Adam",
     "AdamW",
+    "Alone",
     "Automatic",
     "AveragingGossipMethod",
     "ByWorkers",

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -130,6 +131,12 @@ def progress(total: int) -> Iterator[ShowProgress]:
                 bar.refresh()
 
         yield move
+
+
+def counting(show_progress: ShowProgress) -> Callable[[Event], None]:
+    """A function that shows the number of events of several runs together."""
+    done = count(1)
+    return lambda event: show_progress(next(done), "")
 
 
 def watching(show_progress: ShowProgress) -> Callable[[Event], None]:

@@ -13,16 +13,17 @@ from tyro.conf import Positional, arg
 from .._base.json import dumps
 from ..auto.choice import Automatic
 from ..core.method import Method
-from ..core.values import require, require_count
+from ..core.values import brief, require, require_count
 from ..errors import Failure
 from ..names import method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
-from ..predict.advise import automatic_choice
 from ..predict.scaling_map import nearest_cell
+from ..predict.worth import Preset, estimated_worth, measured_worth, recorded_recipe
 from ..simulator.presets import PRESETS
+from ..simulator.speedup import lengths
 from ..trace import Trace
 from .command import Command, usage_errors, writable
-from .display import command_line, err, out, shown, table
+from .display import command_line, counting, err, out, progress, shown, table
 from .flags import ModuleNames, load, preset_of
 
 RecordPath = Annotated[Positional[Path], arg(metavar="RUN")]
@@ -96,12 +97,15 @@ class Predict(Command):
 
 @dataclass(frozen=True)
 class Advise(Command):
-    """Rank methods for the cluster of a recorded run: by their speed, measured or computed, with a rule of thumb."""
+    """Say what more machines like those of a recorded run are worth against one alone, and rank methods by speed."""
 
     record: RecordPath
     """The folder or the trace of a recorded run. A minute with at least two workers suffices."""
     workers: Annotated[int | None, arg(help_behavior_hint="(default: as many as were recorded)")] = None
-    """Number of workers."""
+    """Number of workers for which methods are ranked. The worth of 2, 4, 8, ... machines is given up to this number."""
+    estimate: bool = False
+    """Estimate the worth of machines from times alone, also if the record has a task. That takes seconds, while a
+    measurement trains the task about 7 times."""
     preset: PlacePreset = None
     imports: ModuleNames = ()
     """Modules with methods and other classes of your own, such as mypackage.methods."""
@@ -116,12 +120,18 @@ class Advise(Command):
             preset = preset_of(self.preset)
             record = read_record(self.record)
             record, at_record = calibrated(record, _recorded_method(record))
-        out.print(_summary(record, at_record), soft_wrap=True)
         workers = self.workers or record.workers
         where = f" on {self.preset}" if self.preset else ""
-        if choice := automatic_choice(record, workers, preset):
-            out.print(f"a script with AdamW that names no method would find: {shown(choice)}", soft_wrap=True)
-        out.print(f"for {workers} workers{where}, the best first:")
+        counts = sorted({2, 4, 8, *(2**k for k in range(1, workers.bit_length())), workers} - {1})
+        source, worths = _worths(record, counts, preset, self.estimate)
+        out.print(
+            f"Machines like the recorded ones{shown(where)} in the automatic mode, against one alone at the same loss:",
+            soft_wrap=True,
+        )
+        out.print(table(["machines", "times faster"], [[str(n), w] for n, w in zip(counts, worths, strict=True)]))
+        out.print(shown(source) + "\n", soft_wrap=True)
+        out.print(_summary(record, at_record), soft_wrap=True)
+        out.print(f"named methods for {workers} workers{shown(where)}, the best first:")
         for rank, advice in enumerate(advise(record, workers, preset), start=1):
             rate = record.rate if advice.measured else advice.prediction.rate if advice.prediction else math.nan
             speed = f"{rate:,.1f} gradients/s, " if rate == rate else ""
@@ -145,6 +155,31 @@ class Advise(Command):
         for note in record.notes:
             err.print(f"offbeat: {shown(note)}")
         return 0
+
+
+def _worths(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) -> tuple[str, list[str]]:
+    """Where the figures come from, and the speed-up for each of the ``counts`` of machines, as texts."""
+    reason = "--estimate was given"
+    if not estimate:
+        try:
+            recipe = recorded_recipe(record)
+            recipe.problem.x0()  # so that missing data is found before any run
+        except (ValueError, OSError) as error:
+            reason = str(error)
+        else:
+            err.print("simulating the recorded task on these machines and on one alone; --estimate skips that")
+            with progress(len(counts) * recipe.gradients + sum(lengths(recipe.gradients))) as show_progress:
+                results = list(measured_worth(record, recipe, counts, preset, counting(show_progress)))
+            return (
+                f"Measured by simulation, with one seed: {recipe.gradients:,} gradients of {brief(recipe.problem)} with "
+                f"{type(recipe.rule).__name__} at the recorded rates.",
+                [type(result).__name__.lower() if isinstance(result, Failure) else str(result) for result in results],
+            )
+    return (
+        f"This is an estimate for a long run, from times alone: {reason}. It does not know how your model learns; "
+        "ob.simulate(..., speedup=True) measures that.",
+        [f"about {worth:.1f}" if (worth := estimated_worth(record, n, preset)) > 0 else "unknown" for n in counts],
+    )
 
 
 def read_record(path: Path) -> Fit:

@@ -19,7 +19,7 @@ from .._base.provenance import hardware, versions
 from ..core.values import require, unknown
 from ..experiment import CellFailed, Key
 from ..experiment.summaries import outcome
-from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce, texts
+from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce
 from ..tasks.recipe import OnDevice, Recipe
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import command_line, err, out, progress, shown, table
@@ -101,8 +101,10 @@ class Reproduce(Command):
             outcomes = reproduce(grids, results, self.jobs or (1 if on_gpu else None), watch, where)
         rows = study.rows(outcomes)
         out.print(f"{study.paper}\nclaim: {study.claim}\nhere:  {study.setting[self.scale]}", soft_wrap=True)
-        titles, *lines = texts(rows)
+        (titles, *lines), remarks = study.table(outcomes), study.remarks(outcomes)
         out.print(table(titles, lines))
+        for remark in remarks:
+            out.print(shown(remark), soft_wrap=True)
         stem = self.out / f"{study.name}-{self.scale}"
         spent = {name: now - began[name] for name, now in clocks().items()}
         with contextlib.suppress(OSError, ValueError):  # add the times of earlier calls, whose results are used here
@@ -114,6 +116,11 @@ class Reproduce(Command):
             **{name: round(seconds) for name, seconds in spent.items()},
             "machine": hardware(),
             "versions": versions(),
+            "paper": study.paper,
+            "claim": study.claim,
+            "setting": study.setting[self.scale],
+            "table": [titles, *lines],
+            "remarks": remarks,
             "rows": [row._asdict() for row in rows],
         }
         stem.with_suffix(".json").write_text(dumps(content, indent=1) + "\n", encoding="utf-8")

@@ -34,12 +34,13 @@ from ..runtime.host import snapshot
 from ..simulator.chips import Chips
 from ..simulator.cluster import Cluster
 from ..simulator.gradients import AUTO, Count
-from ..simulator.simulation import Simulation
+from ..simulator.simulation import Simulation, against_alone
+from ..simulator.speedup import Alone, lengths, recipe_of
 from ..tasks import catalogue
 from ..trace import Trace
 from ..watch.watcher import Watcher
 from .command import FAILED, INTERRUPTED, Command, usage_errors, writable
-from .display import command_line, err, out, page, progress, show_work, shown, table, watching
+from .display import command_line, counting, err, out, page, progress, show_work, shown, table, watching
 from .flags import (
     MethodName,
     ModuleNames,
@@ -137,6 +138,9 @@ class Simulate(Command):
     threaded: int = 1
     """Number of gradients that are computed at once, each by a thread. For networks that are too large to gain from
     --batched and too small to use all cores."""
+    speedup: bool = False
+    """Measure how many times faster the run reaches its final loss than the fastest machine alone. That machine runs
+    the recipe at several lengths, for up to 4 times as many gradients in all."""
     track: Annotated[tuple[str, ...], arg(metavar="TRACKER [TRACKER ...]")] = ()
     """Trackers that get the figures at the end: csv, tensorboard, wandb, mlflow, or MODULE:CLASS of your own."""
     imports: ModuleNames = ()
@@ -176,15 +180,25 @@ class Simulate(Command):
             every = max(1, self.gradients // self.evaluations)
             at_once = self.batched, self.threaded
             simulation = Simulation(method, task, self._cluster(), self.gradients, self.seed, every, *at_once)
+            alone, measure = Alone(), None
+            if self.speedup:
+                measure = against_alone(recipe_of(method, self.gradients, workers), task, self.gradients, alone)
             trackers = {tracker: tracking.find(tracker) for tracker in self.track}
             default = Path("runs") / f"{name}-{self.task}-{workers}w"
             folder = writable(choose(self.out, default, same=_same_command(argv), cure=CURE))
         figures: dict[str, float] = {}
-        failure, message, status = "", "", 0
+        failure, message, status, speedup = "", "", 0, None
         try:
             with progress(self.gradients) as show_progress:
                 simulation.watch = watching(show_progress)
-                figures = simulation.run().summary()
+                run = simulation.run()
+            figures = run.summary()
+            if measure:
+                err.print("one machine alone runs the recipe at growing lengths, until it has this loss")
+                with progress(sum(lengths(self.gradients))) as show_progress:
+                    alone.watch = counting(show_progress)
+                    run.speedup = speedup = measure(run, simulation.cluster, self.seed)
+                figures = run.summary()
         except Failure as error:
             failure, message, status = type(error).__name__, str(error), FAILED
         except KeyboardInterrupt:
@@ -215,6 +229,8 @@ class Simulate(Command):
         if figures:
             out.print(table([name, f"workers: {workers}"], entries(figures, simulation.trace)))
         show_work(work, simulation.trace.header)
+        if speedup:
+            out.print(f"speed-up over the fastest machine alone, at the same loss: {speedup}", soft_wrap=True)
         page((simulation.trace, summary), folder)
         if message:
             err.print(f"offbeat: {shown(message)}\nthe trace until then is {shown(folder / 'trace.jsonl')}")

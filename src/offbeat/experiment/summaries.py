@@ -17,13 +17,13 @@ COUNTS = ("crashes", "lost_gradients", "undone_gradients", "lost_messages", "meg
 def entries(figures: Mapping[str, float], trace: Trace) -> list[list[str]]:
     """Name and value of those ``figures`` (see `Run.summary`) that have a meaning for the run of ``trace``.
 
-    Those of its work are left out: `Work.sentences` explains them.
+    Those of its work are left out: `Work.sentences` explains them. So is the speed-up.
     """
     return [
         [name.replace("_", " "), show(name, value)]
         for name, value in figures.items()
         if value == value
-        and name not in ("failed", *FIGURES)
+        and name not in ("failed", "speedup", "speedup_extrapolated", *FIGURES)
         and (value or name not in COUNTS)
         and (name != "mean_consensus" or "consensus" in trace.columns)
         and (name not in ("train_loss", "mean_gap") or learns(trace))

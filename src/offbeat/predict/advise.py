@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from ..auto.choice import Automatic
-from ..core.descent import AdamW
 from ..core.values import parse
 from ..errors import Failure
 from ..names import names
 from ..simulator.cluster import Cluster
-from ..simulator.simulation import Simulation
-from ..tasks.time_only import TimeOnly
 from .fit import Fit
-from .model import Prediction, cluster_of, predict
+from .model import Prediction, predict
 
 TIE = 0.1
 """Methods whose speeds differ by a smaller share are ranked by staleness, because predictions are not more precise."""
@@ -173,11 +169,3 @@ def _explained(advice: Advice, fastest: float) -> Advice:
         if prediction.lag > candidate.highest_lag + 1:
             why += f", beyond the {candidate.highest_lag:.0f} at which it was seen to learn: it comes last"
     return Advice(candidate, prediction, advice.measured, why)
-
-
-def automatic_choice(fit: Fit, workers: int, preset: Callable[..., Cluster] | None = None) -> str:
-    """What a script with AdamW and no method would choose, and why: the text of its simulated run."""
-    method = Automatic(AdamW())
-    cluster = replace(cluster_of(fit, method, workers, preset), faults=())
-    simulation = Simulation(method, TimeOnly(fit.parameters), cluster, 100 * workers)
-    return next((notice.text for notice in simulation.run().trace.notices), "")

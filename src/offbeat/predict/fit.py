@@ -77,6 +77,10 @@ class Fit:
     """What the record lacks, and what makes it uncertain."""
     correction: float = 1.0
     """The factor for predicted rates on the recorded cluster: see `calibrated`."""
+    task: str = ""
+    """The ``repr`` of the recorded problem; empty for a script."""
+    length: int = 0
+    """The gradients that the run was to have, or without such a number those that it has had."""
 
     @property
     def rate(self) -> float:
@@ -181,6 +185,8 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
         parameters=int(trace.header.get("parameters", 1)) + sum(int(t.header.get("parameters", 0)) for t in shards),
         known=known,
         notes=tuple(notes),
+        task=trace.header.get("problem") or "",
+        length=trace.header.get("gradients") or len(trace),
     )
 
 

@@ -62,10 +62,10 @@ def predict(
     workers.
     """
     cluster = cluster_of(fit, method, workers, preset)
-    simulation = _simulate(cluster, method, fit)
+    simulation = timed(cluster, method, fit)
     known = None
     if fit.known is not None and preset is None:
-        known = _rate(_simulate(replace(fit.known, workers=workers, events=(), faults=()), method, fit))
+        known = _rate(timed(replace(fit.known, workers=workers, events=(), faults=()), method, fit))
     correction = fit.correction if preset is None else 1.0
     sent, waiting, lag = _means(simulation)
     limit = _limit(simulation, cluster, method)
@@ -91,7 +91,7 @@ def cluster_of(fit: Fit, method: Method, workers: int, preset: Callable[..., Clu
     )
 
 
-def _simulate(cluster: Cluster, method: Method, fit: Fit) -> Simulation:
+def timed(cluster: Cluster, method: Method, fit: Fit) -> Simulation:
     """Simulate the times of a run, without gradients."""
     each = PER_WORKER * max(1, _period(method))
     gradients = max(MIN_GRADIENTS, min(MAX_GRADIENTS, each * cluster.workers))

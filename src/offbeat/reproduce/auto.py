@@ -1,148 +1,195 @@
-"""The automatic choice beside all-reduce and a tuned grid, when only the recipe of one worker is given."""
+"""What N machines are worth for the recipe of one, in the automatic mode and with the methods of papers."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from itertools import product
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from statistics import geometric_mean
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from ..auto.choice import Automatic
-from ..core.descent import SGD, AdamW, Rule
+from ..core.descent import Rule
 from ..core.method import Local, Method
-from ..core.problem import Problem
-from ..core.server_optimizer import ServerOptimizer
+from ..core.schedule import scaled
+from ..core.server_optimizer import with_server_rule
 from ..experiment import Grid, Key
-from ..methods import AllReduce, DanaGA, DiLoCo, LocalSGD
+from ..methods import GEM, AllReduce, DanaGA, DanaZero, SlowMo
+from ..simulator.cluster import Cluster
 from ..simulator.faults import Crashes, Fault, Straggler
 from ..simulator.network import Network
-from ..tasks import Cifar10, MnistMLP, TinyShakespeare
-from .study import Finding, Outcome, Scale, Study, as_they_are, finding, ratio, runs
+from ..simulator.speed import Gamma
+from ..simulator.speedup import Speedup, fastest_step, lengths, speedup_at, stretched
+from .recipes import KEPT_ASIDE, RECIPES
+from .study import Finding, Outcome, Scale, Study, as_they_are, finding
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+AUTO, MEAN = "automatic", "geometric mean"
+EQUAL, UNEVEN, SLOW, CRASHES = "equal", "uneven", "slow link", "crashes"
+SPEED = Gamma(mean=1.0, cv=0.02)
+PEERS = 8
+"""The number of equal workers with which other methods are run too."""
+LONGER: dict[Scale, int] = {"laptop": 1, "paper": 10}
 
-class Recipe(NamedTuple):
-    """What a user has for one worker, and the numbers of workers that are tried."""
-
-    task: Problem
-    parameters: int
-    rule: Rule
-    workers: tuple[int, ...]
-
-
-MOMENTUM = SGD(0.05, momentum=0.9, weight_decay=1e-4)
-PLAYS = TinyShakespeare(dim=32, layers=1, context=16, batch=8, eval_windows=400)
-RECIPES = {
-    "MNIST": Recipe(MnistMLP(batch=32), 59_594, MOMENTUM, (4, 16, 64, 100)),
-    "Shakespeare": Recipe(PLAYS, 15_360, AdamW(0.003, weight_decay=0.1), (4, 16, 64)),
-    "CIFAR-10": Recipe(Cifar10("convnet", batch=16, eval_images=500), 25_114, MOMENTUM, (4, 16)),
+METHODS: dict[str, Callable[[Rule], Method]] = {
+    AUTO: Automatic,
+    "all-reduce": AllReduce,
+    "all-reduce, scaled rate": lambda rule: AllReduce(
+        replace(rule, lr=scaled(rule.lr, math.sqrt(PEERS) if rule.adaptive else PEERS))
+    ),
+    "DANA-Zero": lambda rule: with_server_rule(DanaZero(), rule),
+    "DANA-GA": lambda rule: with_server_rule(DanaGA(), rule),
+    "GEM": lambda rule: with_server_rule(GEM(), rule),
+    "SlowMo": lambda rule: SlowMo(Local(rule), buffering="maintain" if rule.adaptive else "reset"),
 }
-CLUSTERS = ("even", "uneven", "spot", "slow links")
-AUTO, LOCKSTEP = "automatic", "all-reduce"
-STEPS = 100
-"""Gradients of a run for each worker, with at least those of 12 workers."""
-GOAL_AT = 0.5
-"""The goal is the lowest loss of all-reduce on even machines in this share of its run."""
+"""Each method with the rule of a recipe."""
 
 
-def candidates(rule: Rule, cluster: str) -> dict[str, Method]:
-    """The automatic choice, all-reduce, and three methods that one would try by hand on this cluster."""
-    grid: dict[str, Method]
-    if cluster == "slow links":
-        grid = {f"rounds of {seconds} s": LocalSGD(Local(rule), seconds=seconds) for seconds in (15, 60)}
-        grid["DiLoCo, 15 s"] = DiLoCo(Local(rule), seconds=15, outer_lr=0.7, outer_momentum=0.8)
-    else:
-        grid = {f"DANA-GA, gain {gain:g}": ServerOptimizer(DanaGA(), rule, gain=gain) for gain in (1.0, 0.25)}
-        grid["rounds of 8 s"] = LocalSGD(Local(rule), seconds=8)
-    return {AUTO: Automatic(rule), LOCKSTEP: AllReduce(rule), **grid}
+class Case(NamedTuple):
+    """A line of the table."""
+
+    method: str
+    machines: str
+    workers: int
+
+    def label(self, recipe: str) -> str:
+        return f"{self.method}, {self.machines}: {recipe}"
+
+    def cluster(self, parameters: int) -> Cluster:
+        faults: dict[str, tuple[Fault, ...]] = {
+            UNEVEN: tuple(Straggler(worker, 3.0) for worker in range(1, self.workers, 2)),
+            CRASHES: (Crashes(1 / 200, 20.0),),
+        }
+        network = Network(bandwidth=4 * parameters / (4.0 if self.machines == SLOW else 0.01))
+        return Cluster(self.workers, SPEED, network=network, faults=faults.get(self.machines, ()))
 
 
-def faults_of(cluster: str, workers: int) -> tuple[Fault, ...]:
-    if cluster == "uneven":
-        return tuple(Straggler(worker, 4.0) for worker in range(0, workers, 4))
-    return (Crashes(1 / 200, 20.0),) if cluster == "spot" else ()
-
-
-def cells() -> Iterator[tuple[str, str, int]]:
-    """Each task, cluster and number of workers."""
-    for (name, recipe), cluster in product(RECIPES.items(), CLUSTERS):
-        yield from ((name, cluster, n) for n in recipe.workers)
+CASES = (
+    *(Case(AUTO, EQUAL, n) for n in (2, 4, 8, 32)),
+    *(Case(AUTO, machines, n) for machines in (UNEVEN, SLOW) for n in (2, 4, 8)),
+    Case(AUTO, CRASHES, 8),
+    *(Case(method, EQUAL, PEERS) for method in METHODS if method != AUTO),
+)
 
 
 class AutoStudy(Study):
     name = "auto"
-    paper = "our own: a recipe for one worker should keep working with many, on any cluster"
+    paper = "our own: several machines should end with the model of one machine alone, sooner"
     claim = (
-        "the automatic choice never fails, reaches a loss at most 1.25 times later than the best of a tuned grid, at "
-        "most 1.1 times later than all-reduce on even machines, and 2.5 times sooner on uneven ones and slow links"
+        "with the unchanged recipe of one machine, the automatic mode is 1.8, 3.3 and 5.8 times faster on 2, 4 and 8 "
+        "equal machines, 1.2, 2.2 and 4 times on uneven ones, and 1.5, 2.3 and 3 times with a slow link"
     )
-    setting: ClassVar[dict[Scale, str]] = dict.fromkeys(
-        ("laptop", "paper"),
-        "MNIST (a perceptron with batch norm) and CIFAR-10 (three convolutions) with momentum SGD, Tiny Shakespeare "
-        f"with AdamW; {STEPS} gradients for each worker and at least {12 * STEPS:,}, ten times as many at the scale of "
-        "a paper. A gradient takes 1 s and the model 2 ms on a link. Uneven: each fourth worker is four times slower. "
-        "Spot: one gradient of 200 ends in a crash of 20 s. Slow links: the model takes 5 s. The goal is the test loss "
-        "of all-reduce on even machines after half of its run",
-    )
+    setting: ClassVar[dict[Scale, str]] = {
+        scale: "a figure is the time that the fastest machine alone needs for a run's final test loss, with its whole "
+        "schedule, over the time of the run. "
+        + " ".join(f"{name.capitalize()}: {r.about}, {longer * r.gradients:,} steps." for name, r in RECIPES.items())
+        + f" Rates are the best of a grid with steps of about 3 for one machine{' at a tenth of this length' * (longer > 1)}"
+        f", and a tenth of that for careful. The recipe {KEPT_ASIDE} was kept aside while the method was tuned. A "
+        "gradient takes 1 s, and the model 0.01 s on a link. Uneven: every second machine is three times slower. Slow "
+        "link: the model takes 4 s. Crashes: one gradient of 200 ends in a crash of 20 s. The scaled rate is "
+        f"{PEERS} times that of SGD, and the root of {PEERS} times that of AdamW. All other settings are the defaults"
+        for scale, longer in LONGER.items()
+    }
 
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
         grids = []
-        for name, cluster, n in cells():
-            task, parameters, rule, _ = RECIPES[name]
-            network = Network(bandwidth=4 * parameters / (5.0 if cluster == "slow links" else 0.002))
-            methods = {f"{name}, {cluster}: {label}": method for label, method in candidates(rule, cluster).items()}
-            gradients = STEPS * max(12, n) * (1 if scale == "laptop" else 10)
-            settings = {"evaluations": 25, "network": network, "faults": faults_of(cluster, n)}
-            grids.append(as_they_are(methods, task, n, seeds, gradients, **settings))
+        for name, (task, parameters, rule, steps, _) in RECIPES.items():
+            gradients = LONGER[scale] * steps
+            for length in lengths(gradients):
+                lone = {f"alone, {length} steps: {name}": Local(stretched(rule, steps, length))}
+                grids.append(as_they_are(lone, task, 1, seeds, length))
+            for case in CASES:
+                method = METHODS[case.method](rule)
+                methods = {case.label(name): stretched(method, steps, method.horizon(gradients, case.workers))}
+                cluster = case.cluster(parameters)
+                settings = {"speed": cluster.speed, "network": cluster.network, "faults": cluster.faults}
+                grids.append(as_they_are(methods, task, case.workers, seeds, gradients, **settings))
         return grids
 
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
-        later, sooner, failed = [], [], Counter[int]()
-        for name, cluster, n in cells():
-            times = seconds_to_goal(results, name, cluster, n)
-            best = [min(seed) for seed in zip(*(t for label, t in times.items() if label != AUTO), strict=True)]
-            later.append(ratio(f"{name}, {cluster}: times later than the best", n, times[AUTO], best))
-            sooner.append(ratio(f"{name}, {cluster}: times sooner than all-reduce", n, times[LOCKSTEP], times[AUTO]))
-            outcomes = runs(results, f"{name}, {cluster}: {AUTO}", n)
-            failed[n] += sum(bool(one.failure) or "failed" in one.figures for one in outcomes)
-        return [*later, *sooner, *(finding("automatic runs that fail", n, "count", [k]) for n, k in failed.items())]
+        return [row for case in CASES for row in findings(results, case).values()]
+
+    def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
+        lines = [["method", "workers", *(name + " (kept aside)" * (name == KEPT_ASIDE) for name in RECIPES), MEAN]]
+        for case in CASES:
+            marks = {name: any(s.is_extrapolated for s in speedups(results, case, name)) for name in RECIPES}
+            marks[MEAN] = any(marks.values())
+            cells = (row.texts()[2] + " †" * marks[name] for name, row in findings(results, case).items())
+            lines.append([f"{case.method}, {case.machines}", str(case.workers), *cells])
+        return lines
+
+    def remarks(self, results: dict[Key, Outcome]) -> list[str]:
+        ours, wins = findings(results, Case(AUTO, EQUAL, PEERS)), []
+        for case in CASES:
+            places = [
+                f"{'in the' if name == MEAN else 'on'} {name} ({row.texts()[2]} against {ours[name].texts()[2]})"
+                for name, row in findings(results, case).items()
+                if case.method != AUTO and not row.failed and (ours[name].failed or row.mean > ours[name].mean)
+            ]
+            if places:
+                wins.append(f"With {PEERS} equal workers, {case.method} beats the automatic mode {', '.join(places)}.")
+        return [
+            "† Extrapolated for at least one seed: the loss lies beyond those of the lone runs, which have a sixteenth "
+            "to twice the recipe's steps. A run has failed if it has diverged, or if the watchdog says so.",
+            *(wins or [f"With {PEERS} equal workers, no other method beats the automatic mode on any recipe."]),
+        ]
 
     def draw(self, results: dict[Key, Outcome]) -> Figure:
-        from ..report import COLOURS, FAINT, PAPER, canvas
+        from ..report import COLOURS, FAINT, canvas
 
-        figure = canvas(10, 3.6)
+        figure = canvas(9, 5.6)
+        axes = figure.subplots()
         looks: dict[str, dict[str, Any]] = {
-            AUTO: {"color": COLOURS[1], "ms": 7, "zorder": 3},
-            LOCKSTEP: {"color": COLOURS[0], "mfc": PAPER, "ms": 7},
+            name: {"color": colour, "marker": marker, "ms": 5}
+            for name, colour, marker in zip(RECIPES, COLOURS, "os^vD", strict=False)
         }
-        for axes, cluster in zip(figure.subplots(1, len(CLUSTERS), sharex=True, sharey=True), CLUSTERS, strict=True):
-            mine = [(name, n) for name, where, n in cells() if where == cluster]
-            for y, (name, n) in enumerate(mine):
-                times = {label: seeds[0] for label, seeds in seconds_to_goal(results, name, cluster, n).items()}
-                for label, seconds in times.items():
-                    axes.plot(seconds / min(times.values()), y, "o", **looks.get(label, {"color": FAINT, "ms": 4}))
-            axes.set_yticks(range(len(mine)), [f"{name}, {n}" for name, n in mine])
-            axes.set(title=cluster, xscale="log", ylim=(len(mine) - 0.5, -0.5))
-            axes.set_xticks([1, 2, 4, 8], ["1", "2", "4", "8"])
-            axes.minorticks_off()
-            axes.grid(axis="x")
-        figure.supxlabel("time to the goal over the best time (full: automatic; hollow: all-reduce; small: the grid)")
+        looks[MEAN] = {"color": "black", "marker": "|", "ms": 15, "mew": 2.5}
+        rows, places = [findings(results, case) for case in CASES], range(len(CASES))
+        for k, (name, look) in enumerate(looks.items()):
+            shift = 0.0 if name == MEAN else 0.1 * (k - 2)  # so that equal figures do not hide each other
+            axes.plot([row[name].mean for row in rows], [y + shift for y in places], ls="", label=name, **look)
+        ideal = [case.workers * (2 / 3 if case.machines == UNEVEN else 1) for case in CASES]
+        axes.barh(places, ideal, 0.75, color=FAINT, alpha=0.2, label="all speeds added", zorder=0)
+        labels = [
+            f"{case.method}, {case.workers} × {case.machines}{' (runs failed)' * bool(row[MEAN].failed)}"  # noqa: RUF001
+            for case, row in zip(CASES, rows, strict=True)
+        ]
+        axes.set_yticks(places, labels)
+        lowest = min([0.8, *(0.9 * one.mean for row in rows for one in row.values() if one.values)])
+        axes.set(xscale="log", xlim=(lowest, None), ylim=(len(CASES) - 0.4, -0.6))
+        axes.set_xlabel("times faster than the fastest machine alone, at the same loss")
+        ticks = [tick for tick in (0.125, 0.25, 0.5, 1, 2, 4, 8, 16, 32) if tick >= lowest]
+        axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
+        axes.minorticks_off()
+        axes.grid(axis="x")
+        axes.legend(loc="lower right", frameon=False)
         return figure
 
 
-def seconds_to_goal(results: dict[Key, Outcome], name: str, cluster: str, n: int) -> dict[str, list[float]]:
-    """Virtual seconds of each candidate until its test loss is at the goal, for each seed; inf: never."""
-    goals = [
-        min((point["loss"] for point in one.evaluations[: round(GOAL_AT * len(one.evaluations))]), default=-math.inf)
-        for one in runs(results, f"{name}, even: {LOCKSTEP}", n)
-    ]
-    return {
-        label: [
-            one.seconds_to("loss", goal)
-            for one, goal in zip(runs(results, f"{name}, {cluster}: {label}", n), goals, strict=True)
-        ]
-        for label in candidates(RECIPES[name].rule, cluster)
-    }
+def speedups(results: dict[Key, Outcome], case: Case, name: str) -> list[Speedup]:
+    """The speed-up of a recipe for each seed, as `simulate` measures it; nan if the run has failed."""
+    recipe = RECIPES[name]
+    is_laptop = any(key.label == f"alone, {lengths(recipe.gradients)[0]} steps: {name}" for key in results)
+    gradients = recipe.gradients * LONGER["laptop" if is_laptop else "paper"]
+
+    def of(seed: int, figures: dict[str, float]) -> Speedup:
+        def lone(length: int) -> float:
+            return results[Key(f"alone, {length} steps: {name}", 1, seed)].figures.get("loss", math.inf)
+
+        if "failed" in figures or not math.isfinite(figures.get("loss", math.nan)):
+            return Speedup(math.nan, False)
+        step = fastest_step(case.cluster(recipe.parameters), seed)
+        return speedup_at(figures["loss"], figures["seconds"], step, gradients, lone)
+
+    cell = case.label(name), case.workers
+    return [of(key.seed, one.figures) for key, one in results.items() if (key.label, key.workers) == cell]
+
+
+def findings(results: dict[Key, Outcome], case: Case) -> dict[str, Finding]:
+    """The speed-ups of a case by recipe, and their geometric mean for each seed."""
+    values = {name: [one.value for one in speedups(results, case, name)] for name in RECIPES}
+    seeds = list(zip(*values.values(), strict=True))
+    values[MEAN] = [geometric_mean(seed) if all(v > 0 for v in seed) else math.nan for seed in seeds]
+    return {name: finding(case.label(name), case.workers, "ratio", each) for name, each in values.items()}

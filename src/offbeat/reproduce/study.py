@@ -165,6 +165,14 @@ class Study(ABC):
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
         """The figures that the claim is about."""
 
+    def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
+        """The rows as text, with the titles first."""
+        return texts(self.rows(results))
+
+    def remarks(self, results: dict[Key, Outcome]) -> list[str]:
+        """Paragraphs below the table."""
+        return []
+
     @abstractmethod
     def draw(self, results: dict[Key, Outcome]) -> Figure:
         """The picture, with the axes of the paper."""

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from ..trace import Trace
+from .speedup import Speedup
 
 
 @dataclass
@@ -32,6 +33,9 @@ class Run:
     """The problem's evaluation of ``x``."""
     best: Tensor | None = None
     """If the run has failed (`Trace.verdict`), the model [d] with the best training loss before that; else None."""
+    speedup: Speedup | None = None
+    """How many times faster it has reached its final loss than its fastest machine alone; None unless `simulate` was
+    asked for that."""
 
     def summary(self) -> dict[str, float]:
         """The figures of the problem, and these figures of the cluster:
@@ -50,6 +54,7 @@ class Run:
         - ``crashes``, ``lost_messages``
         - ``lost_gradients``: those that crashed workers had begun, and that other workers repeated
         - ``undone_gradients``: those that crashed workers had computed, but not delivered
+        - ``speedup``: only if it was measured; ``speedup_extrapolated`` is 1, and only there, if it is a rough guess
         - ``failed``: 1, and only there, if the watchdog has found that the run has failed; `Trace.verdict` says why
         """
         loss, lag, gap = (self.trace.column(name).double() for name in ("loss", "lag", "gap"))
@@ -59,6 +64,8 @@ class Run:
         return (
             self.figures
             | ({"failed": 1.0} if self.trace.verdict else {})
+            | ({"speedup": self.speedup.value} if self.speedup else {})
+            | ({"speedup_extrapolated": 1.0} if self.speedup and self.speedup.is_extrapolated else {})
             | {
                 "train_loss": float(loss[-last:].mean()),
                 "mean_lag": float(lag.mean()),

@@ -7,6 +7,7 @@ bits.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import zip_longest
@@ -59,6 +60,7 @@ from .recorder import Recorder
 from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
+from .speedup import Alone, Speedup, fastest_step, recipe_of, speedup_at, stretched
 from .timed_rounds import TimedRounds
 from .timing_only import run_server, stand_in, timing_only
 from .transport import Transport
@@ -79,6 +81,7 @@ def simulate(
     watch: Callable[[Event], None] | None = None,
     optimizer: Optimizer | None = None,
     scheduler: LRScheduler | None = None,
+    speedup: bool | Alone = False,
 ) -> Run:
     """Train ``problem`` with ``method`` on a simulated ``cluster``.
 
@@ -103,6 +106,8 @@ def simulate(
         optimizer: A ``torch.optim.SGD``, ``Adam`` or ``AdamW`` over a model like the problem's. The method uses its
             settings as with a `Replica`.
         scheduler: That of the optimizer. It counts the gradients of all workers. Neither is changed.
+        speedup: Whether to measure `Run.speedup`. One machine then runs ``optimizer``, or else the method's rule, at
+            several lengths: usually for 2 to 4 times ``gradients`` in all. An `Alone` keeps these runs for later calls.
 
     Raises:
         ValueError: For a bad argument.
@@ -116,13 +121,52 @@ def simulate(
         (400, True)
     """
     cluster = cluster or Cluster()
+    if not isinstance(speedup, bool | Alone):
+        raise ValueError(f"speedup = {speedup!r}: must be True, False, or an Alone() that keeps the lone runs")
     method = with_optimizer(method, optimizer, scheduler, problem, gradients, cluster.workers)
-    run = Simulation(method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch).run()
+    simulation = Simulation(method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch)
+    measure = None
+    if speedup:
+        if optimizer is None:
+            recipe = recipe_of(method, gradients, cluster.workers)
+        else:
+            recipe = with_optimizer(Local(), optimizer, scheduler, problem, gradients, 1)
+        measure = against_alone(recipe, problem, gradients, Alone() if speedup is True else speedup)
+    run = simulation.run()
+    run.speedup = measure(run, cluster, seed) if measure else None
     for notice in run.trace.notices:
         SIMULATOR.warning(
             f"after {notice.gradients:,} gradients{', the run has failed' * (notice.what == 'failed')}: {notice.text}"
         )
     return run
+
+
+def against_alone(
+    recipe: Method, problem: Problem, gradients: int, alone: Alone
+) -> Callable[[Run, Cluster, int], Speedup]:
+    """A function that returns the speed-up of a run on a cluster with a seed, over ``recipe`` on one machine.
+
+    Raises ``ValueError`` if ``problem`` has no loss, so that this is known before any run.
+    """
+    wide = widened(problem)
+    if "loss" not in (figures := wide.evaluate(wide.x0())):
+        raise ValueError(
+            f"a speed-up compares losses, and the figures of {type(problem).__name__} are {list(figures)}: take a "
+            "problem whose evaluate() returns a 'loss', or do not ask for the speed-up"
+        )
+
+    def train(method: Method, length: int) -> float:
+        (run,) = run_all([Simulation(method, problem, Cluster(1), length, watch=alone.watch)])
+        return math.inf if isinstance(run, Failure) else run.figures["loss"]
+
+    def lone(length: int) -> float:
+        method = stretched(recipe, gradients, length)
+        return alone._loss(method, problem, length, lambda: train(method, length))
+
+    def measure(run: Run, cluster: Cluster, seed: int) -> Speedup:
+        return speedup_at(run.figures["loss"], run.seconds, fastest_step(cluster, seed), gradients, lone)
+
+    return measure
 
 
 class Simulation:

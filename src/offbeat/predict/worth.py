@@ -1,0 +1,83 @@
+"""What machines like the recorded ones would be worth in the automatic mode, against one of them alone."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from statistics import median
+from typing import NamedTuple
+
+from ..auto.choice import Automatic
+from ..core.descent import SGD, Adam, Rule
+from ..core.method import Local
+from ..core.problem import Problem
+from ..core.rates import local_rule
+from ..errors import Failure
+from ..names import read
+from ..simulator.cluster import Cluster
+from ..simulator.simulation import Simulation, against_alone
+from ..simulator.speedup import Alone, Speedup, recipe_of
+from ..tasks.time_only import TimeOnly
+from ..trace import Event
+from .fit import Fit
+from .model import cluster_of, timed
+
+Preset = Callable[..., Cluster] | None
+
+
+class RecordedRecipe(NamedTuple):
+    """What one machine would run in place of a recorded run."""
+
+    problem: Problem
+    rule: Rule
+    gradients: int
+
+
+def recorded_recipe(fit: Fit) -> RecordedRecipe:
+    """The recipe of a record. Raises ``ValueError``, which says what is missing, if it has none."""
+    if not fit.task:
+        raise ValueError("the record is of a script, whose gradients cannot be simulated")
+    problem, method = read(fit.task), read(fit.method)
+    if isinstance(problem, TimeOnly):
+        raise ValueError("the record has only times")
+    recipe = recipe_of(method, fit.length, fit.workers)
+    rule = local_rule(recipe)
+    if rule is None and hasattr(recipe, "lr"):  # a method with equations of its own
+        numbers = {name: getattr(recipe, name, 0.0) for name in ("momentum", "weight_decay")}
+        betas = getattr(recipe, "betas", None)
+        rule = (
+            Adam(recipe.lr, betas=betas, weight_decay=numbers["weight_decay"]) if betas else SGD(recipe.lr, **numbers)
+        )
+    if rule is None:
+        raise ValueError(f"{method.name} has no optimizer that one machine could run")
+    return RecordedRecipe(problem, rule, fit.length)
+
+
+def machines_like(fit: Fit, workers: int, preset: Preset = None) -> Cluster:
+    """The recorded cluster, or that of a ``preset``, with a machine for each of so many ``workers``."""
+    cluster = cluster_of(fit, Automatic().adding(), workers, preset)
+    return replace(cluster, machines=cluster.machines and replace(cluster.machines, workers=1, others=0.0))
+
+
+def measured_worth(
+    fit: Fit, recipe: RecordedRecipe, counts: Sequence[int], preset: Preset, watch: Callable[[Event], None] | None
+) -> Iterator[Speedup | Failure]:
+    """The speed-up of ``recipe`` for each of the ``counts`` of machines, by simulation. ``watch`` gets every event."""
+    problem, rule, gradients = recipe
+    measure = against_alone(Local(rule), problem, gradients, Alone(watch))
+    for workers in counts:
+        cluster = machines_like(fit, workers, preset)
+        try:
+            yield measure(Simulation(Automatic(rule), problem, cluster, gradients, watch=watch).run(), cluster, 0)
+        except Failure as failure:
+            yield failure
+
+
+def estimated_worth(fit: Fit, workers: int, preset: Preset = None) -> float:
+    """The speed-up that the planner of the automatic mode expects in a long run, from times alone."""
+    if workers == 1:
+        return 1.0
+    trace = timed(replace(machines_like(fit, workers, preset), faults=()), Automatic().adding(), fit).trace
+    worths = [event.extra["worth"] for event in trace if event.extra.get("worth", 0) > 0]
+    return median(worths[len(worths) // 2 :]) if worths else math.nan

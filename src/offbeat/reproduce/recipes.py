@@ -1,0 +1,142 @@
+"""Five recipes for one machine: a task, an optimizer with its schedule, and a length."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from ..core.descent import SGD, AdamW, Rule
+from ..core.method import Local
+from ..core.schedule import Cosine, Schedule, Warmup
+from ..simulator.cluster import Cluster
+from ..simulator.simulation import simulate
+from ..tasks import Cifar10, MnistMLP, Recipe, Supervised, TinyShakespeare, language, mnist
+from ..tasks.data import folder
+
+
+class Training(NamedTuple):
+    """What a user has for one machine."""
+
+    task: Recipe
+    parameters: int
+    rule: Rule
+    """Its schedule has a step for each gradient."""
+    gradients: int
+    about: str
+
+
+def cosine(steps: int) -> Schedule:
+    """A warm-up over a twentieth of the run, times half a cosine down to 0."""
+    return Warmup(steps // 20) * Cosine(steps)
+
+
+PLAYS = TinyShakespeare(dim=32, layers=1, heads=2, context=16, batch=8, eval_windows=2000)
+
+
+@dataclass(frozen=True)
+class PlaysToWikipedia(Recipe):
+    """The transformer that has learnt `PLAYS` goes on with those characters of WikiText-2 that it knows."""
+
+    seed: int = 0
+
+    def build(self) -> Supervised:
+        number = {c: k for k, c in enumerate(language.characters(folder()).vocabulary)}
+        corpus = language.words(language.WIKITEXT2, folder())
+
+        def spelled(words: Tensor) -> tuple[Tensor, Tensor]:
+            text = " ".join(word for k in words.tolist() if not (word := corpus.vocabulary[k]).startswith("<"))
+            return language.windows(torch.tensor([number[c] for c in text if c in number]), PLAYS.context)
+
+        train, test = spelled(corpus.train[:100_000]), spelled(corpus.test[:8000])
+        plays = _pretrained(PLAYS, AdamW(0.01 * cosine(2000)), 2000, folder())
+        return replace(plays, train=train, test=test, seed=self.seed)
+
+
+class SmallDigitNet(nn.Sequential):
+    """Two convolutions with strides: pixels ``uint8 Tensor[n, 1, 28, 28]`` in, scores ``Tensor[n, 10]`` out."""
+
+    def __init__(self) -> None:
+        convolutions = nn.Conv2d(1, 12, 4, stride=4), nn.ReLU(), nn.Conv2d(12, 24, 3, stride=2), nn.ReLU()
+        super().__init__(*convolutions, nn.Flatten(), nn.Linear(216, 48), nn.ReLU(), nn.Linear(48, 10))
+
+    def forward(self, pixels: Tensor) -> Tensor:
+        return super().forward(pixels / 128 - 0.25)  # type: ignore[no-any-return, no-untyped-call]
+
+
+@dataclass(frozen=True)
+class UprightDigits(mnist.Mnist):
+    model = SmallDigitNet
+
+
+@dataclass(frozen=True)
+class MirroredDigits(Recipe):
+    """A convolutional net that has learnt MNIST goes on with the mirror images of its digits."""
+
+    seed: int = 0
+
+    def build(self) -> Supervised:
+        data = mnist.load(folder())
+        train, test = ((images.flip(3), labels) for images, labels in (data.train, data.test))
+        upright = _pretrained(UprightDigits(batch=16), AdamW(0.01 * cosine(1000)), 1000, folder())
+        return replace(upright, train=train, test=test, seed=self.seed)
+
+
+@cache
+def _pretrained(task: Recipe, rule: Rule, gradients: int, data: Path) -> Supervised:
+    """The problem of ``task`` with a model that has been trained on it, once for each process and folder of ``data``."""
+    x = simulate(Local(rule), task, Cluster(1), gradients=gradients).x
+    return replace(task.problem, model=partial(_with_weights, task.problem.model, x))
+
+
+def _with_weights(model: Callable[[], nn.Module], x: Tensor) -> nn.Module:
+    module = model()
+    nn.utils.vector_to_parameters(x.clone(), module.parameters())
+    return module
+
+
+RECIPES = {
+    "digits": Training(
+        MnistMLP(batch=16),
+        59_594,
+        SGD(0.01 * cosine(1536), momentum=0.9, weight_decay=1e-4),
+        1536,
+        "a perceptron with batch norm on MNIST, momentum SGD",
+    ),
+    "images": Training(
+        Cifar10("convnet", batch=8, augment=False, eval_images=2000),
+        25_114,
+        SGD(0.03 * cosine(1024), momentum=0.9, nesterov=True, weight_decay=5e-4),
+        1024,
+        "three convolutions on CIFAR-10, Nesterov SGD",
+    ),
+    "plays": Training(
+        PLAYS,
+        15_360,
+        AdamW(0.01 * cosine(1536), betas=(0.9, 0.95), weight_decay=0.1),
+        1536,
+        "a transformer on Tiny Shakespeare, AdamW",
+    ),
+    "careful": Training(
+        PlaysToWikipedia(),
+        15_360,
+        AdamW(0.0003),
+        512,
+        "that transformer fine-tuned on WikiText-2, AdamW at a constant rate",
+    ),
+    "mirrored": Training(
+        MirroredDigits(),
+        13_726,
+        SGD(0.03 * cosine(768), momentum=0.9),
+        768,
+        "two convolutions fine-tuned on mirrored MNIST, momentum SGD",
+    ),
+}
+"""Each rate is the best for one machine among 1 and 3 times the powers of ten. That of ``careful`` is a tenth of it."""
+KEPT_ASIDE = "mirrored"
+"""The recipe that has no part in choosing the constants of the automatic mode."""

@@ -1,0 +1,154 @@
+"""What a cluster is worth: the time that its fastest machine alone needs for a run's final loss, over that of the run.
+
+The machine runs the recipe at several lengths, each with the whole schedule. A point in the middle of one long run would
+not do, because its rate has not fallen yet.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import NamedTuple, TypeVar
+
+from torch import Tensor
+
+from ..core.groups import Grouped
+from ..core.method import Local, Method
+from ..core.problem import Problem
+from ..core.rates import local_rule
+from ..core.schedule import Schedule
+from ..core.server_optimizer import server_rule
+from ..core.values import replaced
+from ..trace import Event
+from .cluster import Cluster
+from .faults import hooks
+
+T = TypeVar("T")
+
+SHARES = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 2)
+"""The lengths of lone runs, over that of the recipe."""
+STEPS = 1000
+"""The steps of each worker from which its speed is taken."""
+
+
+class Speedup(NamedTuple):
+    """How many times faster a run has reached its final loss than the fastest machine alone."""
+
+    value: float
+    """nan if every lone run has diverged."""
+    is_extrapolated: bool
+    """Whether the loss lies beyond those of the lone runs, so that ``value`` is a rough guess."""
+
+    def __str__(self) -> str:
+        if math.isnan(self.value):
+            return "unknown, because one machine alone diverges: lower the learning rate"
+        return f"{self.value:.2f}{' (extrapolated)' * self.is_extrapolated}"
+
+
+class Alone:
+    """Keeps the lone runs of ``simulate(..., speedup=alone)``, so that other clusters and methods need not repeat them.
+
+    A lone run is reused for the same recipe and the same problem. Do not change a problem between two such calls.
+
+    Args:
+        watch: Called with every event of a lone run, for example for a progress bar.
+
+    Examples:
+        >>> method, problem, alone = ob.Automatic(ob.SGD(lr=0.002)), ob.tasks.Quadratic(), ob.Alone()
+        >>> runs = [ob.simulate(method, problem, ob.Cluster(n), gradients=320, speedup=alone) for n in (2, 4)]
+        >>> [round(run.summary()["speedup"]) for run in runs]
+        [2, 4]
+    """
+
+    def __init__(self, watch: Callable[[Event], None] | None = None) -> None:
+        self.watch = watch
+        self._problems: dict[object, Problem] = {}  # keeps them alive, so that no other object gets their id
+        self._losses: dict[tuple[object, str, int], float] = {}
+
+    def _loss(self, method: Method, problem: Problem, gradients: int, train: Callable[[], float]) -> float:
+        """The final loss of this lone run. ``train`` computes it, unless it is known."""
+        try:
+            self._problems[name := problem] = problem
+        except TypeError:  # it has no hash
+            self._problems[name := id(problem)] = problem  # type: ignore[assignment]
+        if (key := (name, repr(method), gradients)) not in self._losses:
+            self._losses[key] = train()
+        return self._losses[key]
+
+
+@dataclass(frozen=True)
+class Stretched(Schedule):
+    """The first ``steps`` steps of ``schedule``, stretched or compressed to ``length`` steps."""
+
+    schedule: Schedule
+    steps: int
+    length: int
+
+    def at(self, step: Tensor) -> Tensor:
+        return self.schedule.at(((step + 0.5) * self.steps / self.length).floor())
+
+
+def stretched(value: T, steps: int, length: int) -> T:
+    """A method or a rule whose schedules have so many ``steps``, with all of them in ``length`` steps."""
+    if steps == length:
+        return value
+    value = replaced(value, Schedule, lambda schedule: Stretched(schedule, steps, length))
+    return replaced(
+        value, Grouped, lambda rule: replace(rule, groups=tuple(stretched(g, steps, length) for g in rule.groups))
+    )
+
+
+def recipe_of(method: Method, gradients: int, workers: int) -> Method:
+    """What one machine runs in place of ``method`` with so many ``workers``: its rule, or without one the method itself.
+
+    The schedules of the result count the ``gradients``. Raises ``ValueError`` if one machine cannot run it.
+    """
+    rule = local_rule(method) or server_rule(method)
+    recipe = method if rule is None else Local(rule)
+    try:
+        recipe.check(1)
+    except ValueError as error:
+        raise ValueError(f"a speed-up needs {method.name} on one machine ({error}): give optimizer=") from None
+    return stretched(recipe, method.horizon(gradients, workers), gradients)
+
+
+def lengths(gradients: int) -> list[int]:
+    """The lengths of the lone runs of a recipe with so many ``gradients``, ascending."""
+    return sorted({max(1, round(share * gradients)) for share in SHARES})
+
+
+def speedup_at(loss: float, seconds: float, step: float, gradients: int, lone: Callable[[int], float]) -> Speedup:
+    """The speed-up of a run of so many ``gradients`` that has ended with ``loss`` after ``seconds``.
+
+    ``step``: the seconds of a gradient alone. ``lone`` returns the final loss at one of the `lengths`, not finite if that
+    run diverges. It is asked for none beyond the first that reaches ``loss``, except for a slope.
+
+    Between two lengths the loss is linear in the logarithm of the length. Beyond them the nearest line is continued,
+    above the longest to at most twice that length. A line that does not fall is not continued.
+    """
+    if not math.isfinite(loss):
+        return Speedup(0.0, False)
+    ladder = lengths(gradients)
+    first = next((k for k, length in enumerate(ladder) if lone(length) <= loss), len(ladder))
+    k = min(max(first, 1), len(ladder) - 1)
+    short, long = ladder[k - 1], ladder[k]
+    if 0 < (fall := lone(short) - lone(long)) < math.inf:
+        needed = short * (long / short) ** min(2.0, (lone(short) - loss) / fall)
+    elif any(math.isfinite(lone(length)) for length in ladder):
+        needed = long if first else short
+    else:
+        needed = math.nan
+    return Speedup(needed * step / seconds, first != k)
+
+
+def fastest_step(cluster: Cluster, seed: int) -> float:
+    """The mean seconds of a gradient on the fastest machine of ``cluster``, which shares no core and never crashes."""
+    slowdowns, totals = hooks(cluster.faults, "slowdown"), []
+    for worker in {*range(cluster.workers), *(event.worker for event in cluster.events)}:
+        now = 0.0
+        for seconds in islice(cluster.speed.stream(seed, worker), STEPS):
+            now += seconds * math.prod(slowdown(worker, now) for slowdown in slowdowns)
+        totals.append(now)
+    return min(totals) / STEPS
