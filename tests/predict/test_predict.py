@@ -14,6 +14,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.predict import Fit, advise, calibrated, cluster_of, fit, predict
 from offbeat.predict.scaling_map import nearest_cell
+from offbeat.predict.worth import estimated_worth, recorded_recipe
 from offbeat.runtime import meter
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.records import checked_load
@@ -467,10 +468,45 @@ def test_advise_separates_computed_reasons_from_rules_of_thumb(run: Path, capsys
     assert cli.main(["advise", "run", "--workers", "4", "--preset", "ethernet-10g"]) == 0
     output = capsys.readouterr().out
     assert " 1. " in output
-    assert "names no method would find: a step takes" in output
+    assert output.startswith("Machines like the recorded ones on ethernet-10g in the automatic mode")
+    assert "This is an estimate for a long run, from times alone: the record has only times" in output
+    assert output.count("about ") >= 3
     assert output.count("computed:") == output.count("Rule of thumb:") == 10
     assert cli.main(["advise", "run/trace.jsonl"]) == 0
     assert "asgd  measured:" in capsys.readouterr().out
+
+
+def test_advise_measures_the_worth_of_machines_for_a_recorded_task(
+    run: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    method, task = ob.Automatic(ob.SGD(0.002)), ob.tasks.Quadratic()
+    trace = ob.simulate(method, task, ob.Cluster(2, ob.Fixed(1.0)), gradients=160).trace
+    trace.write(run / "trace.jsonl")
+    assert cli.main(["advise", "run"]) == 0
+    output = capsys.readouterr().out
+    due = ob.simulate(method, task, ob.Cluster(4, ob.Fixed(1.0)), gradients=160, speedup=True).speedup
+    assert ["4", str(due)] in [line.split() for line in output.splitlines()]
+    assert "Measured by simulation, with one seed: 160 gradients of Quadratic() with SGD" in output
+    assert cli.main(["predict", "run", "--workers", "4", "--methods", "auto"]) == 0
+    assert cli.main(["advise", "run", "--estimate"]) == 0
+    assert "from times alone: --estimate was given" in capsys.readouterr().out
+
+
+def test_the_recipe_of_a_record_is_that_of_one_machine() -> None:
+    found = replace(fit(simulate_trace(ob.ASGD(), CLUSTER, 200)), task="Quadratic()")
+    assert recorded_recipe(replace(found, method="DanaZero(0.3, momentum=0.5)")).rule == ob.SGD(0.3, momentum=0.5)
+    rule = recorded_recipe(replace(found, method="AllReduce(AdamW(Cosine(100)))")).rule
+    assert float(rule.lr(100)) == pytest.approx(0.5)  # two workers have shared the 200 gradients
+    with pytest.raises(ValueError, match="the record is of a script"):
+        recorded_recipe(replace(found, task=""))
+
+
+@pytest.mark.parametrize("seconds", [0.01, 4.0])
+def test_the_link_is_found_although_an_automatic_run_changes_its_code(seconds: float) -> None:
+    cluster = ob.Cluster(2, ob.Gamma(1.0, 0.05), network=ob.Network(bandwidth=4e6 / seconds))
+    found = fit(ob.simulate(ob.Automatic(), ob.tasks.TimeOnly(10**6), cluster, gradients=200).trace)
+    assert found.network.bandwidth == pytest.approx(cluster.network.bandwidth, rel=0.05)
+    assert 1 < estimated_worth(found, 2) <= 2
 
 
 @pytest.mark.parametrize(

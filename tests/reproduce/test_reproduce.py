@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -16,8 +17,10 @@ import offbeat as ob
 from offbeat.cli import main
 from offbeat.experiment import Grid, Key
 from offbeat.report import canvas, png
-from offbeat.reproduce import STUDIES, Finding, Outcome, Published, Results, Scale, Study, reproduce
+from offbeat.reproduce import STUDIES, Finding, Outcome, Published, Results, Scale, Study, auto, reproduce
+from offbeat.reproduce.recipes import RECIPES, Training
 from offbeat.reproduce.study import TITLES, by_workers, over_seeds
+from offbeat.simulator.speedup import stretched
 from offbeat.tasks import Digits, MnistMLP
 from offbeat.tasks.recipe import OnDevice
 
@@ -169,6 +172,57 @@ def test_synchronous_methods_wait_for_a_slow_worker(tmp_path: Path, monkeypatch:
         slowdowns["all-reduce: a gradient, times longer"][0] > 2 > 1.5 > slowdowns["asgd: a gradient, times longer"][0]
     )
     assert slowdowns["asgd: to 95 %, times longer"] == []  # the run is too short
+
+
+def test_the_study_of_the_automatic_mode_measures_as_simulate_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bowl = Training(ob.tasks.Quadratic(), 20, ob.SGD(0.004 * ob.Cosine(128), momentum=0.5), 128, "")
+    cases = auto.Case(auto.AUTO, auto.UNEVEN, 2), auto.Case("all-reduce", auto.EQUAL, 8)
+    monkeypatch.setattr(auto, "RECIPES", {"bowl": bowl})
+    monkeypatch.setattr(auto, "CASES", cases)
+    results = reproduce(STUDIES["auto"].grids("laptop", (1,)), Results(tmp_path), 1)
+    methods = ob.Automatic(bowl.rule), ob.AllReduce(stretched(bowl.rule, 128, 16))
+    task = replace(bowl.task, seed=1)
+    runs = [
+        ob.simulate(method, task, case.cluster(20), gradients=128, seed=1, speedup=True)
+        for method, case in zip(methods, cases, strict=True)
+    ]
+    ours, lockstep = (auto.findings(results, case)["bowl"].mean for case in cases)
+    assert ours == pytest.approx(runs[0].summary()["speedup"])
+    assert lockstep == pytest.approx(runs[1].summary()["speedup"], rel=0.1)  # its own schedule has only 16 steps
+
+
+def test_the_study_of_the_automatic_mode_says_where_another_method_wins() -> None:
+    def outcome(key: Key) -> Outcome:
+        if key.label == "SlowMo, equal: plays":
+            return Outcome({}, "Diverged", {}, [])
+        steps = RECIPES[key.label.rpartition(" ")[2]].gradients
+        length = int(key.label.split()[1]) if key.workers == 1 else steps
+        faster = {"GEM, equal: digits": 6, "automatic, equal: plays": 32}.get(key.label, 4)
+        loss = 0.0 if key.label == "automatic, crashes: images" else 1 / length
+        return Outcome({"loss": loss, "seconds": steps / faster}, "", {}, [])
+
+    study = STUDIES["auto"]
+    for scale in ("paper", "laptop"):
+        results = {key: outcome(key) for grid in study.grids(scale, (0,)) for key in grid.keys}
+        assert len(study.table(results)) == 1 + len(auto.CASES)
+    table = {(line[0], line[1]): line[2:] for line in study.table(results)}
+    assert float(table["automatic, equal", "8"][-1]) == pytest.approx((32 * 4**4) ** (1 / 5), rel=0.01)
+    assert table["SlowMo, equal", "8"][2] == table["SlowMo, equal", "8"][-1] == "1 of 1 failed"
+    assert [cell.endswith("†") for cell in table["automatic, crashes", "8"]] == [False, True, False, False, False, True]
+    _, win = study.remarks(results)
+    assert re.fullmatch(r"With 8 equal workers, GEM beats the automatic mode on digits \([\d.]+ against [\d.]+\).", win)
+
+
+@pytest.mark.matrix
+@pytest.mark.filterwarnings("ignore::offbeat.tasks.DataDiffers")
+@pytest.mark.parametrize("name", RECIPES)
+def test_a_recipe_knows_the_size_of_its_model(name: str) -> None:
+    try:
+        assert len(RECIPES[name].task.x0()) == RECIPES[name].parameters
+    except ob.tasks.DataMissing:
+        pytest.skip("its files were not found: set OFFBEAT_DATA")
 
 
 def test_the_evidence_page_matches_the_stored_findings() -> None:

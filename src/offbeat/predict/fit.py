@@ -11,7 +11,7 @@ import contextlib
 import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from random import Random
 from statistics import fmean, median
@@ -154,16 +154,16 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
         )
     if real and math.isnan(loads.queued):
         notes.append("this system does not report how long threads wait for a core: that part is a guess")
-    if real and _hides_exchanges(trace):
+    if real and "exchange" not in trace.columns and _hides_exchanges(trace):
         notes.append(
             "the recorded method exchanges messages while it computes, so the network seems faster than it is: to "
             "predict other methods, record one that waits, such as dana-zero or all-reduce"
         )
-    network = (
-        _fit_network(trace, waited[waited > 0], machines, message * servers, servers)
-        if real
-        else Cluster.from_trace(trace).network
-    )
+    if real:  # a method that hides its exchanges behind steps may have timed them itself
+        taken_by = trace.column("exchange")[inside] if "exchange" in trace.columns else waited
+        network = _fit_network(trace, taken_by[taken_by > 0], machines, message * servers, servers)
+    else:
+        network = _simulated_network(trace)
     speed = Recorded(
         tuple(_shuffled((s * factors.get(w, 1.0)).clamp(min=1e-9).tolist(), w) for w, s in seconds.items())
     )
@@ -351,6 +351,15 @@ def _fit_machines(
         ),
         factors,
     )
+
+
+def _simulated_network(trace: Trace) -> Network:
+    """The network of a simulated run. If its messages change their code, each size counts with its own time."""
+    network = Cluster.from_trace(trace).network
+    if "bits" not in trace.columns or network.bandwidth == math.inf:
+        return network
+    rates = [e.sent / (e.transit - network.latency) for e in trace if e.sent and e.transit > network.latency]
+    return replace(network, bandwidth=max(rates, default=math.inf))  # the others have queued
 
 
 def _fit_network(trace: Trace, waited: torch.Tensor, machines: Machines | None, size: float, shards: int) -> Network:

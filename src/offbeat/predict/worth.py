@@ -12,7 +12,7 @@ from ..auto.choice import Automatic
 from ..core.descent import SGD, Adam, Rule
 from ..core.method import Local
 from ..core.problem import Problem
-from ..core.rates import local_rule
+from ..core.rates import local_rule, rate_of
 from ..errors import Failure
 from ..names import read
 from ..simulator.cluster import Cluster
@@ -43,14 +43,12 @@ def recorded_recipe(fit: Fit) -> RecordedRecipe:
         raise ValueError("the record has only times")
     recipe = recipe_of(method, fit.length, fit.workers)
     rule = local_rule(recipe)
-    if rule is None and hasattr(recipe, "lr"):  # a method with equations of its own
-        numbers = {name: getattr(recipe, name, 0.0) for name in ("momentum", "weight_decay")}
+    if rule is None:  # a method with equations of its own
+        if (lr := rate_of(recipe)) is None:
+            raise ValueError(f"{method.name} has no optimizer that one machine could run")
+        momentum, decay = getattr(recipe, "momentum", 0.0), getattr(recipe, "weight_decay", 0.0)
         betas = getattr(recipe, "betas", None)
-        rule = (
-            Adam(recipe.lr, betas=betas, weight_decay=numbers["weight_decay"]) if betas else SGD(recipe.lr, **numbers)
-        )
-    if rule is None:
-        raise ValueError(f"{method.name} has no optimizer that one machine could run")
+        rule = Adam(lr, betas=betas, weight_decay=decay) if betas else SGD(lr, momentum=momentum, weight_decay=decay)
     return RecordedRecipe(problem, rule, fit.length)
 
 
@@ -78,6 +76,6 @@ def estimated_worth(fit: Fit, workers: int, preset: Preset = None) -> float:
     """The speed-up that the planner of the automatic mode expects in a long run, from times alone."""
     if workers == 1:
         return 1.0
-    trace = timed(replace(machines_like(fit, workers, preset), faults=()), Automatic().adding(), fit).trace
+    trace = timed(replace(machines_like(fit, workers, preset), faults=()), Automatic(), fit).trace
     worths = [event.extra["worth"] for event in trace if event.extra.get("worth", 0) > 0]
     return median(worths[len(worths) // 2 :]) if worths else math.nan

@@ -104,14 +104,14 @@ RECIPES = {
     "digits": Training(
         MnistMLP(batch=16),
         59_594,
-        SGD(0.01 * cosine(1536), momentum=0.9, weight_decay=1e-4),
+        SGD(0.03 * cosine(1536), momentum=0.9, weight_decay=1e-4),
         1536,
         "a perceptron with batch norm on MNIST, momentum SGD",
     ),
     "images": Training(
         Cifar10("convnet", batch=8, augment=False, eval_images=2000),
         25_114,
-        SGD(0.03 * cosine(1024), momentum=0.9, nesterov=True, weight_decay=5e-4),
+        SGD(0.1 * cosine(1024), momentum=0.9, nesterov=True, weight_decay=5e-4),
         1024,
         "three convolutions on CIFAR-10, Nesterov SGD",
     ),

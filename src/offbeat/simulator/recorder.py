@@ -51,6 +51,8 @@ class Recorder:
             gap, normalised = population.gap.measure(model, computed.x)
             extra = population.measure(worker.node, push)
             population.gap.moved(model)
+        elif self.pilot is not None:  # an automatic run plans by times alone
+            extra = population.measure(worker.node, push)
         cost = computed.compute, computed.waited, worker.sent, transit
         event = Event(
             self.clock.now, worker.node.id, computed.step, lag, gap, normalised, computed.loss, *cost, extra=extra
