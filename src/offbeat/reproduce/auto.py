@@ -164,7 +164,7 @@ class AutoStudy(Study):
         axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
         axes.minorticks_off()
         axes.grid(axis="x")
-        axes.legend(loc="lower right", frameon=False)
+        figure.legend(loc="outside upper right", ncols=4, frameon=False)
         return figure
 
 

@@ -56,7 +56,7 @@ class Alone:
         watch: Called with every event of a lone run, for example for a progress bar.
 
     Examples:
-        >>> method, problem, alone = ob.Automatic(ob.SGD(lr=0.002)), ob.tasks.Quadratic(), ob.Alone()
+        >>> method, problem, alone = ob.ASGD(lr=0.002), ob.tasks.Quadratic(), ob.Alone()
         >>> runs = [ob.simulate(method, problem, ob.Cluster(n), gradients=320, speedup=alone) for n in (2, 4)]
         >>> [round(run.summary()["speedup"]) for run in runs]
         [2, 4]
