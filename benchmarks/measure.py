@@ -30,7 +30,7 @@ class Row:
     peer: bool = False
     """Whether it is a figure of other software."""
     curve: Curve = ()
-    """How it has come to its value."""
+    """The points that it adds to a picture over the seconds."""
 
     @property
     def missed(self) -> bool:
