@@ -1,7 +1,10 @@
 """Writes the tables of a page of results: ``python -m benchmarks.page [PAGE]``, by default docs/performance.md.
 
 Each ``runs/bench/NAME.json`` with a figure becomes ``NAME.md`` in the folder that has the page's name. Its picture is
-copied to the folder ``images`` beside the page. The page itself is not generated: check it against the new tables.
+copied to the folder ``images`` beside the page. The tables of other benchmarks stay as they are. The page itself is not
+generated: check it against the new tables.
+
+The record of a benchmark that has a path ``PUBLISHED`` is copied too, so that a checkout can measure a part of it again.
 """
 
 from __future__ import annotations
@@ -67,6 +70,8 @@ def main(page: Path, results: Path = OUT) -> None:
         if all(math.isnan(row.median) for row in record.rows):
             continue
         (tables / f"{record.name}.md").write_text(text_of(record, description_of(record.name)), encoding="utf-8")
+        if hasattr(import_module(f"{__package__}.{record.name}"), "PUBLISHED"):
+            record.write(tables)
         picture = Image.open(path.with_suffix(".png")).quantize(48)  # looks the same, with a fifth of the bytes
         picture.save(images / f"bench-{record.name}.png", optimize=True)
 

@@ -2,11 +2,15 @@
 
     python -m benchmarks.size [PART ...] [--millions N] [--only METHOD ...]
 
-runs some of the `PARTS`, and replaces their rows in ``runs/bench/size.json``. With a flag, the rows are only printed.
+runs some of the `PARTS`, and replaces their rows in ``runs/bench/size.json``. If that file is missing, it begins
+with the published record, ``docs/performance/size.json``. With a flag, the rows are only printed.
 
 A worker's memory is what it takes beyond a plain loop with the same AdamW; if the method takes the steps, beyond a loop
 with weights and gradients only. The memory that offbeat's processes take with a tiny model is subtracted, and has rows
 of its own. The systems run one after the other, because several would not fit into memory.
+
+The part `automatic` has runs of 100 steps, so that the method has the time to measure the link. A run that names no
+method chooses its code; two others are held to dense messages, and to coded ones that travel during the steps.
 """
 
 from __future__ import annotations
@@ -14,8 +18,10 @@ from __future__ import annotations
 import argparse
 import statistics
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import NamedTuple
 
 import offbeat as ob
@@ -31,6 +37,7 @@ TINY = 10_000
 """Parameters of the model with which the memory that does not depend on the model is measured."""
 ROUNDS = 5
 """Rounds that are timed, after one to warm up. Together they are one period of DecoupledDiLoCo."""
+PUBLISHED = Path("docs/performance/size.json")
 
 
 class Case(NamedTuple):
@@ -66,6 +73,13 @@ CASES = [
 ]
 EACH_KIND = "AllReduce", "DiLoCo", "DecoupledDiLoCo", "DanaZero"
 """The methods that are also measured with other sizes and more workers."""
+AUTOMATIC = {
+    Launched("no method named", "ours_stack.py", "adamw"): 2.25,
+    replace(Launched.of(ob.methods.AddedMoves(bits=32)), name="dense"): 2.25,
+    replace(Launched.of(ob.methods.AddedMoves(bits=2, overlap=True)), name="2 bits, overlapped"): 3.25,
+}
+"""The automatic mode, also with its choices fixed, and the aims for the memory of a worker."""
+AUTOMATIC_ROUNDS = 25
 
 
 @dataclass(frozen=True)
@@ -135,6 +149,25 @@ def methods(choice: Choice) -> Iterator[Row]:
         )
 
 
+def automatic(choice: Choice) -> Iterator[Row]:
+    """The automatic mode at 100 M parameters with two workers: memory, and the time of the loop."""
+    parameters, (of_worker, of_host) = choice.parameters(100), fixed()
+    model, group = 4 * size(parameters), f"{title(parameters)}, automatic mode"
+    plain, theirs = cost(PLAIN, parameters, ROUNDS), cost(DDP, parameters, AUTOMATIC_ROUNDS)
+    costs = {system: cost(system, parameters, AUTOMATIC_ROUNDS) for system in AUTOMATIC}
+    for system, ours in costs.items():
+        codes = ", ".join(f"{count} with {bits:.2g}" for bits, count in Counter(ours.bits).items())
+        note, extra = ours.failure or plain.failure or f"messages: {codes} bits", ours.worker - plain.worker - of_worker
+        yield Row(system.name, "M", (extra / model,), f"{group}: a worker", note, AUTOMATIC[system], less=True)
+    for system, ours in costs.items():
+        yield Row(system.name, "M", ((ours.host - of_host) / model,), f"{group}: the host", ours.failure, less=True)
+    group += f": {AUTOMATIC_ROUNDS * PERIOD} steps"
+    yield Row(DDP.name, "s", (theirs.seconds,), group, theirs.failure, less=True, peer=True)
+    for system, ours in costs.items():
+        note = ours.failure or theirs.failure or f"{ours.seconds:.1f} s"
+        yield Row(f"{system.name} / {DDP.name}", "x", (ours.seconds / theirs.seconds,), group, note, less=True)
+
+
 def exchanges(choice: Choice) -> Iterator[Row]:
     """One exchange at 100 M parameters: of two peers with an outer step, and of one worker with its server over TCP."""
     parameters, cases = choice.parameters(100), choice.cases()
@@ -182,6 +215,7 @@ def workers(choice: Choice) -> Iterator[Row]:
 
 PARTS: dict[str, Callable[[Choice], Iterator[Row] | list[Row]]] = {
     "methods": methods,
+    "automatic": automatic,
     "exchanges": exchanges,
     "small": of_size(10),
     "large": of_size(300),
@@ -220,8 +254,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     record = Record.new("size", __doc__.splitlines()[0], rows, time.perf_counter() - began)
     show(record)
     if choice == Choice():
-        earlier = Record.read(path) if args.parts and (path := OUT / "size.json").exists() else None
-        if earlier is not None:
+        if args.parts and (path := next(filter(Path.exists, (OUT / "size.json", PUBLISHED)), None)):
+            earlier = Record.read(path)
             record = replace(record, rows=tuple(merged(earlier.rows, rows)), seconds=earlier.seconds + record.seconds)
         publish(record)
 

@@ -33,7 +33,7 @@ OTHERS = PLAIN, GRADIENTS, DDP, POST_LOCAL, BARE_DILOCO, BARE_GLOO, TORCHFT_DILO
 
 @dataclass(frozen=True)
 class Launched(System):
-    """``offbeat launch`` with a method. Its argument is "gradients" if the method takes the steps."""
+    """``offbeat launch`` with a method, or with none. Its argument is "gradients" if the method takes the steps."""
 
     method: ob.Method | None = None
     transport: str = "auto"
@@ -46,8 +46,8 @@ class Launched(System):
         )
 
     def starts(self, python: Path, port: int) -> list[Start]:
-        flags = ["--workers", str(self.workers), "--method", repr(self.method), "--transport", self.transport]
-        flags += ["--restarts", "0", "--out", "run"]
+        flags = ["--workers", str(self.workers), "--transport", self.transport, "--restarts", "0", "--out", "run"]
+        flags += [] if self.method is None else ["--method", repr(self.method)]
         return [
             Start([sys.executable, "-m", "offbeat", "launch", *flags, str(SCRIPTS / self.script), self.argument], {})
         ]
@@ -65,6 +65,8 @@ class Cost:
     """The seconds of the slowest worker's loop, without its first round."""
     acting: tuple[tuple[float, ...], ...] = ()
     """For each worker, the seconds of each step without its gradient."""
+    bits: tuple[float, ...] = ()
+    """The bits for a parameter in each message, if the method chooses them."""
     failure: str = ""
 
     def calls(self) -> tuple[float, ...]:
@@ -93,6 +95,7 @@ def cost(system: System, parameters: int, rounds: int) -> Cost:
         except (Failed, FileNotFoundError) as reason:
             return Cost(failure=f"did not run: {reason}")
         times = {int(path.stem): json.loads(path.read_text()) for path in Path(name).glob("*.times")}
+        trace = ob.Trace.read(path) if (path := Path(name, "run", "trace.jsonl")).exists() else ob.Trace()
     if len(times) != system.workers:
         return Cost(failure=f"did not run: only {len(times)} of {system.workers} workers came to their end")
     return Cost(
@@ -100,6 +103,7 @@ def cost(system: System, parameters: int, rounds: int) -> Cost:
         max((peak for pid, peak in peaks.items() if pid not in times), default=0),
         max(sum(worker["whole"]) for worker in times.values()),
         tuple(tuple(worker["acting"]) for worker in times.values()),
+        tuple(bits for event in trace if not math.isnan(bits := event.extra.get("bits", math.nan))),
     )
 
 

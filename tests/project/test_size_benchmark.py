@@ -16,6 +16,7 @@ from benchmarks.peers import stack
 from benchmarks.record import Record
 from benchmarks.stacks import Cost, Launched
 from benchmarks.systems import Failed, Start, System
+from tests import ROOT
 from tests.support.pretrained import TEXT, save_tiny_model
 from tests.support.runs import ForkServer, is_alive, time_limit, wait_until
 
@@ -110,6 +111,17 @@ def test_a_part_replaces_only_its_own_rows(tmp_path: Path, monkeypatch: pytest.M
         size.main(["c"])
 
 
+def test_a_part_is_merged_into_the_published_record_if_there_is_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    published = Record.read(ROOT / size.PUBLISHED)
+    monkeypatch.setattr(size, "PUBLISHED", ROOT / size.PUBLISHED)
+    monkeypatch.setattr(size, "PARTS", {"a": lambda choice: [Row("row", "M", (1.0,), "a")]})
+    monkeypatch.chdir(tmp_path)
+    size.main(["a"])
+    assert Record.read(size.OUT / "size.json").rows == (*published.rows, Row("row", "M", (1.0,), "a"))
+
+
 @pytest.fixture
 def forked(fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Lets the fork server start the processes, which then descend from it. torchft is not installed."""
@@ -134,6 +146,17 @@ def test_all_scripts_run_at_a_tiny_size() -> None:
         "DanaZero / bare",
     ]
     assert [row.what for row in rows if row.unit == "x" and not row.peer] == ratios
+
+
+@pytest.mark.usefixtures("forked")
+def test_the_automatic_mode_runs_with_the_codes_that_its_rows_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(size, "AUTOMATIC_ROUNDS", 2)
+    rows = list(size.automatic(size.Choice(0.1)))
+    assert [row for row in rows if "did not run" in row.note] == []
+    assert [row.aim for row in rows[:3]] == [2.25, 2.25, 3.25]
+    _, dense, coded = (stacks.cost(system, 100_000, 2).bits for system in size.AUTOMATIC)
+    assert set(dense) == {32}
+    assert max(coded) < 2.5
 
 
 @pytest.mark.matrix(shown="system/test_finetune.py::test_three_workers_learn_and_the_result_loads_by_from_pretrained")
