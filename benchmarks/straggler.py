@@ -1,35 +1,34 @@
 """One of four real workers is four times slower: gradients per second and accuracy, beside DistributedDataParallel.
 
-Both systems use the same network, weights, minibatches and number of gradients, with three seeds. `examples/demo.py`
-contains the code for both. A gradient lasts at least 20 ms, mostly by sleeping, because four workers share the few
-cores of this machine.
+Both systems use the same network, weights, minibatches and number of gradients, with three seeds. A gradient lasts
+at least 20 ms, mostly by sleeping, because four workers share the few cores of this machine.
 """
 
 from __future__ import annotations
 
-import importlib.util
+import json
+import os
+import subprocess
+import sys
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
-from types import ModuleType
 
 import offbeat as ob
 
 from .measure import Row
+from .peers.ddp_straggler import LR, MOMENTUM, WARM_UP
+from .systems import TIMEOUT, Failed, System, free_ports
 
 SEEDS = (0, 1, 2)
-GRADIENTS, SECONDS, SLOW = 1200, 0.02, 4.0
+WORKERS, GRADIENTS, SECONDS, SLOW = 4, 1200, 0.02, 4.0
+DDP = System("DistributedDataParallel", "ddp_straggler.py", ranks=WORKERS)
 
 
 def run() -> list[Row]:
-    demo, pairs = _demo(), []
-    for seed in SEEDS:
-        with tempfile.TemporaryDirectory() as name:
-            folder, task = Path(name), ob.tasks.Digits(seed=seed)
-            ours = demo.asynchronous("digits", GRADIENTS, SECONDS, SLOW, folder / "ours", seed)
-            theirs = demo.synchronous(task, GRADIENTS, SECONDS, SLOW, folder / "theirs")
-            pairs.append((ours, theirs))
-    rates = [tuple(len(t) / t[-1].seconds for t in side) for side in zip(*pairs, strict=True)]
-    accuracies = [tuple(t.evaluations[-1].figures["accuracy"] for t in side) for side in zip(*pairs, strict=True)]
+    sides = list(zip(*((asynchronous(seed), synchronous(seed)) for seed in SEEDS), strict=True))
+    rates = [tuple(GRADIENTS / seconds for seconds, _ in side) for side in sides]
+    accuracies = [tuple(accuracy for _, accuracy in side) for side in sides]
     ratio = tuple(a / b for a, b in zip(*rates, strict=True))
     points = tuple(100 * (a - b) for a, b in zip(*accuracies, strict=True))
     return [
@@ -42,11 +41,27 @@ def run() -> list[Row]:
     ]
 
 
-def _demo() -> ModuleType:
-    """The module ``examples/demo.py``."""
-    spec = importlib.util.spec_from_file_location("demo", Path(__file__).parent.parent / "examples" / "demo.py")
-    assert spec is not None
-    assert spec.loader is not None
-    demo = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(demo)
-    return demo
+def asynchronous(seed: int) -> tuple[float, float]:
+    """The seconds and the final accuracy of ``offbeat launch``."""
+    command = [sys.executable, "-m", "offbeat", "launch", "--task", "digits", "--method", "dana-zero", "--lr", str(LR)]
+    command += ["--momentum", str(MOMENTUM), "--warmup", str(WARM_UP), "--gradients", str(GRADIENTS)]
+    command += ["--workers", str(WORKERS), "--speed", f"Fixed({SECONDS})", "--faults", f"Straggler(0, {SLOW})"]
+    with tempfile.TemporaryDirectory() as place:
+        subprocess.run([*command, "--seed", str(seed), "--out", place], check=True, stdout=subprocess.DEVNULL)
+        trace = ob.Trace.read(Path(place, "trace.jsonl"))
+    return trace[-1].seconds, trace.evaluations[-1].figures["accuracy"]
+
+
+def synchronous(seed: int) -> tuple[float, float]:
+    """The same for DistributedDataParallel."""
+    with tempfile.TemporaryDirectory() as place, ExitStack() as stack:
+        ranks = []
+        for rank, (command, variables) in enumerate(DDP.starts(DDP.python(), free_ports())):
+            command += [str(seed), str(GRADIENTS // WORKERS), str(SECONDS * (1 if rank else SLOW))]
+            environment = os.environ | variables | {"OMP_NUM_THREADS": "1"}
+            ranks.append(stack.enter_context(subprocess.Popen(command, cwd=place, env=environment)))
+            stack.callback(ranks[-1].kill)
+        if any(process.wait(TIMEOUT) for process in ranks):
+            raise Failed("a process of DistributedDataParallel has failed")
+        seconds, accuracy = json.loads(Path(place, f"{WORKERS - 1}.json").read_text())
+    return seconds, accuracy

@@ -1,191 +1,249 @@
-"""Compares DANA-Zero with DistributedDataParallel on four real processes, of which one is four times slower.
+"""Trains one recipe three times: on one machine alone, on four uneven workers, and with DistributedDataParallel.
 
     python examples/demo.py --out runs/demo
 
-Both train the same network, from the same weights, on the same minibatches, with the same number of gradients. The
-processes share the few cores of this machine. So that they do not slow each other down, each gradient lasts at least
-``--seconds``, mostly by sleeping, and four times as long at worker 0. The data are MNIST if its files are found, else
-scikit-learn's digits.
+The workers run the README's lines, and name no method. DistributedDataParallel averages four gradients in a step, so it
+gets twice the rate: the root of four, as is usual for Adam. All three take the same number of gradients, from the same
+weights, with AdamW and a schedule that rises and falls. The picture demo.png has their test losses over the seconds:
+those of a fast worker's own model, and at the end that of the run's result.
+
+The processes stand for four machines, but share the few cores of this one. So each gradient lasts at least
+``--seconds``, mostly by sleeping, and ``--slow`` times as long at worker 0. The machine alone is a fast one.
+
+The data are scikit-learn's digits, each at all 25 places of a larger image, which makes them slow to learn.
 """
 
 import argparse
-import json
 import os
 import subprocess
 import sys
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
-from rich.console import Console
-from rich.table import Table
+from torch import Tensor, nn
+from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import offbeat as ob
-from offbeat.experiment import Cell, Comparison, Key
-from offbeat.names import read
-from offbeat.trace import Evaluation
+from offbeat.tasks import digits, mnist
+from offbeat.tasks.data import folder
 
-WORKERS, SLOW = 4, 4.0
-LR, MOMENTUM = 0.02, 0.9
-OURS, THEIRS = "dana-zero", "DistributedDataParallel"
-
-
-def asynchronous(name: str, gradients: int, seconds: float, slow: float, out: Path, seed: int = 0) -> ob.Trace:
-    """Train with `offbeat launch`, as a user would start it, and return the trace."""
-    command = [sys.executable, "-m", "offbeat", "launch", "--task", name, "--method", OURS, "--lr", str(LR)]
-    command += ["--momentum", str(MOMENTUM), "--warmup", "0.05", "--gradients", str(gradients), "--seed", str(seed)]
-    command += ["--workers", str(WORKERS), "--speed", f"Fixed({seconds})", "--faults", f"Straggler(0, {slow})"]
-    command += ["--out", str(out)]
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-    return ob.Trace.read(out / "trace.jsonl")
+WORKERS, BATCH, LR, WARM_UP = 4, 32, 0.005, 0.05
+EVERY = 0.4
+"""Seconds between two copies of the model, which are evaluated afterwards."""
+ALONE, OURS, THEIRS = "alone", "offbeat", "ddp"
 
 
-def synchronous(task: ob.Problem, gradients: int, seconds: float, slow: float, out: Path) -> ob.Trace:
-    """Train with DistributedDataParallel, with one process for each worker, and return a trace of the same form."""
-    out.mkdir(parents=True, exist_ok=True)
-    store = out / "store"
-    store.unlink(missing_ok=True)
-    command = [sys.executable, __file__, "--rank-of", repr(task), "--gradients", str(gradients)]
-    command += ["--seconds", str(seconds), "--slow", str(slow), "--out", str(out)]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    ranks = [subprocess.Popen([*command, "--rank", str(i)], env=environment) for i in range(WORKERS)]
-    try:
-        for rank in ranks:
-            if rank.wait(timeout=900):
-                raise RuntimeError(f"a process of DistributedDataParallel ended with status {rank.returncode}")
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.wait()
-    trace = ob.Trace({"engine": THEIRS, "method": THEIRS, "problem": repr(task), "seed": 0, "gradients": gradients})
-    records = [json.loads((out / f"rank-{i}.json").read_text()) for i in range(WORKERS)]
-    for step, moments in enumerate(zip(*records, strict=True)):
-        for i, (now, loss) in enumerate(moments):
-            trace.add(ob.Event(now, i, step, 0, 0.0, 0.0, loss))
-    for now, done, x in torch.load(out / "points.pt", weights_only=True):
-        trace.note(Evaluation(now, done, task.evaluate(x)))
-    return trace
+def dataset(task: str, part: str) -> TensorDataset:
+    """The ``part`` "train" or "test", with each image as a vector."""
+    if task == "mnist":
+        images, labels = getattr(mnist.load(folder()), part)
+        return TensorDataset((images.flatten(1) / 255 - 0.1307) / 0.3081, labels)
+    images, labels = getattr(digits.load(), part)
+    images = (images - images.min()).float().view(-1, 8, 8)
+    placed = [F.pad(images, (left, 4 - left, top, 4 - top)) for left in range(5) for top in range(5)]
+    return TensorDataset(torch.cat(placed).flatten(1), labels.repeat(25))
 
 
-def rank(task: ob.Problem, me: int, gradients: int, seconds: float, slow: float, out: Path) -> None:
-    """Be one process of DistributedDataParallel, with the rank ``me``."""
-    dist.init_process_group("gloo", init_method=f"file://{(out / 'store').resolve()}", rank=me, world_size=WORKERS)
+def network(data: TensorDataset) -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(len(data[0][0]), 128), nn.ReLU(), nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 10))
+
+
+def recipe(task: str, steps: int, lr: float) -> tuple[nn.Module, torch.optim.Optimizer, object, DataLoader]:
+    """The model, the optimizer, its scheduler, and a loader with so many minibatches as ``steps``."""
+    model = network(data := dataset(task, "train"))
+    optimizer = torch.optim.AdamW(model.parameters(), lr)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda k: min(1.0, (k + 1) / (WARM_UP * steps), (steps - k) / ((1 - WARM_UP) * steps))
+    )
+    return model, optimizer, scheduler, DataLoader(data, BATCH, sampler=RandomSampler(data, num_samples=steps * BATCH))
+
+
+class Machine:
+    """Makes a process as slow as the machine that it stands for, and keeps a record of its training."""
+
+    def __init__(self, args: argparse.Namespace, rank: int, is_slow: bool) -> None:
+        self.seconds, self.file = args.seconds * (args.slow if is_slow else 1), args.out / f"{args.role}-{rank}.pt"
+        self.began = self.copied = time.monotonic()
+        self.gradients, self.models = 0, []
+
+    def loss(self, model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+        """The loss of a minibatch. It sleeps here, because the backward pass of DistributedDataParallel communicates."""
+        end, loss = time.monotonic() + self.seconds, F.cross_entropy(model(x), y)
+        time.sleep(max(0.0, end - time.monotonic()))
+        self.gradients += 1
+        return loss
+
+    def is_due(self) -> bool:
+        return time.monotonic() > self.copied + EVERY
+
+    def copy(self, state: dict[str, Tensor]) -> None:
+        self.copied = time.monotonic()
+        self.models.append((self.copied, {name: value.clone() for name, value in state.items()}))
+
+    def finish(self, model: nn.Module) -> None:
+        self.copy(model.state_dict())
+        torch.save((self.began, self.gradients, self.models), self.file)
+
+
+def script(args: argparse.Namespace) -> None:
+    """The README's lines with a scheduler. Started by itself, this takes the steps of a plain loop."""
+    model, optimizer, scheduler, loader = recipe(args.task, args.gradients, LR)
+    replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
+    machine = Machine(args, replica.id, is_slow=replica.id == 0 and replica.workers > 1)
+    for x, y in replica.shard(loader):
+        loss = machine.loss(model, x, y)
+        loss.backward()
+        replica.step(loss)
+        scheduler.step()
+        if replica.id == replica.workers - 1 and machine.is_due():
+            machine.copy(model.state_dict())  # replica.model_state() would end the round early
+    replica.finish()
+    machine.finish(model)
+
+
+def rank(args: argparse.Namespace) -> None:
+    """Be one process of DistributedDataParallel."""
+    store = (args.out / "store").resolve()
+    dist.init_process_group("gloo", init_method=f"file://{store}", rank=args.rank, world_size=WORKERS)
     # The model must be freed before the group. Otherwise its destructor holds the GIL while it waits for gloo's
     # threads, and these may need the GIL to free their last operation.
-    train(task, me, gradients, seconds, slow, out)
+    in_lockstep(args)
     dist.barrier()
     dist.destroy_process_group()
 
 
-def train(task: ob.Problem, me: int, gradients: int, seconds: float, slow: float, out: Path) -> None:
-    """Take the steps of the rank ``me``, and write their times and losses into the folder ``out``.
-
-    It sleeps before the backward pass, because that waits for the other processes. The backward pass takes about twice
-    as long as the forward pass, so three times the time of the forward pass is part of ``seconds``.
-    """
-    problem = task.problem  # type: ignore[attr-defined]
-    module = problem.model()
-    vector_to_parameters(problem.x0(), module.parameters())
-    net = DistributedDataParallel(module)
-    optimizer = torch.optim.SGD(net.parameters(), lr=LR, momentum=MOMENTUM, nesterov=True)
-    steps = gradients // WORKERS
-    rise = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: min(1.0, (k + 1) / max(1, round(0.05 * steps))))
-    seconds *= slow if me == 0 else 1.0
-    moments, points = [], []
+def in_lockstep(args: argparse.Namespace) -> None:
+    model, optimizer, scheduler, loader = recipe(args.task, args.gradients // WORKERS, LR * WORKERS**0.5)
+    wrapped = DistributedDataParallel(model)
+    torch.manual_seed(1 + args.rank)  # each rank draws other minibatches
     dist.barrier()
-    began = time.monotonic()
-    for step in range(steps):
-        start = time.monotonic()
-        inputs, targets = problem.minibatch(me, step)
+    machine = Machine(args, args.rank, is_slow=args.rank == 0)
+    for x, y in loader:
         optimizer.zero_grad()
-        loss = problem.loss(net(inputs), targets)
-        time.sleep(max(0.0, seconds - 3 * (time.monotonic() - start)))
-        loss.backward()
+        machine.loss(wrapped, x, y).backward()
         optimizer.step()
-        rise.step()
-        moments.append((time.monotonic() - began, float(loss.detach())))
-        if me == 0 and ((step + 1) % max(1, steps // 20) == 0 or step + 1 == steps):
-            points.append(
-                (moments[-1][0], WORKERS * (step + 1), parameters_to_vector(module.parameters()).detach().clone())
-            )
-    (out / f"rank-{me}.json").write_text(json.dumps(moments))
-    if me == 0:
-        torch.save(points, out / "points.pt")
+        scheduler.step()
+        if args.rank == WORKERS - 1 and machine.is_due():
+            machine.copy(model.state_dict())
+    machine.finish(model)
 
 
-def cell(label: str, trace: ob.Trace) -> Cell:
-    """The run as one cell of a comparison."""
-    run = ob.Run(torch.zeros(1), trace, trace[-1].seconds, trace.evaluations[-1].figures)
-    return Cell(Key(label, WORKERS, 0), run.summary(), "", "", trace)
+class Result(NamedTuple):
+    """A run. Its seconds count from the first step."""
+
+    seconds: list[float]
+    losses: list[float]  # on the test set, at these seconds
+    accuracy: float  # at the end
+    gradients: list[int]  # of each process
+
+
+def train(role: str, args: argparse.Namespace) -> Result:
+    """Start the processes of one of the three runs, and evaluate their copies of the model when they have ended."""
+    own = [__file__, "--role", role]
+    for name in "out", "task", "gradients", "seconds", "slow":
+        own += [f"--{name}", str(getattr(args, name))]
+    commands = {
+        ALONE: [own],
+        OURS: [["-m", "offbeat", "launch", "--workers", str(WORKERS), "--out", str(args.out), *own]],
+        THEIRS: [[*own, "--rank", str(k)] for k in range(WORKERS)],
+    }[role]
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
+    processes = [subprocess.Popen([sys.executable, *c], env=environment, stdout=subprocess.DEVNULL) for c in commands]
+    try:
+        for process in processes:
+            if process.wait():
+                raise SystemExit(f"a process of the run {role!r} has ended with status {process.returncode}")
+    finally:
+        for process in processes:
+            process.terminate()
+            process.wait()
+    files = [args.out / f"{role}-{k}.pt" for k in range(1 if role == ALONE else WORKERS)]
+    began, gradients, copies = zip(*map(torch.load, files), strict=True)
+    model = network(test := dataset(args.task, "test"))
+    (images, labels), seconds, losses = test.tensors, [], []
+    for moment, state in (min(began), model.state_dict()), *copies[-1]:
+        model.load_state_dict(state)
+        scores = model(images).detach()
+        seconds.append(moment - min(began))
+        losses.append(float(F.cross_entropy(scores, labels)))
+    for file in files:
+        file.unlink()
+    return Result(seconds, losses, float((scores.argmax(1) == labels).float().mean()), list(gradients))
+
+
+def report(results: dict[str, Result], args: argparse.Namespace) -> None:
+    """Print the table, and write the picture."""
+    from matplotlib.ticker import FormatStrFormatter, LogLocator, NullLocator  # the runs need none of these
+    from rich.console import Console
+    from rich.table import Table
+
+    from offbeat.report import COLOURS, canvas, png
+
+    looks = {
+        ALONE: ("one machine alone", COLOURS[7]),
+        THEIRS: ("DistributedDataParallel, scaled rate", COLOURS[1]),
+        OURS: ("offbeat", COLOURS[0]),
+    }
+    table = Table("", "seconds", "test loss", "accuracy", "gradients of each worker")
+    for role, (label, _) in looks.items():
+        r = results[role]
+        taken = " ".join(map(str, r.gradients))
+        table.add_row(label, f"{r.seconds[-1]:.1f}", f"{r.losses[-1]:.3f}", f"{r.accuracy:.1%}", taken)
+    Console(width=None if sys.stdout.isatty() else 120).print(table)
+
+    def draw():
+        figure = canvas(8.0, 3.8)
+        axes = figure.subplots()
+        for role, (label, colour) in looks.items():
+            seconds, losses, *_ = results[role]
+            label = f"{label}: {losses[-1]:.3f} after {seconds[-1]:.1f} s"
+            axes.plot(seconds, losses, "o-", markevery=[-1], color=colour, lw=2, label=label)
+        axes.set(xlabel="seconds", ylabel="test loss", yscale="log", xlim=(0, None))
+        axes.yaxis.set(major_locator=LogLocator(subs=(1, 2, 3, 5)), minor_locator=NullLocator())
+        axes.yaxis.set_major_formatter(FormatStrFormatter("%g"))
+        axes.grid(axis="y")
+        axes.legend(frameon=False)
+        axes.set_title(f"The same recipe alone and on {WORKERS} workers, one {args.slow:g} times slower", loc="left")
+        return figure
+
+    (args.out / "demo.png").write_bytes(png(draw))
+    ours, alone = results[OURS], results[ALONE]
+    print(
+        f"offbeat is {alone.seconds[-1] / ours.seconds[-1]:.1f} times faster than one machine alone for "
+        f"the same gradients, and ends with a test loss of {ours.losses[-1]:.3f} against {alone.losses[-1]:.3f}.\n"
+        f"picture: {args.out / 'demo.png'}; page of offbeat's run: {args.out / 'index.html'}"
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, default=Path("runs/demo"))
-    parser.add_argument("--task", choices=["digits", "mnist"], help="default: mnist if its files are found")
-    parser.add_argument("--gradients", type=int, default=2000, help="gradients of each run, of all workers together")
-    parser.add_argument("--seconds", type=float, help="minimum seconds of a gradient")
-    parser.add_argument("--slow", type=float, default=SLOW, help="how many times slower worker 0 is")
-    parser.add_argument("--rank-of", help=argparse.SUPPRESS)
+    parser.add_argument("--out", type=Path, default=Path("runs/demo"), help="a folder that holds no run yet")
+    parser.add_argument("--task", choices=["digits", "mnist"], default="digits", help="mnist needs its files")
+    parser.add_argument("--gradients", type=int, default=600, help="gradients of each run, of all workers together")
+    parser.add_argument("--seconds", type=float, default=0.02, help="minimum seconds of a gradient")
+    parser.add_argument("--slow", type=float, default=3.0, help="how many times slower worker 0 is")
+    parser.add_argument("--role", help=argparse.SUPPRESS)
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.rank_of:
-        rank(read(args.rank_of), args.rank, args.gradients, args.seconds, args.slow, args.out)
+    if args.role:
+        (rank if args.role == THEIRS else script)(args)
         return
-    found = ob.tasks.Mnist.data().present
-    name = args.task or ("mnist" if found else "digits")
-    task = ob.tasks.TASKS[name]()
-    seconds = args.seconds or (0.05 if name == "mnist" else 0.02)
-    gradients = args.gradients // WORKERS * WORKERS
+    if args.gradients < WORKERS:
+        parser.error(f"--gradients {args.gradients}: must be at least {WORKERS}, one for each worker")
+    args.gradients -= args.gradients % WORKERS
     print(
-        f"{name}, {gradients:,} gradients, {WORKERS} processes, one {args.slow:g} times slower: {OURS}, then {THEIRS}"
+        f"{args.task}, {args.gradients:,} gradients: offbeat on {WORKERS} workers, then one machine alone, then "
+        f"DistributedDataParallel.\nThe processes stand for machines: they sleep so that a gradient takes "
+        f"{1000 * args.seconds:g} ms, and {args.slow:g} times as long at one worker.",
+        flush=True,
     )
-    cells = [
-        cell(OURS, asynchronous(name, gradients, seconds, args.slow, args.out / OURS)),
-        cell(THEIRS, synchronous(task, gradients, seconds, args.slow, args.out / THEIRS)),
-    ]
-    header = {
-        "engine": "runtime",
-        "title": f"{WORKERS} processes on {name}, one of them {args.slow:g} times slower",
-        "task": repr(task),
-        "methods": {OURS: repr(ob.methods.DanaZero(LR, momentum=MOMENTUM)), THEIRS: f"SGD({LR}, {MOMENTUM}, nesterov)"},
-        "workers": [WORKERS],
-        "seeds": [0],
-        "gradients": gradients,
-        "warmup": 0.05,
-        "speed": f"at least {seconds:g} s, {args.slow:g} times as long at worker 0",
-        "network": "this machine",
-        "faults": "()",
-        "alone": {"0": 1 / seconds},
-        "parameters": task.x0().numel(),
-        "provenance": dict(task.provenance),  # type: ignore[attr-defined]
-        "versions": cells[0].trace.header["versions"],
-    }
-    from offbeat.report import page  # here, because it imports matplotlib, which the processes above do not need
-
-    comparison = Comparison({**header, "command": " ".join(["python", *sys.argv])}, cells)
-    comparison.write(args.out)
-    table = Table(title=f"{name}, {gradients:,} gradients, {WORKERS} processes, one {args.slow:g} times slower")
-    for column in ("", "accuracy", "gradients per second", "seconds", "gradients of each worker"):
-        table.add_column(column, justify="right" if column else "left")
-    for c in cells:
-        taken = [int((c.trace.column("worker") == i).sum()) for i in range(WORKERS)]
-        f = c.figures
-        row = (
-            f"{f['accuracy']:.1%}",
-            f"{f['gradients_per_second']:.1f}",
-            f"{f['seconds']:.1f}",
-            " ".join(map(str, taken)),
-        )
-        table.add_row(c.key.label, *row)
-    Console(width=None if sys.stdout.isatty() else 120).print(table)
-    rates = [c.figures["gradients_per_second"] for c in cells]
-    print(
-        f"{OURS} takes {rates[0] / rates[1]:.1f} times as many gradients per second. page: {page(comparison, args.out)}"
-    )
+    report({role: train(role, args) for role in (OURS, ALONE, THEIRS)}, args)
 
 
 if __name__ == "__main__":

@@ -11,13 +11,15 @@ from pathlib import Path
 import pytest
 
 import offbeat as ob
-from benchmarks import automatic, exchanges, gpu, page, slow_links, stacks, steps, systems
+from benchmarks import automatic, exchanges, gpu, internet, page, slow_links, stacks, steps, straggler, systems
 from benchmarks.__main__ import benchmarks, main
+from benchmarks.alone import seconds_alone, speed_up
 from benchmarks.measure import Row, over
 from benchmarks.picture import draw
 from benchmarks.record import Record
 from benchmarks.systems import BusyWaiting, Driver, Failed, Running, System, in_turn
 from offbeat.report import png
+from offbeat.trace import Notice
 from tests import ROOT
 from tests.support.runs import ForkServer
 
@@ -33,7 +35,7 @@ RECORD = replace(Record.new("speed", "How fast?", ROWS, 12.0), machine={"process
 def test_every_benchmark_is_found_and_can_be_run() -> None:
     found = benchmarks()
     assert {"steps", "exchanges", "gpu", "simulation", "events"} <= set(found)
-    assert not {"measure", "record", "picture", "page", "systems"} & set(found)
+    assert not {"measure", "record", "picture", "page", "systems", "alone"} & set(found)
     assert all(callable(module.run) and module.__doc__ for module in found.values())
 
 
@@ -61,7 +63,7 @@ def test_each_result_with_a_figure_gets_a_page_with_its_method_and_picture(tmp_p
         record.write(tmp_path)
         (tmp_path / f"{record.name}.png").write_bytes(png(partial(draw, record)))
     page.main(tmp_path / "speed.md", tmp_path)
-    assert [path.name for path in (tmp_path / "speed").iterdir()] == ["size.md"]
+    assert sorted(path.name for path in (tmp_path / "speed").iterdir()) == ["size.json", "size.md"]
     assert [path.name for path in (tmp_path / "images").iterdir()] == ["bench-size.png"]
     text = (tmp_path / "speed" / "size.md").read_text("utf-8")
     assert "```text\npython -m benchmarks.size" in text
@@ -88,6 +90,52 @@ def test_an_aim_is_a_lower_bound_unless_less_is_better() -> None:
     assert replace(row, aim=0.65).missed
     assert not replace(row, aim=0.65, less=True).missed
     assert replace(row, aim=0.55, less=True).missed
+
+
+def test_a_loss_is_converted_to_the_time_alone_and_never_extrapolated() -> None:
+    alone = (40.0, 2.0), (10.0, 3.0), (80.0, 2.1)
+    assert [seconds_alone(alone, loss) for loss in (3.0, 2.5, 2.0)] == pytest.approx([10, 20, 40])
+    assert [seconds_alone(alone, loss) for loss in (1.0, 3.1, math.nan)] == [40, 0, 0]
+    row = speed_up("speed-up", alone, ((5.0, 2.5), (20.0, 1.0)), "", 1.6)
+    assert row.values == pytest.approx((4, 2))
+    assert row.note.startswith("a lower bound in 1 of 2 runs")
+
+
+def test_the_internet_benchmark_keeps_each_case_until_it_is_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def equal(run: internet.Run, seconds: float) -> internet.Result:
+        trace = ob.Trace({"method": "auto"})
+        trace.note(Notice(1030.0, 0, "choice", "what the machines are worth"))
+        trace.add(ob.Event(1100.0, 0, 0, 0, 0.0, 0.0, 4.0, extra={"bits": 0.31, "round": 9.0, "gain": 1.9}))
+        run.trace.parent.mkdir()
+        trace.write(run.trace)
+        return internet.Result(seconds, 4.1, 1.0, (90.0, 80.0))
+
+    monkeypatch.chdir(tmp_path)
+    internet.keep("equal", partial(equal, seconds=500.0))
+    assert internet.rows()[0].note == "measure the case alone"
+    internet.keep("alone-96", lambda run: internet.Result(100.0, 4.2, 1.0))
+    internet.keep("alone-256", lambda run: internet.Result(400.0, 4.0, 1.0))
+    internet.keep("equal", partial(equal, seconds=100.0))
+    rows = internet.rows()
+    found = {row.what: row.median for row in rows if row.group == internet.CASES["equal"].title}
+    assert (found["speed-up at the same loss"], found["speed-up for the same minibatches"]) == pytest.approx((2, 4))
+    assert (found["learner 1 computes"], found["code"], found["until its first notice"]) == (80, 0.31, 30)
+    assert png(partial(internet.draw, replace(RECORD, rows=tuple(rows)))).startswith(b"\x89PNG")
+
+
+@pytest.mark.usefixtures("small_mnist")
+@pytest.mark.filterwarnings("ignore::offbeat.tasks.data.DataDiffers")
+def test_the_automatic_benchmark_runs_at_a_tiny_size(fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "executable", fork_server.python)
+    for name, value in {"SEEDS": (0,), "MINIBATCHES": 6, "LENGTHS": (2, 6)}.items():
+        monkeypatch.setattr(automatic, name, value)
+    rows = automatic.run()
+    assert [row for row in rows if not math.isfinite(row.median)] == []
+    losses = {row.group: row.median for row in rows if row.what == "test loss"}
+    assert list(losses) == ["two workers, 30 minibatches", "alone, 10 minibatches", "alone, 30 minibatches"]
+    assert max(losses.values()) < math.log(10)
 
 
 @pytest.fixture
@@ -138,7 +186,7 @@ def test_all_compared_pairs_and_scripts_exist() -> None:
         assert {ours, theirs} <= names
     assert {system.name for system in listed if not system.ours} == {theirs for _, theirs in steps.PAIRS}
     scripts = {system.script for groups in (steps.GROUPS, exchanges.GROUPS) for g in groups.values() for system in g}
-    scripts |= {system.script for system in slow_links.SYSTEMS} | {automatic.SCRIPT}
+    scripts |= {system.script for system in slow_links.SYSTEMS} | {automatic.SCRIPT, straggler.DDP.script}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
     shared = {"work.py", "learner.py", "finetuner.py", "stack.py", "torchft_manager.py"}
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}

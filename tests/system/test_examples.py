@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import argparse
 import difflib
 import os
-import re
 import runpy
 import signal
 import subprocess
@@ -85,7 +85,7 @@ def test_the_example_runs_without_a_launcher(run, fork_server: ForkServer) -> No
     assert "epoch 0: accuracy" in text
 
 
-def test_the_demo_compares_dana_zero_with_lockstep(
+def test_the_demo_compares_the_automatic_mode_with_one_machine_and_with_lockstep(
     fork_server: ForkServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "executable", fork_server.python)  # the demo starts ten processes with it
@@ -94,13 +94,15 @@ def test_the_demo_compares_dana_zero_with_lockstep(
     )
     runpy.run_path(str(EXAMPLES / "demo.py"), run_name="__main__")
     text = capsys.readouterr().out
-    assert "dana-zero" in text
-    assert "DistributedDataParallel" in text
-    comparison = ob.Comparison.read(tmp_path)
-    assert [len(cell.trace) for cell in comparison.cells] == [40, 40]
-    assert re.search(r'</h1>\s*<figure>.*?alt="([^:]*)', (tmp_path / "index.html").read_text())[1] == (
-        "Accuracy of the model that would be shipped, over seconds"
-    )
+    assert "they sleep" in text
+    for label, processes in ("one machine alone", 1), ("DistributedDataParallel", 4), ("offbeat", 4):
+        (line,) = (line for line in text.splitlines() if line[2:].startswith(label))
+        gradients = [int(word) for word in line.split(line[0])[-2].split()]
+        assert (len(gradients), sum(gradients)) == (processes, 40)
+    trace = ob.Trace.read(tmp_path / "trace.jsonl")
+    assert len(trace) == 40
+    assert "gain" in trace.columns
+    assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
 
 
 def test_a_rank_of_the_demo_frees_its_model_before_its_process_group(
@@ -120,5 +122,5 @@ def test_a_rank_of_the_demo_frees_its_model_before_its_process_group(
 
     rank.__globals__.update(WORKERS=1, DistributedDataParallel=wrap)
     monkeypatch.setattr(torch.distributed, "destroy_process_group", count_and_destroy)
-    rank(ob.tasks.Digits(), 0, 2, 0.0, 1.0, tmp_path)
+    rank(argparse.Namespace(role="ddp", rank=0, task="digits", gradients=2, seconds=0.0, slow=1.0, out=tmp_path))
     assert alive == [False]
