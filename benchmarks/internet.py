@@ -241,7 +241,8 @@ def together(run: Run, work: Work, case: Case) -> Result:
     first, loss = min(step.began for own in steps for step in own), work.loss(run.scratch / "run" / "model.pt")
     computed = [sum(step.computed for step in own) for own in steps]
     absent = next((step.began - killed for step in steps[1] if step.began > killed), None)
-    return Result(run.arrival - first, loss, time.monotonic() - run.began, computed, ended - first, absent)
+    seconds = run.origin + run.last - first
+    return Result(seconds, loss, time.monotonic() - run.began, computed, ended - first, absent)
 
 
 class Run:
@@ -251,8 +252,8 @@ class Run:
         self.scratch, self.place, self.trace = scratch, place, scratch / "run" / "trace.jsonl"
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.began = time.monotonic()
-        self.gradients, self.arrival = 0, math.nan
-        """The gradients in the host's trace, and when the last one was seen there: up to 0.4 s after it arrived."""
+        self.origin, self.last = math.inf, math.nan
+        """When the host's clock began, at the latest, and the time of its last gradient by that clock."""
 
     def start_host(self, weights: str) -> None:
         address = "--host", HOST.format(SERVER + 1), "--port", PORT, "--tls"
@@ -284,8 +285,7 @@ class Run:
         """Wait until ``condition()``. Raises `Failed` if a process fails, or if it takes too long."""
         while True:
             is_met = condition()
-            if self.trace.exists() and (gradients := self.trace.read_bytes().count(b'"lag":')) != self.gradients:
-                self.gradients, self.arrival = gradients, time.monotonic()
+            self._read_clock()
             for rank, process in self.processes.items():
                 if process.poll():
                     raise Failed(last_line((self.place / f"{rank}.err").read_text()))
@@ -294,6 +294,13 @@ class Run:
             if time.monotonic() - self.began > PATIENCE:
                 raise Failed(f"the run has not ended within {PATIENCE:g} s")
             time.sleep(0.2)
+
+    def _read_clock(self) -> None:
+        """A busy host writes its trace late, so the line that appears soonest shows how its clock relates to ours."""
+        *lines, _ = self.trace.read_text().split("\n") if self.trace.exists() else [""]
+        if line := next((line for line in reversed(lines) if '"lag":' in line), None):
+            self.last = json.loads(line)["seconds"]
+            self.origin = min(self.origin, time.monotonic() - self.last)
 
     def close(self) -> None:
         for rank in list(self.processes):
