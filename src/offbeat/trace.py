@@ -242,7 +242,7 @@ class Trace(Sequence[Event]):
 
     @property
     def notices(self) -> list[Notice]:
-        """The alarms, the automatic choices and the verdict, in order."""
+        """The alarms, what an automatic run expects and decides, and the verdict, in order."""
         return [note for _, note in self._notes if isinstance(note, Notice)]
 
     @property

@@ -1,5 +1,6 @@
-"""The automatic choice and the watchdog with a host and several workers, each in a thread."""
+"""The automatic mode and the watchdog with a host and several workers, each in a thread."""
 
+import copy
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -9,12 +10,12 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.auto import pilot
-from offbeat.auto.choice import Choice, rounds, server, sparse_rounds
+from offbeat.core import compression
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.config import RunConfig
-from tests.support.cases import matrix_except
+from tests.support.census import use_small_blocks
 from tests.support.runs import wait_until
+from tests.support.small import vector
 
 INPUTS = torch.randn(64, 8, 4, generator=torch.Generator().manual_seed(0))
 DATA = [(x, x @ torch.tensor([[1.0], [-2.0], [0.5], [3.0]])) for x in INPUTS]
@@ -65,65 +66,175 @@ def test_alone_it_is_the_optimizer_bit_for_bit():
     assert torch.equal(replica.model.weight, plain.weight)
 
 
-CHOICES = {
-    "AllReduce": ob.AllReduce(),
-    "ServerOptimizer": server(ob.SGD(momentum=0.5), 2),
-    "DiLoCo": rounds(0.02, None),
-    "SparseLoCo": sparse_rounds(0.02, None, 4, 2),
-}
+def test_a_run_adds_moves_says_what_to_expect_and_uses_each_minibatch_once(serve):
+    run, joined = serve(RunConfig(workers=2, beat=0.05)), threading.Barrier(2)
 
+    def work(worker):
+        replica = make(run, worker)
+        joined.wait(60)
+        return train(replica, 8, lambda replica: time.sleep(0.002))
 
-@pytest.fixture
-def choosing(monkeypatch):
-    """Lets the run choose a given method, whatever the times on this machine are. Returns the measured conditions."""
-
-    def choosing(name):
-        measured = []
-        monkeypatch.setattr(
-            pilot, "choose", lambda conditions: measured.append(conditions) or Choice(CHOICES[name], "why")
-        )
-        return measured
-
-    return choosing
-
-
-@pytest.mark.parametrize("name", CHOICES)
-def test_a_run_goes_on_with_its_choice_and_uses_each_minibatch_once(serve, choosing, name):
-    measured, run = choosing(name), serve(RunConfig(workers=2, beat=0.05))
-    epochs = 8 if name == "SparseLoCo" else 4  # its error buffer takes rounds to empty
-    together(run, lambda worker: train(make(run, worker), epochs))
-    trace, (conditions,) = run.trace(), measured
-    assert (len(conditions.steps), conditions.rule, conditions.own_steps) == (2, ob.SGD(0.05, momentum=0.5), False)
-    assert (conditions.parameters, conditions.sparse_fits) == (5, True)
-    assert [notice.text.partition("(")[0] for notice in trace.notices] == [
-        f"why\nthe run goes on with --method '{name}"
-    ]
+    together(run, work)
+    trace = run.trace()
+    assert run.machine.admission.method == ob.AddedMoves()
+    assert "than the fastest one alone" in trace.notices[0].text
     assert trace.notices[0].text in run.log_lines
-    assert len(trace) == run.machine.leases.used == epochs * len(DATA)
-    assert "crashed" not in {incident.what for incident in trace.incidents}
-    assert sum(run.machine.joins.values()) == (2 if name == "DiLoCo" else 4)
-    assert type(run.machine.admission.method).__name__ == name
+    assert len(trace) == run.machine.leases.used == 8 * len(DATA)
+    assert [incident.what for incident in trace.incidents] == ["joined", "joined", "left", "left"]
+    assert max(event.extra["gain"] for event in trace if event.extra["gain"] > 0) > 1
     assert error(run.folder / "model.pt") < 1e-2
 
 
-@pytest.mark.parametrize(
-    "name", matrix_except(["ServerOptimizer", "DiLoCo", "SparseLoCo"], "ServerOptimizer", "DiLoCo")
-)
 @pytest.mark.parametrize("named", [None, ob.Automatic()], ids=["by default", "by the launcher"])
-def test_a_resumed_run_keeps_its_choice(serve, choosing, name, named):
-    measured, run = choosing(name), serve(RunConfig(named, beat=0.05))
+def test_a_run_is_resumed(serve, named):
+    run = serve(RunConfig(named, beat=0.05))
     replica = make(run, 0)
     for x, y in replica.shard(DATA):
         (replica.model(x) - y).square().mean().backward()
         replica.step()
-    chosen = run.machine.admission.method
     replica.leave(done=False)
     run.stop()
     run = serve(RunConfig(named, beat=0.05), resume=True)
-    together(run, lambda worker: train(make(run, worker), 3), 1)
-    assert repr(run.machine.admission.method) == repr(chosen)
-    assert (type(chosen).__name__, len(measured)) == (name, 1)
+    resumed = make(run, 0)
+    assert torch.equal(resumed.model.weight, replica.model.weight)
+    train(resumed, 3)
+    run.join()
     assert error(run.folder / "model.pt") < 1e-2
+
+
+WIDE = [(x.repeat(1, 8), y) for x, y in DATA]
+OPTIMIZERS = {
+    "SGD": lambda parameters: torch.optim.SGD(parameters, 0.002, momentum=0.9, nesterov=True),
+    "AdamW": lambda parameters: torch.optim.AdamW(parameters, 0.003),
+    "Adadelta": torch.optim.Adadelta,
+}
+CODED = {"bits": 2, "overlap": True}
+
+
+@pytest.fixture(params=["small", "in blocks"])
+def _sizes(request, monkeypatch):
+    if request.param == "in blocks":
+        use_small_blocks(monkeypatch, 256)
+        monkeypatch.setattr(compression, "CHUNK", 512)
+
+
+def wide(kind="AdamW"):
+    """A model that is large enough for codes, and its optimizer."""
+    with MAKING:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 1))
+    return model, OPTIMIZERS[kind](model.parameters())
+
+
+def joined(run, worker, barrier, method=None, kind="AdamW"):
+    model, optimizer = wide(kind)
+    replica = ob.Replica(model, method, optimizer=optimizer, rendezvous=run.rendezvous(worker))
+    barrier.wait(60)
+    return replica, model, optimizer
+
+
+def steps(replica, pause=0.002):
+    """One pass. It yields after each step."""
+    for x, y in replica.shard(WIDE):
+        (replica.model(x) - y).square().mean().backward()
+        time.sleep(pause)
+        replica.step()
+        yield
+
+
+@pytest.mark.usefixtures("_sizes")
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_one_launched_worker_is_the_optimizer_bit_for_bit(serve, kind):
+    run = serve(RunConfig(beat=0.05))
+    replica, model, _ = joined(run, 0, threading.Barrier(1), kind=kind)
+    plain, optimizer = wide(kind)
+    for _ in range(3):
+        list(steps(replica, 0))
+        for x, y in WIDE:
+            (plain(x) - y).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=0)
+    replica.leave()
+    run.join()
+    torch.testing.assert_close(torch.load(run.folder / "model.pt"), dict(plain.state_dict()), rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("_sizes")
+def test_after_a_pass_all_workers_have_the_model_of_the_host(serve):
+    method = ob.AddedMoves(seconds=1000.0, bits=32, overlap=False)  # so that only the end of the pass ends the round
+    run, barrier = serve(RunConfig(method, workers=2, beat=0.05)), threading.Barrier(2)
+
+    def work(worker):
+        replica, model, _ = joined(run, worker, barrier, method)
+        for _ in range(2):
+            list(steps(replica))
+        barrier.wait(60)
+        same = torch.equal(vector(model), run.x())
+        barrier.wait(60)
+        replica.leave()
+        return same
+
+    assert together(run, work) == [True, True]
+
+
+@pytest.mark.usefixtures("_sizes")
+@pytest.mark.parametrize("settings", [{}, CODED], ids=["as planned", "coded"])
+def test_frozen_weights_stay_and_an_edit_by_all_workers_counts_once(serve, settings):
+    method = ob.AddedMoves(**settings)
+    run, barrier = serve(RunConfig(method, workers=3, beat=0.05)), threading.Barrier(3)
+
+    def work(worker):
+        replica, model, _ = joined(run, worker, barrier, method)
+        model[0].weight.requires_grad_(False)
+        model[2].bias.requires_grad_(False)
+        for epoch in range(10):
+            list(steps(replica))
+            if epoch == 2:
+                barrier.wait(60)
+                model[2].bias.data.fill_(50.0)
+        replica.leave()
+
+    together(run, work, 3)
+    result = torch.load(run.folder / "model.pt")
+    assert torch.equal(result["0.weight"], wide()[0][0].weight)
+    assert float(result["2.bias"]) == pytest.approx(50.0, rel=0.3)
+
+
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_the_optimizer_steps_at_the_tempo_of_the_run_and_keeps_its_own_settings_and_state(serve, kind):
+    run, barrier = serve(RunConfig(workers=2, beat=0.05)), threading.Barrier(2)
+
+    def work(worker):
+        replica, _, optimizer = joined(run, worker, barrier, kind=kind)
+        own, used, count = copy.deepcopy(optimizer.state_dict()["param_groups"]), [], 0
+        optimizer.register_step_pre_hook(lambda *_: used.append(dict(optimizer.param_groups[0])))
+        for _ in range(4):
+            for _ in steps(replica):
+                assert optimizer.state_dict()["param_groups"] == own
+                count += 1
+        replica.leave()
+        assert {int(state.get("step", count)) for state in optimizer.state.values()} == {count}
+        return own[0], used
+
+    for own, used in together(run, work):
+        assert max(group["lr"] for group in used) > own["lr"]
+        if kind != "Adadelta":
+            key = "momentum" if kind == "SGD" else "betas"
+            assert min(group[key] for group in used) < own[key]
+
+
+@pytest.mark.parametrize("launched", [False, True], ids=["alone", "launched"])
+def test_a_gradient_that_is_not_finite_does_not_reach_the_optimizer(serve, launched):
+    run = serve(RunConfig(beat=0.05)) if launched else None
+    replica = make(run, 0)
+
+    def spoil(replica):
+        if replica.passes.minibatches == 20:
+            replica.model.bias.grad.fill_(torch.nan)
+
+    assert train(replica, 2, spoil) == 2 * len(DATA) + 1  # that minibatch is tried again
+    assert float((replica.model.weight - torch.tensor([1.0, -2.0, 0.5, 3.0])).abs().max()) < 1e-2
 
 
 def ruin_after_a_good_snapshot(run, is_ruinous=lambda: True):
@@ -172,9 +283,7 @@ def test_a_collapse_is_found_without_a_loss(serve):
     assert "training has collapsed" in run.trace().verdict
 
 
-@pytest.mark.parametrize("name", matrix_except(CHOICES, "AllReduce", "ServerOptimizer", "DiLoCo"))
-def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_gain(serve, choosing, name):
-    choosing(name)
+def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_rate(serve):
     run = serve(RunConfig(beat=0.05, every=0.05))
     before_step, ruined = ruin_after_a_good_snapshot(run, lambda: not run.machine.records.pilot.retreats)
     after, earlier = [], set()
@@ -191,8 +300,8 @@ def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_gain(serve,
     together(run, lambda worker: train(make(run, worker, lr=0.01), 30, observed), 1)
     trace = run.trace()
     assert ruined
-    assert [notice.what for notice in trace.notices] == ["choice", "choice"]
-    assert "goes back to its last good model" in trace.notices[1].text
+    assert [notice.what for notice in trace.notices] == ["choice"]
+    assert "goes back to its last good model" in trace.notices[0].text
     assert float((after[0] - torch.tensor([1.0, -2.0, 0.5, 3.0])).abs().max()) < 0.1
     assert len(trace) == 30 * len(DATA)
     assert error(run.folder / "model.pt") < 0.1

@@ -5,6 +5,7 @@ Workers and host are threads. The model is small, and so are its blocks: `BLOCKS
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -16,6 +17,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.core import compression
+from offbeat.methods import added_moves
 from offbeat.names import read
 from offbeat.runtime.host.host import Host, machine_kind
 from offbeat.runtime.io.connection import Connection
@@ -167,6 +169,21 @@ def test_sparse_messages_take_no_copy_beyond_the_start_and_the_error(
     assert 1 <= host.peak["cpu"] / M <= 1 + SLACK
     for worker in parties:
         assert 2 <= (worker.peak["cpu"] - plain.peak["cpu"]) / M <= 2 + SLACK
+
+
+@pytest.mark.parametrize(("bits", "overlap", "held"), [(32, False, 2), (32, True, 2), (2, False, 1), (2, True, 2)])
+def test_added_moves_take_two_copies_at_most(
+    bits: int, overlap: bool, held: int, start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The host has its point, what it owes, its velocity, and two messages. `M` is too small to ignore its sketches."""
+    monkeypatch.setattr(compression, "CHUNK", D // BLOCKS)
+    monkeypatch.setattr(added_moves, "SKETCH", 31)
+    monkeypatch.setattr(Host, "_write_last", lambda *_: None)
+    monkeypatch.setattr(sys.modules[__name__], "STEPS", 12)
+    plain, parties, host, _ = count(start_run, methods.AddedMoves(seconds=1e-6, bits=bits, overlap=overlap))
+    assert host.peak["cpu"] / M <= 5 + SLACK
+    for worker in parties:
+        assert 1 <= (worker.peak["cpu"] - plain.peak["cpu"]) / M <= held + SLACK
 
 
 @pytest.mark.parametrize("case", cases("local-sgd", "diloco"))

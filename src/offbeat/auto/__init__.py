@@ -1,1 +1,1 @@
-"""What spares a user the tuning: the choice of a method, and a watchdog. Pure, so simulated and real runs share it."""
+"""What spares a user the tuning: the automatic mode, its outlook, and a watchdog. Pure, so simulated and real runs share it."""

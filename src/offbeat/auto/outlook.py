@@ -28,12 +28,9 @@ class Outlook:
         figures = event.extra
         if not figures.get("worth", 0) > 0 or figures["planned"] < 2:
             return ""
-        steps = length * event.compute if length else None
-        overall = (
-            figures["worth"]
-            if not steps
-            else 1 / (1 / figures["worth"] + EXTRA_EXCHANGES * figures["exchange"] / steps)
-        )
+        overall = figures["worth"]
+        if length and event.compute > 0:
+            overall = 1 / (1 / overall + EXTRA_EXCHANGES * figures["exchange"] / (length * event.compute))
         seen = figures["planned"], overall >= NO_GAIN
         self._seen, self._messages = seen, self._messages + 1 if seen == self._seen else 1
         is_first = self._gains is None
@@ -54,7 +51,7 @@ def _facts(figures: Mapping[str, float]) -> str:
 def _verdict(figures: Mapping[str, float], overall: float, length: int | None) -> str:
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
-        return f"expect the {workers} to reach a loss about {overall:.1f} times faster than the fastest one alone"
+        return f"the {workers} may reach a loss up to {overall:.1f} times faster than the fastest one alone"
     if figures["worth"] >= NO_GAIN:
         cause = f"{length:,} minibatches are too few for exchanges of this length"
         cure = "train for longer, or with longer epochs, or use one machine"
@@ -70,4 +67,4 @@ def _verdict(figures: Mapping[str, float], overall: float, length: int | None) -
 
 
 def _time(seconds: float) -> str:
-    return f"{seconds:.3g} s" if seconds >= 1 else f"{1000 * seconds:.3g} ms"
+    return f"{seconds:.3g} s" if seconds >= 1 else f"{round(1000 * seconds, 2):.3g} ms"

@@ -27,10 +27,12 @@ ALONE_COST, ALONE_SECONDS, ALONE_DENSE = 0.01, 300.0, 5.0
 worker sends its model whole if that takes at most so many seconds."""
 TRIAL_SECONDS, TRIAL_SHARE = 1.0, 0.02
 """A finer code is tried for one round if that can cost at most so many seconds and this share of the run so far."""
+SLACK, STALE = 0.15, 0.4
+"""A step is planned if all but this share of it fits into the round. Steps that end in a later round count so much."""
 QUEUE = 2.5
 """The last worker in the queue at the host needs at most so many times the usual seconds for an exchange."""
 CHANGE = 1.02
-"""Another code must promise so many times the worth."""
+"""A coarser code must promise so many times the worth."""
 
 
 class Rung(NamedTuple):
@@ -46,6 +48,14 @@ class Pace(NamedTuple):
     step: float
     exchange: Sequence[float]  # a reply's way to it and a message's way back
     blocked: Sequence[float]  # the part of that in which it could not compute, although it overlapped
+
+
+class Fixed(NamedTuple):
+    """The parts of a plan that a user has chosen."""
+
+    seconds: float | None = None
+    overlap: bool | None = None
+    keeps_rung: bool = False
 
 
 class Plan(NamedTuple):
@@ -99,16 +109,12 @@ def estimate(measured: Sequence[float], rungs: Sequence[Rung], rung: int) -> flo
 
 
 class Planner(NamedTuple):
-    """Plans for workers with these ``paces``, who have been the same for ``settled`` seconds.
-
-    ``seconds`` and ``overlap`` fix these parts of a plan, unless they are None.
-    """
+    """Plans for workers with these ``paces``, who have been the same for ``settled`` seconds."""
 
     paces: Sequence[Pace]
     rungs: Sequence[Rung]
     settled: float
-    seconds: float | None = None
-    overlap: bool | None = None
+    fixed: Fixed = Fixed()
 
     @property
     def is_measured(self) -> bool:
@@ -118,11 +124,11 @@ class Planner(NamedTuple):
     def best_rung(self, present: int, is_exact: bool) -> int:
         """The rung with the highest worth, in a run that has the ``present`` one. If it ``is_exact``, it has had one
         worker only, and ends with that worker's model to the bit if the messages are dense."""
-        if not self.is_measured:
+        if self.fixed.keeps_rung or not self.is_measured:
             return present
         if is_exact and len(self.paces) == 1 and self._exchanges(0)[0] <= ALONE_DENSE:
             return 0
-        worths = [self._rough(rung).worth * (CHANGE if rung == present else 1) for rung in range(len(self.rungs))]
+        worths = [self._rough(rung).worth * (CHANGE if rung <= present else 1) for rung in range(len(self.rungs))]
         return worths.index(max(worths))
 
     def trial(self, best: int, age: float) -> int:
@@ -130,19 +136,19 @@ class Planner(NamedTuple):
 
         Only a trial shows whether an exchange takes its time for bytes, or for latency and for encoding.
         """
-        if not self.is_measured:
+        if self.fixed.keeps_rung or not self.is_measured:
             return best
         most = median_low(self._exchanges(best)) + TRIAL_SECONDS + TRIAL_SHARE * age
         return next(rung for rung in range(best + 1) if median_low(self._exchanges(rung)) <= most)
 
     def plan(self, rung: int) -> Plan:
         """The best round with ``rung``. Its length suits the workers' steps, so that they end together."""
-        if not self.is_measured and self.seconds is None:
+        if not self.is_measured and self.fixed.seconds is None:
             costs = self._costs(rung, False)
             return self._evaluate(rung, False, costs, 1.9 * min(costs).step)._replace(worth=0.0)
         rough = self._rough(rung)
         costs, lengths = self._costs(rung, rough.overlaps), {rough.seconds}
-        if self.seconds is None and not rough.overlaps:
+        if self.fixed.seconds is None and not rough.overlaps:
             by_speed = sorted(costs)
             for cost in by_speed[:: math.ceil(len(by_speed) / 8)]:
                 steps = math.floor((rough.seconds - cost.exchange) / cost.step)
@@ -153,11 +159,11 @@ class Planner(NamedTuple):
     def _rough(self, rung: int) -> Plan:
         """The better plan with or without overlap, as if workers could take parts of steps."""
         plans = []
-        for overlaps in (False, True) if self.overlap is None else (self.overlap,):
+        for overlaps in (False, True) if self.fixed.overlap is None else (self.fixed.overlap,):
             costs = self._costs(rung, overlaps)
             step, exchange, _ = fastest = min(costs, key=lambda cost: cost.step + cost.exchange / 100)
-            if not overlaps or exchange >= step or self.overlap:
-                seconds = self.seconds or self._length(rung, overlaps, costs, fastest)
+            if not overlaps or exchange >= step or self.fixed.overlap:
+                seconds = self.fixed.seconds or self._length(rung, overlaps, costs, fastest)
                 plans.append(self._evaluate(rung, overlaps, costs, seconds, whole=False))
         return max(plans, key=lambda plan: plan.worth)
 
@@ -173,14 +179,18 @@ class Planner(NamedTuple):
 
     def _evaluate(self, rung: int, overlaps: bool, costs: Sequence[_Costs], seconds: float, whole: bool = True) -> Plan:
         """The plan for a round of so many ``seconds``. Unless ``whole``, parts of steps count as work."""
+        fitting = [max(0, math.floor((seconds - cost.exchange) / cost.step + SLACK)) for cost in costs]
+        if whole and any(fitting):  # the round ends with its last message
+            last = max(cost.exchange + n * cost.step for cost, n in zip(costs, fitting, strict=True) if n)
+            seconds = max(seconds, last) if overlaps else last
         turns, useful = [], 0.0
-        for step, exchange, blocked in costs:
-            if fitting := max(0, math.floor((seconds - exchange) / step + 1e-6)):
-                turns.append(Turn(exchange, fitting, fitting if whole and not overlaps else (seconds - blocked) / step))
+        for (step, exchange, blocked), n in zip(costs, fitting, strict=True):
+            if is_in_time := n > 0 or (not whole and exchange < seconds):
+                turns.append(Turn(exchange, n, n if whole and not overlaps else (seconds - blocked) / step))
             else:
                 steps = max(1, math.floor(seconds / step / 2))
                 turns.append(Turn(exchange, steps, steps / math.ceil((exchange + steps * step) / seconds)))
-            useful += turns[-1].work * (1.0 if fitting else 0.5)  # steps that arrive rounds later are stale
+            useful += turns[-1].work * (1.0 if is_in_time else STALE)
         most, step = max(turn.work for turn in turns), min(cost.step for cost in costs)
         size = sum(turn.work for turn in turns) / most
         overlapped = median_low(cost.exchange - cost.blocked for cost in costs) / step

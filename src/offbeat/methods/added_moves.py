@@ -2,8 +2,8 @@
 
 With n the steps of all workers over those of the fastest one, and a gain G from 1 to n:
 
-worker i, for a round:  steps with G^(1/3) times the rate and the momentum beta^n;   sends Delta_i = theta - theta_i
-server:                 Delta = sum_i Delta_i / n;   mu = 1 - G^(-2/3);   v <- mu v + Delta;   theta <- theta - Delta - mu v
+worker i, for a round:  steps with G^(1/4) times the rate and the momentum beta^n;   sends Delta_i = theta - theta_i
+server:                 Delta = sum_i Delta_i / n;   mu = 1 - G^(-3/4);   v <- mu v + Delta;   theta <- theta - Delta - mu v
                         c = the mean cosine between the workers' changes of Delta_i;   G falls from n to 1 as c rises to 1
 """
 
@@ -21,38 +21,34 @@ from torch.nn.functional import pad
 from ..core.clocked import Action, Ahead, ClockedMethod
 from ..core.compression import CHUNK, Code, Malformed, chunk_of, chunks, decoded, encoded, encoded_size
 from ..core.descent import SGD, Rule, Tempo, axpy, count
-from ..core.pacing import Pace, Planner, Rung, smoothed
+from ..core.pacing import Fixed, Rung
+from ..core.timetable import Arrival, Row, Timetable
 from ..core.values import require, require_kind
 from .compressed import Levels
 from .sparse_loco import SparseBins
 from .ternary import Ternary
 
 CODES: tuple[tuple[Code, float], ...] = (
-    (Levels(4), 0.1),
-    (Ternary(), 0.5),
-    (SparseBins(512), 3.5),
+    (Levels(4), 0.15),
+    (Ternary(), 1.0),
+    (SparseBins(512), 4.0),
     (SparseBins(128), 10.0),
 )
 """The rungs from 1 on, each with its `Rung.delay`. Rung 0 is dense."""
 RUNGS = 1 + len(CODES)
-LARGE, FIRST_OVERLAP = 5_000_000, 8
-"""The first messages are ternary. From so many parameters on they take long on any link, so workers go on,
-and expect so many steps until the reply."""
-INNER = 1 / 3
+FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
+"""Until an exchange is timed, messages are ternary. From so many parameters on they may take long, so workers go on
+meanwhile, with minibatches for so many steps."""
+INNER = 1 / 4
 """This power of the gain multiplies the workers' rate. The server's momentum supplies the rest."""
-BOLDNESS = 0.3
+BOLDNESS = 0.2
 """By this share the gain exceeds what the workers' agreement allows, as long as that is small."""
-STEADY = 1.0
 JUMP = 5.0
 """A move that is so many times as long as usual is an edit by the script, which other workers may have made too."""
 SKETCH = 4093
 """The numbers to which a move is folded, to compare it with others. A prime, so that the rows of no matrix line up."""
 LOG = 16
 """The most updates that the server keeps for workers that lack them."""
-ROWS = 16
-"""The roster has room for so many workers, and doubles when it is full."""
-ABSENT = 4
-"""A worker that is overdue, and has missed so many rounds, is not planned with."""
 
 
 class Orders(NamedTuple):
@@ -116,7 +112,7 @@ class Update(NamedTuple):
 class Member(NamedTuple):
     """What the server keeps for a worker; 0-dim each, except the sketch."""
 
-    row: Tensor  # its place in `Hub.roster`
+    row: Tensor  # its place in `Timetable.roster`
     orders: Orders  # its last ones
     weight: Tensor  # 1 / n for the move that they lead to; 0: it has not been planned with
     momentum: Tensor  # mu for that move
@@ -128,21 +124,6 @@ class Member(NamedTuple):
     sketch: Tensor  # of its last move, for each step at the script's rate [1, SKETCH]
     length: Tensor  # the usual length of its moves, at the script's rate
     steps: Tensor  # in its last move
-
-
-class Row(NamedTuple):
-    """The part of a worker's state that plans need. Times are seconds, and moments seconds of the run."""
-
-    is_present: float = 0.0
-    is_waiting: float = 0.0  # for the end of the round
-    is_planned: float = 0.0
-    round: float = 0.0  # of its last message
-    step: float = 0.0  # `Pace.step`
-    exchange: float = 0.0  # `Turn.exchange`
-    steps: float = 1.0  # `Turn.steps`
-    work: float = 1.0  # `Turn.work`
-    due: float = 0.0  # when its next message is expected
-    deadline: float = 0.0  # until when a round waits for that
 
 
 class Changes(NamedTuple):
@@ -164,23 +145,7 @@ class Changes(NamedTuple):
         if not pairs > 1e-9 * squares:
             return None
         steady = max(0.0, float((self.new * self.old).sum() - self.products))
-        return (float((self.new - self.old).square().sum()) - squares) / (pairs + STEADY * steady)
-
-
-class Round(NamedTuple):
-    """The present round: its plan, and what has arrived of it; 0-dim each."""
-
-    began: Tensor  # in seconds of the run
-    seconds: Tensor  # `Plan.seconds`, as the next four
-    rung: Tensor
-    overlaps: Tensor
-    size: Tensor
-    worth: Tensor
-    work: Tensor  # steps of all workers that are expected
-    workers: Tensor  # that are planned with
-    gain: Tensor  # G
-    messages: Tensor
-    changes: Changes
+        return max(-1.0, (float((self.new - self.old).square().sum()) - squares) / (pairs + steady))
 
 
 class Hub(NamedTuple):
@@ -189,17 +154,22 @@ class Hub(NamedTuple):
     velocity: Tensor  # v [d]
     log: tuple[Tensor, ...]  # the last `LOG` updates, the newest last; uint8 each, and empty if dropped
     log_rungs: Tensor  # their codes [1, LOG]
-    roster: Tensor  # a `Row`, `Pace.exchange` and `Pace.blocked` for each worker [rows, columns]
-    round: Round
-    version: Tensor  # rounds that are merged, and so the number of the present one, 0-dim
+    timetable: Timetable
     position: Tensor  # minibatches that have arrived, 0-dim
+    changes: Changes  # of the present round
     agreement: Tensor  # c; below -1 until it is measured, 0-dim
     was_own: Tensor  # whether the last round had one worker, whose move it has taken as it was, 0-dim
-    best_rung: Tensor  # that of the rounds that are no trial, 0-dim
-    next_trial: Tensor  # in seconds of the run, as the next three, 0-dim
-    changed: Tensor  # when the number of workers in the plan last changed
-    closes: Tensor  # when the round ends, if it has a message
-    now: Tensor
+
+    @property
+    def gain(self) -> float:
+        """G: n if the workers' changes are independent, and 1 if they are all the same or not measured yet."""
+        size, c = float(self.timetable.size), 1.0 if self.agreement < -1 else max(0.0, float(self.agreement))
+        return max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
+
+    @property
+    def momentum(self) -> float:
+        """mu"""
+        return float(1 - self.gain ** (INNER - 1))
 
 
 @dataclass(frozen=True)
@@ -331,180 +301,155 @@ class AddedMoves(ClockedMethod):
     def completed(self, reply: Update, x: Tensor) -> Update:
         return _whole(_caught_up(x, reply), reply.orders)
 
-    # server: workers and their messages
+    # server
 
     def init_server(self, x: Tensor) -> Hub:
-        zero, zeros = count(x), torch.zeros_like(x)
-        rung, one = zero + self._first_rung(len(x)), zero + 1
-        round = Round(zero, zero, rung, zero, one, zero, one, zero, one, zero, _no_changes(zero))
+        zero, zeros, rung = count(x), torch.zeros_like(x), FIRST_RUNG
+        if self.bits is not None:
+            rung = sum(8 * each.bytes > self.bits * CHUNK for each in _rungs(CHUNK, torch.float32))
+        timetable = Timetable.first(zero, min(rung, len(_rungs(len(x), x.dtype)) - 1), RUNGS)
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        roster = zero.new_zeros(ROWS, len(Row._fields) + 2 * RUNGS)
-        return Hub(x, zeros, zeros, *log, roster, round, zero, zero, zero - 2, zero, rung, zero, zero, zero, zero)
+        return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero - 2, zero)
 
     def admit(self, s: Hub) -> tuple[Hub, Member, Update]:
-        roster, zero = s.roster, count(s.x)
-        if roster[:, 0].all():
-            roster = torch.cat((roster, torch.zeros_like(roster)))
-        place = int(roster[:, 0].argmin())
-        s = s._replace(roster=_with_row(roster, place, Row(is_present=1.0)))
-        orders = self._orders(s, Row())
-        sketch = torch.zeros_like(s.round.changes.new)
-        own = Member(zero + place, orders, zero, zero, s.now, zero, zero - 1, zero, zero, sketch, zero, zero)
+        timetable, place = s.timetable.joined()
+        s, zero = s._replace(timetable=timetable), count(s.x)
+        orders, sketch = self._orders(s, Row()), torch.zeros_like(s.changes.new)
+        own = Member(zero + place, orders, zero, zero, timetable.now, zero, zero - 1, zero, zero, sketch, zero, zero)
         return s, own, _whole(s.x, orders)
 
     def shortened(self, s: Hub, reply: Update, version: int) -> Update:
         return _update(s, reply.orders, version)
 
     def leave(self, s: Hub, own: Member) -> Hub:
-        roster = s.roster.index_fill(0, own.row.long()[None], 0.0)
-        if len(roster) > ROWS and not roster[len(roster) // 2 :].any():
-            roster = roster[: len(roster) // 2]
-        return _with_end(s._replace(roster=roster)) if s.round.messages else s._replace(roster=roster)
+        return s._replace(timetable=s.timetable.left(int(own.row)))
 
     def serve(self, s: Hub, own: Member, msg: Move) -> tuple[Hub, Member, Update]:
-        move, steps = _unpacked(s.x, msg), max(0.0, float(msg.effort.steps))
-        if msg.is_model and own.orders.version < s.version:
+        move, arrival, version = _unpacked(s.x, msg), _arrival(s, own, msg), s.timetable.version
+        if msg.is_model and arrival.is_late:
             move = torch.zeros_like(s.x)  # the point at which it began is gone
-        elif msg.is_model and _is_alone(s):
+        elif msg.is_model and s.timetable.is_alone:
             s, move = s._replace(x=msg.dense, owed=torch.zeros_like(s.x)), torch.zeros_like(s.x)
-        sketch = _sketch(move) / own.orders.rate
-        length = sketch.norm()
-        usual = own.length * (steps / own.steps.clamp(min=1)).clamp(min=1)
-        is_edit = not steps or bool(0 < JUMP * usual < length)
-        if is_edit or not own.weight:
-            s = s._replace(owed=axpy(1 / _present(s), move, s.owed))
-        else:
-            weight, momentum = float(own.weight), float(own.momentum)
-            velocity = axpy(weight, move, s.velocity) if momentum else s.velocity
-            s = s._replace(owed=axpy(weight * (1 + momentum), move, s.owed), velocity=velocity)
-        round = s.round._replace(messages=s.round.messages + 1)
-        if not is_edit:
-            round = round._replace(changes=round.changes.add(sketch, steps * own.sketch))
-            own = own._replace(sketch=sketch / steps)
-        s = s._replace(round=round, position=s.position + steps)
-        s, is_waiting = _timed(s, own, msg.effort)
-        own = own._replace(
-            round=s.version,
-            release=s.version + is_waiting,
-            has_base=(msg.rung > 0).to(s.version.dtype),
-            length=length.clamp(max=2 * usual) if usual else length,
-            steps=count(s.x) + steps,
-        )
-        return _with_end(s), own, _update(s, own.orders, int(s.version))  # `refresh` makes the reply that is sent
+        s, own = _added(s, own, move, arrival.steps, arrival.is_late)
+        timetable, waits = s.timetable.arrived(int(own.row), arrival)
+        s = s._replace(timetable=timetable, position=s.position + arrival.steps)
+        own = own._replace(round=version, release=version + waits, has_base=count(s.x) + bool(msg.rung))
+        return s, own, _update(s, own.orders, int(version))  # `refresh` makes the reply that is sent
+
+    def due(self, s: Hub) -> float:
+        return s.timetable.due
+
+    def elapse(self, s: Hub, seconds: float) -> Hub:
+        timetable = s.timetable
+        now = timetable.now.clamp(min=seconds)
+        if timetable.due <= now:
+            s = self._ended(s._replace(timetable=timetable._replace(now=timetable.closes)))  # engines may call later
+        return s._replace(timetable=s.timetable._replace(now=now))
+
+    def _ended(self, s: Hub) -> Hub:
+        """``s`` after the end of its round."""
+        was_own, zero, zeros = s.timetable.is_alone and s.timetable.messages == 1, count(s.x), torch.zeros_like(s.x)
+        if (c := s.changes.agreement()) is not None:
+            s = s._replace(agreement=zero + c if s.agreement < -1 else (s.agreement + c) / 2)
+        s = s._replace(timetable=self._next_round(s), changes=_no_changes(zero), was_own=zero + was_own)
+        s = _published(s, int(s.timetable.rung))
+        owed, momentum = zeros if was_own else s.owed, s.momentum  # the only worker keeps what the code has dropped
+        if not momentum:
+            return s._replace(owed=owed, velocity=zeros)
+        velocity = momentum * s.velocity
+        return s._replace(owed=axpy(momentum, velocity, owed), velocity=velocity)
+
+    def _next_round(self, s: Hub) -> Timetable:
+        fixed = Fixed(self.seconds, self.overlap, self.bits is not None)
+        return s.timetable.next_round(_rungs(len(s.x), s.x.dtype), fixed, bool(s.agreement < -1))
 
     def ready(self, s: Hub, own: Member, clock: int, slowest: int) -> bool:
-        return bool(s.version >= own.release)
+        return bool(s.timetable.version >= own.release)
 
     def refresh(self, s: Hub, own: Member, reply: Update) -> tuple[Member, Update]:
-        row, round, held = _row(s.roster, int(own.row)), s.round, int(own.orders.version)
-        orders = self._orders(s, row)
-        is_own = s.was_own * bool(held == own.round == s.version - 1)
-        if is_own and own.orders.is_alone and not own.has_base:
-            reply = _update(s, orders, int(s.version))  # it has sent the model itself
-        else:
-            reply = _update(s, orders, held if own.has_base else -1)
+        timetable, zero, held = s.timetable, count(s.x), int(own.orders.version)
+        orders, version = self._orders(s, timetable.row(int(own.row))), int(timetable.version)
+        is_own = bool(s.was_own and held == own.round == version - 1)
+        has_sent_model = is_own and own.orders.is_alone and not own.has_base
+        reply = _update(s, orders, version if has_sent_model else held if own.has_base else -1)
         own = own._replace(
             orders=orders,
-            weight=1 / round.size,
-            momentum=1 - orders.rate / round.gain,
-            replied=round.began if own.release > own.round else s.now,
-            is_timed=count(s.x) + (not orders.rung or not len(reply.x)),
+            weight=1 / timetable.size,
+            momentum=zero + s.momentum,
+            replied=timetable.began if own.release > own.round else timetable.now,
+            is_timed=zero + (not orders.rung or not len(reply.x)),
         )
-        return own, reply._replace(is_own=is_own)
+        return own, reply._replace(is_own=zero + is_own)
 
     def _orders(self, s: Hub, row: Row) -> Orders:
         """The orders for a worker with this ``row``. One that is not planned with takes one step, which is timed."""
-        round, is_alone = s.round, _is_alone(s)
-        if is_alone and not round.rung:
+        timetable, is_alone = s.timetable, s.timetable.is_alone
+        if self.overlap is False or (is_alone and not timetable.rung):
             overlap = 0
-        elif row.is_planned and round.worth:
-            overlap = math.ceil(max(row.exchange / row.step, 1)) if round.overlaps else 0
+        elif row.is_planned and timetable.worth:
+            overlap = math.ceil(max(row.exchange / row.step, 1)) if timetable.overlaps else 0
         else:
-            overlap = FIRST_OVERLAP * (len(s.x) >= LARGE if self.overlap is None else self.overlap)
-        stride, seconds = float(round.work) / row.work, (row.steps + 0.5) * row.step
-        numbers = stride, float(round.gain) ** INNER, float(round.size), seconds, row.steps, overlap
-        return Orders(s.version, s.position, *s.now.new_tensor([*numbers, float(round.rung), is_alone]).unbind())
+            overlap = FIRST_OVERLAP if self.overlap or len(s.x) >= LARGE else 0
+        stride, seconds = float(timetable.work) / row.work, (row.steps + 0.5) * row.step
+        numbers = (
+            stride,
+            s.gain**INNER,
+            float(timetable.size),
+            seconds,
+            row.steps,
+            overlap,
+            float(timetable.rung),
+            is_alone,
+        )
+        return Orders(timetable.version, s.position, *s.position.new_tensor(numbers))
 
     def measure(self, s: Hub, own: Member, msg: Move) -> dict[str, Tensor]:
-        gain, size = s.round.gain, s.round.size
-        if (
-            not s.round.worth and own.is_timed
-        ):  # the first exchange is timed now, and the user should not wait for a plan
-            s = self._planned(_timed(s, own, msg.effort)[0])
-        round, zero, row = s.round, count(s.x), _row(s.roster, int(own.row))
-        bits = zero + 8 * _rungs(len(s.x), s.x.dtype)[int(s.best_rung)].bytes / len(s.x)
-        figures = {"gain": self.scale * gain, "size": size, "round": round.seconds, "bits": bits}
-        return figures | {"worth": round.worth, "planned": round.workers, "exchange": zero + row.exchange}
+        timetable, zero = s.timetable, count(s.x)
+        figures = {"gain": zero + self.scale * s.gain, "size": timetable.size}
+        if not timetable.worth and own.is_timed:  # the first exchange is timed now: the user need not wait for a plan
+            timetable = self._next_round(
+                s._replace(timetable=timetable.arrived(int(own.row), _arrival(s, own, msg))[0])
+            )
+        return figures | {
+            "round": timetable.seconds,
+            "bits": zero + 8 * _rungs(len(s.x), s.x.dtype)[int(timetable.best_rung)].bytes / len(s.x),
+            "exchange": zero + timetable.row(int(own.row)).exchange,
+            "planned": timetable.workers,
+            "worth": timetable.worth,
+        }
 
     def master(self, s: Hub) -> Tensor:
         return s.x
 
-    # server: the end of a round
 
-    def due(self, s: Hub) -> float:
-        return float(s.closes) if s.round.messages else math.inf
-
-    def elapse(self, s: Hub, seconds: float) -> Hub:
-        if self.due(s) > (now := max(seconds, float(s.now))):
-            return s._replace(now=count(s.x) + now)
-        s = s._replace(now=s.closes)  # an engine may call later than is due, and a replay later still
-        was_own = _is_alone(s) and s.round.messages == 1
-        s = self._planned(s._replace(agreement=_agreement(s), version=s.version + 1, was_own=count(s.x) + was_own))
-        s = _published(s, int(s.round.rung))
-        momentum = 1 - float(s.round.gain) ** (INNER - 1)
-        velocity = momentum * s.velocity if momentum else torch.zeros_like(s.x)
-        owed = torch.zeros_like(s.x) if was_own else s.owed  # the worker keeps what the code has dropped
-        owed = axpy(momentum, velocity, owed) if momentum else owed
-        return s._replace(owed=owed, velocity=velocity, now=count(s.x) + now)
-
-    def _planned(self, s: Hub) -> Hub:
-        """``s`` with its next round, which begins now."""
-        now, zero, table = float(s.now), count(s.x), s.roster.tolist()
-        rows = {k: Row(*numbers[: len(Row._fields)]) for k, numbers in enumerate(table) if numbers[0]}
-        is_absent = {k: row.deadline < now and row.round < s.version - ABSENT for k, row in rows.items()}
-        places = [k for k, row in rows.items() if row.step and not is_absent[k]]
-        round = s.round._replace(began=s.now, messages=zero, changes=_no_changes(zero))
-        if not places:
-            one = zero + 1
-            return s._replace(
-                round=round._replace(seconds=zero, size=one, worth=zero, work=one, workers=zero, gain=one)
-            )
-        s = s if len(places) == s.round.workers else s._replace(changed=s.now)
-        rungs = _rungs(len(s.x), s.x.dtype)
-        paces = [Pace(rows[k].step, table[k][-2 * RUNGS : -RUNGS], table[k][-RUNGS:]) for k in places]
-        planner = Planner(paces, rungs, now - float(s.changed), self.seconds, self.overlap)
-        rung = best = (
-            planner.best_rung(int(s.best_rung), bool(s.agreement < -1)) if self.bits is None else int(s.best_rung)
-        )
-        if self.bits is None and now >= s.next_trial and (rung := planner.trial(best, now)) != best:
-            s = s._replace(next_trial=2 * s.now)
-        plan = planner.plan(rung)
-        fastest = min(pace.step for pace in paces)
-        patience = plan.seconds / 2 if planner.is_measured else now - float(s.round.began)
-        for k, row in rows.items():
-            row = row._replace(is_planned=float(k in places))
-            if row.is_planned:
-                turn = plan.turns[places.index(k)]
-                row = row._replace(exchange=turn.exchange, work=turn.work)
-                row = _started(row, turn.steps, now, patience, fastest) if row.is_waiting else row
-            table[k][: len(row)] = row._replace(is_waiting=0.0)
-        worth = plan.worth if rung == best else planner.plan(best).worth
-        work, gain = sum(turn.work for turn in plan.turns), _gain(plan.size, float(s.agreement))
-        numbers = s.now.new_tensor(
-            [plan.seconds, rung, plan.overlaps, plan.size, worth, work, len(places), gain]
-        ).unbind()
-        round = Round(round.began, *numbers, *round[-2:])  # type: ignore[call-arg]
-        return s._replace(round=round, roster=s.roster.new_tensor(table), best_rung=zero + best)
-
-    def _first_rung(self, d: int) -> int:
-        """The rung with which a run of a model [d] begins. With ``bits`` it stays."""
-        rung = 2
-        if self.bits is not None:
-            rung = sum(8 * each.bytes > self.bits * CHUNK for each in _rungs(CHUNK, torch.float32))
-        return min(rung, len(_rungs(d, torch.float32)) - 1)
+def _arrival(s: Hub, own: Member, msg: Move) -> Arrival:
+    steps, computed, waited, _, fresh, _, is_hurried = (max(0.0, float(number)) for number in msg.effort)
+    rung, is_late = int(own.orders.rung) if own.is_timed else None, bool(own.orders.version < s.timetable.version)
+    return Arrival(steps, computed, waited, fresh, float(own.replied), rung, is_late, bool(is_hurried))
 
 
-# the gain
+# moves
+
+
+def _added(s: Hub, own: Member, move: Tensor, steps: float, is_late: bool) -> tuple[Hub, Member]:
+    """The states with a worker's ``move`` [d] of so many ``steps``. An edit, and a worker's first move, are averaged.
+
+    A move that ``is_late`` began at another point than those of this round, so its change says nothing about a swing.
+    """
+    sketch = _sketch(move) / own.orders.rate
+    length, usual = float(sketch.norm()), float(own.length) * max(1.0, steps / max(1.0, float(own.steps)))
+    is_edit = not steps or 0 < JUMP * usual < length
+    if is_edit or not own.weight:
+        s = s._replace(owed=axpy(1 / s.timetable.present, move, s.owed))
+    else:
+        weight, momentum = float(own.weight), float(own.momentum)
+        velocity = axpy(weight, move, s.velocity) if momentum else s.velocity
+        s = s._replace(owed=axpy(weight * (1 + momentum), move, s.owed), velocity=velocity)
+    if not is_edit:
+        s = s if is_late else s._replace(changes=s.changes.add(sketch, steps * own.sketch))
+        own = own._replace(sketch=sketch / steps)
+    zero = count(s.x)  # the usual length follows slowly, because a code sends an edit over several rounds
+    return s, own._replace(length=zero + (min(length, 2 * usual) or length), steps=zero + steps)
 
 
 def _sketch(move: Tensor) -> Tensor:
@@ -525,19 +470,6 @@ def _signs(start: int, n: int) -> Tensor:
 def _no_changes(zero: Tensor) -> Changes:
     sketch = zero.new_zeros(1, SKETCH)
     return Changes(sketch, sketch, zero, zero, zero)
-
-
-def _agreement(s: Hub) -> Tensor:
-    """c after the present round."""
-    if (measured := s.round.changes.agreement()) is None:
-        return s.agreement
-    return s.agreement.new_tensor(max(measured, -1.0)) if s.agreement < -1 else (s.agreement + max(measured, -1.0)) / 2
-
-
-def _gain(size: float, agreement: float) -> float:
-    """G for n = ``size``: n if the workers' changes are independent, and 1 if they are all the same or not measured."""
-    c = 1.0 if agreement < -1 else max(0.0, agreement)
-    return max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
 
 
 # codes
@@ -592,7 +524,7 @@ def _whole(x: Tensor, orders: Orders) -> Update:
 
 def _update(s: Hub, orders: Orders, held: int) -> Update:
     """The reply for a worker that has the version ``held`` of the server's point; -1: none."""
-    first = LOG - (int(s.version) - held)
+    first = LOG - (int(s.timetable.version) - held)
     if held < 0 or not 0 <= first <= LOG or not all(map(len, lacking := s.log[first:])):
         return _whole(s.x, orders)
     packed = lacking[0] if len(lacking) == 1 else torch.cat([_no_bytes(s.x), *lacking])
@@ -610,68 +542,3 @@ def _caught_up(x: Tensor, reply: Update) -> Tensor:
         stop = start + encoded_size(code, len(x))
         x, start = x - decoded(code, reply.packed[start:stop], x), stop
     return x
-
-
-# the roster
-
-
-def _row(roster: Tensor, place: int) -> Row:
-    return Row(*roster[place, : len(Row._fields)].tolist())
-
-
-def _with_row(roster: Tensor, place: int, numbers: tuple[float, ...]) -> Tensor:
-    """``roster`` with other ``numbers`` at the beginning of a row."""
-    roster = roster.clone()
-    roster[place, : len(numbers)] = roster.new_tensor(numbers)
-    return roster
-
-
-def _present(s: Hub) -> int:
-    return int(s.roster[:, 0].sum())
-
-
-def _is_alone(s: Hub) -> bool:
-    """Whether the run has one worker, and the present round was planned for no other."""
-    return _present(s) == 1 and bool(s.round.size == 1)
-
-
-def _started(row: Row, steps: int, now: float, patience: float, fastest: float) -> Row:
-    """The ``row`` of a worker that gets its reply now. A round waits up to ``patience`` seconds longer for the
-    ``fastest`` worker. It loses less without a slower one, and waits less."""
-    due = now + row.exchange + steps * row.step
-    return row._replace(steps=steps, due=due, deadline=due + patience * min(1.0, fastest / row.step))
-
-
-def _timed(s: Hub, own: Member, effort: Effort) -> tuple[Hub, bool]:
-    """``s`` with the times of a message that arrives now, and whether its sender waits for the end of the round.
-
-    A sender that has missed the end of its own round goes on at once, if a step fits into the rest of this one.
-    """
-    place, now, rung = int(own.row), float(s.now), int(own.orders.rung)
-    steps, computed, waited, _, fresh_seconds, _, is_hurried = (max(0.0, float(number)) for number in effort)
-    row, times = _row(s.roster, place), s.roster[place, len(Row._fields) :].tolist()
-    row = row._replace(round=float(s.version), step=smoothed(row.step, computed / steps) if steps else row.step)
-    if own.is_timed and steps:
-        exchange = now - float(own.replied) - fresh_seconds
-        if computed > fresh_seconds:  # it has seen the reply only after a step
-            exchange = max(exchange - row.step / 2, exchange / 4)
-            times[RUNGS + rung] = times[RUNGS + rung] if is_hurried else smoothed(times[RUNGS + rung], waited)
-        times[rung] = smoothed(times[rung], exchange)
-    rest = float(s.round.began + s.round.seconds) - now - row.exchange
-    goes_on = bool(row.is_planned and not is_hurried and own.orders.version < s.version and rest >= row.step)
-    if goes_on:
-        row = _started(row, math.floor(rest / row.step), now, float(s.round.seconds) / 4, row.step)
-    row = row._replace(is_waiting=float(not goes_on))
-    roster = _with_row(s.roster, place, (*row, *times))
-    if not s.round.workers:  # the run begins, and the first messages of others may be just behind this one
-        table = Row(*roster[:, : len(row)].T)
-        table.deadline.copy_(table.is_present * (now + (now - float(own.replied)) / 3))  # type: ignore[attr-defined]
-    return s._replace(roster=roster), not goes_on
-
-
-def _with_end(s: Hub) -> Hub:
-    """``s`` with the time at which its round ends: when no worker is missing that is due in it and not too late."""
-    row = Row(*s.roster[:, : len(Row._fields)].T)
-    end = s.round.began + s.round.seconds * (1 + 1e-6) + 1e-9
-    is_awaited = (row.is_waiting == 0) & (row.due <= end)
-    return s._replace(closes=(row.deadline * is_awaited).max().clamp(min=s.now))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import os
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import reduce
 from itertools import starmap
@@ -132,6 +134,14 @@ class Parameters:
         pairs = zip(self._dense_gradients(), self._sizes, strict=True)
         return _flat([torch.zeros(size, dtype=self.dtype) if g is None else g for g, size in pairs])
 
+    def has_finite_gradients(self) -> bool:
+        """Whether the gradients after ``backward()`` are finite. It takes one pass over them, and no copy."""
+        gradients = [local(p.grad.detach()) for p in self.tensors if p.grad is not None]
+        parts = [g if g.layout is torch.strided else g._values() for g in gradients]
+        if math.isfinite(sum(float(torch.stack(norms).sum()) for norms in _norms_by_place(parts))):
+            return True
+        return all(bool(torch.isfinite(part).all()) for part in parts)  # a norm may overflow
+
     def _dense_gradients(self) -> list[Tensor | None]:
         """This process's part of each gradient; None for a parameter without one."""
         parts = []
@@ -193,6 +203,14 @@ class Parameters:
             spans.append((p.data_ptr(), at, size))
             at += size
         return spans
+
+
+def _norms_by_place(parts: list[Tensor]) -> list[Sequence[Tensor]]:
+    """The norms of ``parts``, 0-dim each, in groups that have one device and dtype."""
+    groups = defaultdict(list)
+    for part in parts:
+        groups[part.device, part.dtype].append(part)
+    return [torch._foreach_norm(group) for group in groups.values()]
 
 
 def _flat(parts: list[Tensor]) -> Tensor:

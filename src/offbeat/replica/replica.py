@@ -30,6 +30,7 @@ from ..runtime.worker.driver import MAX_NONFINITE, Driver
 from ..runtime.worker.entry import enter
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
+from .adjustment import Adjustment
 from .buffers import RULES, BufferPolicy, Policy
 from .data.passes import Passes
 from .data.rates import RunRates
@@ -40,7 +41,6 @@ from .exit import ExitGuard, failed, interrupted
 from .joining import choose_method, membership, refuse_second, register, warn_of_early_copy
 from .model_sync import ModelSync
 from .models import Model, one_module
-from .optim.adjustment import Adjustment
 from .optim.combined import CombinedOptimizer
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
@@ -54,8 +54,9 @@ T = TypeVar("T")
 S = TypeVar("S")
 Loss = Tensor | float
 Closure = Callable[[], Loss]
-IN_PLACE = torch.empty(0)
-"""Passed to the worker as the gradient if the gradient stays in the model: see `UserRule.direct`."""
+IN_PLACE, NOT_FINITE = torch.empty(0), torch.tensor([math.nan])
+"""Passed to the worker as the gradient if the gradient stays in the model (see `UserRule.direct`), and if the optimizer
+has not stepped because it is not finite."""
 
 
 class Replica(Optimizer):
@@ -310,13 +311,14 @@ class Replica(Optimizer):
                 self._sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
             if scale is not None and not skip:
                 self.flat.scale_gradients(scale)
-            if not skip:
+            is_finite = skip or closure is not None or not self.ranks.any(not self.flat.has_finite_gradients())
+            if is_finite and not skip:
                 with contextlib.ExitStack() as adjusted:
                     for adjustment in self._adjustments:
                         adjusted.enter_context(adjustment.applied())
                     result = rule.take(closure)
                 loss = loss if closure is None else result
-            self._advance(None, loss)
+            self._advance(None if is_finite else lambda: NOT_FINITE, loss)
         else:
             if closure is not None:
                 with torch.enable_grad():

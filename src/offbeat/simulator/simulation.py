@@ -95,7 +95,7 @@ def simulate(
     trace has the numbers to repeat a run bit for bit.
 
     Args:
-        method: How the workers train together; ``Automatic()`` lets the run choose.
+        method: How the workers train together; ``Automatic()`` needs no tuning.
         problem: What they train. It has its own seed for its data and minibatches.
         cluster: The workers, their speed and their network; None: ``Cluster()``.
         gradients: Minibatch gradients that all workers together compute, at least 1.

@@ -65,7 +65,7 @@ class Admission:
         """Reset to the launcher's settings. The next worker to join determines the rest."""
         self.method = self.config.method
         self.optimizer: Rule | None = None  # the settings of the scripts' optimizer, if the server steps by them
-        self.automatic: Automatic | None = None  # if it was named: `method` is then what it stands for at present
+        self.automatic: Automatic | None = None  # if it was named: `method` is then what it stands for
         self.optimizer_name = ""  # see `Hello.optimizer_name`; of the first worker
         self.problem = ""
         self.resumed = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
@@ -177,15 +178,18 @@ class Worker(Driver):
 
         No lease can arrive between a message and its reply. So those for these steps are fetched before the message.
         """
-        ahead = method.ahead(self.node.state)
+        ahead, per_step = method.ahead(self.node.state), self._per_step
         request = LeaseRequest(this_pass_only=True, ahead=True, pace=ahead.pace)
-        exchange = ahead.exchange * self._per_step
         if not pushes:
-            return request._replace(minibatches=max(1, ahead.rest * self._per_step + exchange))
-        if 3 * self._undrawn < 2 * exchange:
-            missing = request._replace(minibatches=exchange - self._undrawn)
-            self._add_leases(self.exchange.request_leases(missing).leases)
-        return request._replace(minibatches=max(0, ahead.round * self._per_step + exchange - self._undrawn))
+            return request._replace(minibatches=max(1, ahead.rest * per_step))
+        assert self.current_pass is not None
+        exchange, queue = ahead.exchange * per_step, self.leases.setdefault(self.current_pass.key, deque())
+        if 3 * len(queue) < 2 * exchange:
+            self._add_grant(self.exchange.request_leases(request._replace(minibatches=exchange - len(queue))))
+        wanted = ahead.round * per_step + exchange
+        while len(queue) > wanted:  # its rounds have become shorter, and others may need these
+            self.unused.append(queue.pop())
+        return request._replace(minibatches=wanted - len(queue))
 
     def _reserve_leases(self) -> int:
         """Get the leases for the steps during the next exchange. Returns how many to request with its message.

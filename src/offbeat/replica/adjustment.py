@@ -14,9 +14,9 @@ from typing import Any
 
 from torch import optim
 
-from ...core.clocked import ClockedMethod
-from ...core.descent import Tempo
-from ..data.passes import Passes
+from ..core.clocked import ClockedMethod
+from ..core.descent import Tempo
+from .data.passes import Passes
 
 MIN_AGE, MAX_STEPS = 10, 100
 """The warm-up has as many steps as each worker has taken so far: none below the first number, at most the second."""

@@ -1,0 +1,187 @@
+"""`Timetable`: what a server knows of its workers' times, when its present round ends, and the plan for the next one.
+
+It is a state like those of methods: tensors that never change, so that it can be saved and replayed. Moments are seconds
+of the run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from .pacing import Fixed, Pace, Planner, Rung, smoothed
+
+ROWS = 16
+"""The roster has room for so many workers, and doubles when it is full."""
+ABSENT = 4
+"""A worker that is overdue, and has missed so many rounds, is left out of plans until its next message."""
+
+
+class Row(NamedTuple):
+    """The first numbers of a worker's row in the roster. `Pace.exchange` and `Pace.blocked` follow them."""
+
+    is_present: float = 0.0
+    is_waiting: float = 0.0  # for the end of the round
+    is_planned: float = 0.0
+    round: float = 0.0  # in which its last message has arrived
+    timed: float = 0.0  # steps that it has reported
+    step: float = 0.0  # `Pace.step`
+    exchange: float = 0.0  # `Turn.exchange`
+    steps: float = 1.0  # `Turn.steps`
+    work: float = 1.0  # `Turn.work`
+    due: float = 0.0  # when its next message is expected
+    deadline: float = 0.0  # until when a round waits for that
+
+    def started(self, steps: int, now: float, patience: float) -> Row:
+        """The row of a worker that gets its reply now. It may be so many seconds late."""
+        due = now + self.exchange + steps * self.step
+        return self._replace(steps=steps, due=due, deadline=due + patience)
+
+
+WIDTH = len(Row._fields)
+
+
+class Arrival(NamedTuple):
+    """The times of a message. Seconds are those of the worker's clock, except ``replied``."""
+
+    steps: float
+    computed: float  # in these steps
+    waited: float  # before them
+    fresh: float  # in the steps since its last reply
+    replied: float  # the moment of that reply
+    rung: int | None  # of both that reply and this message; None: they differ, or the reply was the first
+    is_late: bool  # whether the round has ended in which the worker got that reply
+    is_hurried: bool  # see `ClockedMethod.hurried`
+
+
+class Timetable(NamedTuple):
+    """All fields but the roster are 0-dim."""
+
+    roster: Tensor  # a row for each worker [rows, WIDTH + 2 rungs]
+    now: Tensor
+    version: Tensor  # rounds that have ended, and so the number of the present one
+    began: Tensor  # the present round
+    messages: Tensor  # that have arrived in it
+    closes: Tensor  # when it ends, if it has a message
+    changed: Tensor  # when the number of workers in the plan last changed
+    next_trial: Tensor
+    best_rung: Tensor  # that of the rounds that are no trial
+    rung: Tensor  # this and the next four are those of the round's `Plan`
+    overlaps: Tensor
+    seconds: Tensor
+    size: Tensor
+    worth: Tensor
+    work: Tensor  # steps of all workers that are expected in the round
+    workers: Tensor  # that are planned with
+
+    @classmethod
+    def first(cls, zero: Tensor, rung: int, rungs: int) -> Timetable:
+        """Of a run that begins with ``rung``, of at most so many ``rungs``. ``zero`` is a 0-dim float64."""
+        empty = cls(zero.new_zeros(ROWS, WIDTH + 2 * rungs), *[zero] * (len(cls._fields) - 1))
+        return empty._replace(best_rung=zero + rung, rung=zero + rung, size=zero + 1, work=zero + 1)
+
+    @property
+    def present(self) -> int:
+        """The number of workers."""
+        return int(self.roster[:, 0].sum())
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the run has one worker, and the round was planned for no other."""
+        return bool(self.size == 1) and self.present == 1
+
+    @property
+    def due(self) -> float:
+        """When the round ends, unless a message arrives or a worker leaves before."""
+        return float(self.closes) if self.messages else math.inf
+
+    def row(self, place: int) -> Row:
+        return Row(*self.roster[place, :WIDTH].tolist())
+
+    def joined(self) -> tuple[Timetable, int]:
+        """The timetable with a new worker, and the place of its row."""
+        roster = self.roster
+        if self.present == len(roster):
+            roster = torch.cat((roster, torch.zeros_like(roster)))
+        place = int(roster[:, 0].argmin())
+        return self._replace(roster=_with_row(roster, place, Row(is_present=1.0))), place
+
+    def left(self, place: int) -> Timetable:
+        roster = _with_row(self.roster, place, [0.0] * self.roster.shape[1])
+        if len(roster) > ROWS and not roster[len(roster) // 2 :].any():
+            roster = roster[: len(roster) // 2]
+        return self._with_roster(roster) if self.messages else self._replace(roster=roster)
+
+    def arrived(self, place: int, message: Arrival) -> tuple[Timetable, bool]:
+        """The timetable with a message that arrives now, and whether its sender waits for the end of the round.
+
+        A sender that has missed the end of its own round goes on at once, if a step fits into the rest of this one.
+        """
+        now, row, times = float(self.now), self.row(place), self.roster[place, WIDTH:].tolist()
+        if message.steps:  # a worker's first step compiles and allocates, so the next ones replace it
+            step = smoothed(row.step if row.timed > 1 else 0.0, message.computed / message.steps)
+            row = row._replace(round=float(self.version), timed=row.timed + message.steps, step=step)
+        if message.steps and (rung := message.rung) is not None:
+            exchange, blocked = now - message.replied - message.fresh, len(times) // 2 + rung
+            if message.computed > message.fresh:  # it has seen the reply only after a step
+                exchange = max(exchange - row.step / 2, exchange / 4)
+                times[blocked] = times[blocked] if message.is_hurried else smoothed(times[blocked], message.waited)
+            times[rung] = smoothed(times[rung], exchange)
+        rest = float(self.began + self.seconds) - now - row.exchange
+        waits = not (row.is_planned and message.is_late and not message.is_hurried and rest >= row.step)
+        if not waits:
+            row = row.started(math.floor(rest / row.step), now, float(self.seconds) / 4)
+        roster = _with_row(self.roster, place, (*row._replace(is_waiting=float(waits)), *times))
+        if not self.workers:  # the run begins, and the first messages of others may be just behind this one
+            roster[:, Row._fields.index("deadline")] = roster[:, 0] * (now + (now - message.replied) / 3)
+        return self._replace(messages=self.messages + 1)._with_roster(roster), waits
+
+    def next_round(self, rungs: Sequence[Rung], fixed: Fixed, is_exact: bool) -> Timetable:
+        """The timetable with its next round, which begins now. For ``is_exact`` see `Planner.best_rung`."""
+        now, table, recent = float(self.now), self.roster.tolist(), float(self.version) + 1 - ABSENT
+        rows = {k: Row(*numbers[:WIDTH]) for k, numbers in enumerate(table) if numbers[0]}
+        places = [k for k, row in rows.items() if row.step and (row.deadline >= now or row.round >= recent)]
+        changed = self.changed if len(places) == self.workers else self.now
+        new = self._replace(version=self.version + 1, began=self.now, messages=0 * self.messages, changed=changed)
+        for k, row in rows.items():
+            table[k][:WIDTH] = row._replace(is_waiting=0.0, is_planned=0.0)
+        if not places:
+            return new._with_plan(table, float(self.rung), False, 0.0, 1.0, 0.0, 1.0, 0)
+        half = (len(table[0]) - WIDTH) // 2
+        paces = [Pace(rows[k].step, table[k][WIDTH:-half], table[k][-half:]) for k in places]
+        planner = Planner(paces, rungs, now - float(changed), fixed)
+        rung = best = planner.best_rung(int(self.best_rung), is_exact)
+        if now >= self.next_trial and (rung := planner.trial(best, now)) != best:
+            new = new._replace(next_trial=2 * self.now)
+        plan, fastest = planner.plan(rung), min(pace.step for pace in paces)
+        patience = plan.seconds / 2 if planner.is_measured else now - float(self.began)
+        for k, turn in zip(places, plan.turns, strict=True):
+            row = rows[k]._replace(is_waiting=0.0, is_planned=1.0, exchange=turn.exchange, work=turn.work)
+            if rows[k].is_waiting:  # a round loses less without a slower worker, so it waits less for one
+                row = row.started(turn.steps, now, patience * fastest / row.step)
+            table[k][:WIDTH] = row
+        worth, work = plan.worth if rung == best else planner.plan(best).worth, sum(turn.work for turn in plan.turns)
+        new = new._replace(best_rung=self.now.new_tensor(best))
+        return new._with_plan(table, rung, plan.overlaps, plan.seconds, plan.size, worth, work, len(places))
+
+    def _with_plan(self, table: list[list[float]], *numbers: float) -> Timetable:
+        """The timetable with this roster, and with these ``numbers`` in its fields from `rung` on."""
+        return Timetable(self.roster.new_tensor(table), *self[1 : -len(numbers)], *self.now.new_tensor(numbers))
+
+    def _with_roster(self, roster: Tensor) -> Timetable:
+        """The timetable with this roster. Its round ends when no worker is missing that is due in it, and not too late."""
+        columns = dict(zip(Row._fields, roster.T, strict=False))
+        end = float(self.began) + float(self.seconds) * (1 + 1e-6) + 1e-9
+        is_awaited = (columns["is_waiting"] == 0) & (columns["due"] <= end)
+        return self._replace(roster=roster, closes=(columns["deadline"] * is_awaited).max().clamp(min=self.now))
+
+
+def _with_row(roster: Tensor, place: int, numbers: Sequence[float]) -> Tensor:
+    """A copy of ``roster`` with other ``numbers`` at the beginning of a row."""
+    roster = roster.clone()
+    roster[place, : len(numbers)] = roster.new_tensor(numbers)
+    return roster

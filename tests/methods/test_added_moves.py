@@ -1,0 +1,167 @@
+"""The laws of `AddedMoves`, and how its rounds, codes and gain follow a cluster."""
+
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.core.compression import Malformed
+from offbeat.core.server import ParameterServer
+from tests.support.bowl import Bowl
+
+D = 1000
+MODEL = 8 * D
+
+
+@dataclass(frozen=True)
+class Slope:
+    """Every gradient is the same, so one machine's model is known: -lr times the steps, along the slope."""
+
+    def x0(self):
+        return torch.zeros(D, dtype=torch.float64)
+
+    def grad(self, x, worker, step):
+        return torch.linspace(1, 2, D, dtype=torch.float64), 1.0
+
+    def evaluate(self, x):
+        return {"steps": float((-x / self.grad(x, 0, 0)[0]).mean())}
+
+
+def cluster(*speeds, model=0.0, **more):
+    """Workers with these seconds for a step, to which the dense ``model`` takes so many seconds."""
+    network = ob.Network(bandwidth=MODEL / model) if model else ob.Network()
+    return ob.Cluster(len(speeds), ob.Fixed(tuple(map(float, speeds))), **{"network": network} | more)
+
+
+def figure(run, name, start=0.0, end=1e9):
+    return [e.extra[name] for e in run.trace if e.extra[name] > 0 and start <= e.seconds < end]
+
+
+def slide(cluster, gradients=600, rule=None, **settings):
+    return ob.simulate(ob.AddedMoves(rule or ob.SGD(1.0), **settings), Slope(), cluster, gradients=gradients)
+
+
+RULES = [ob.SGD(0.01 * ob.Cosine(80), momentum=0.9, nesterov=True, weight_decay=0.1), ob.AdamW(0.01 * ob.Warmup(9))]
+
+
+@pytest.mark.parametrize("rule", RULES, ids=["SGD", "AdamW"])
+@pytest.mark.parametrize("model", [0.0, 1.0], ids=["free link", "slow link"])
+@pytest.mark.parametrize("problem", [Bowl(), ob.tasks.Quadratic(d=D)], ids=["tiny", "with codes"])
+def test_one_worker_takes_the_steps_of_its_rule_bit_for_bit(rule, model, problem):
+    added = ob.simulate(ob.AddedMoves(rule), problem, cluster(1, model=model), gradients=80)
+    assert torch.equal(added.x, ob.simulate(ob.Local(rule), problem, ob.Cluster(1), gradients=80).x)
+
+
+@pytest.mark.parametrize("speeds", [(1, 1), (1,) * 8, (1, 3), (1, 1, 2, 5)], ids=str)
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_on_a_steady_slope_each_minibatch_moves_the_model_as_far_as_alone(speeds, momentum):
+    """The start and the end of a run cost the same, however long it is."""
+    rule = ob.SGD(1 - momentum, momentum=momentum)
+    short, long = (slide(cluster(*speeds), n, rule, bits=32).figures["steps"] for n in (600, 1200))
+    assert long - short == pytest.approx(600, rel=0.01)
+
+
+@pytest.mark.parametrize("bits", [5, 2, 1, 0.31])
+@pytest.mark.parametrize("overlap", [False, True])
+def test_codes_and_overlap_delay_moves_and_lose_none(bits, overlap):
+    short, long = (slide(cluster(1, 1, 1, model=2.0), n, bits=bits, overlap=overlap, seconds=6.0) for n in (900, 1800))
+    assert long.figures["steps"] - short.figures["steps"] == pytest.approx(900, rel=0.05)
+    assert max(event.sent for event in long.trace) < D * max(bits, 1) / 8 + 500
+    assert (sum(event.waited for event in list(long.trace)[100:]) == 0) == overlap
+
+
+def test_the_gain_follows_the_work_while_workers_come_and_go():
+    events = ob.Join(2, 50.0), ob.Join(3, 50.0), ob.Crash(0, 100.0), ob.Leave(1, 150.0), ob.Leave(2, 150.0)
+    run = slide(ob.Cluster(2, ob.Fixed(1.0), events), 700)
+    gains = [figure(run, "gain", start + 25, start + 50) for start in (0, 50, 100, 150)]
+    assert [(min(each), max(each)) for each in gains] == [pytest.approx((n, n), rel=0.02) for n in (2, 4, 3, 1)]
+
+
+def test_the_gain_counts_work_in_units_of_the_fastest_worker():
+    assert figure(slide(cluster(1, 3, 3)), "gain", 50)[-5] == pytest.approx(5 / 3)
+
+
+@pytest.mark.parametrize("workers", [4, 16])
+def test_the_gain_falls_where_the_sum_of_the_moves_would_overshoot(workers):
+    """One step goes half the way in the steepest direction, so the plain sum diverges with more than four workers."""
+    problem = ob.tasks.Quadratic(d=D, noise=0.01)
+    steepest = float(
+        (problem.grad(torch.ones(D).double(), 0, 0)[0] - problem.grad(torch.zeros(D).double(), 0, 0)[0]).max()
+    )
+    gains = {}
+    for share in 0.001, 1.0:
+        run = ob.simulate(ob.AddedMoves(ob.SGD(share / steepest)), problem, cluster(*[1] * workers), gradients=1600)
+        gains[share] = min(figure(run, "gain", 8))
+    assert gains[1.0] < 0.75 * workers < 0.95 * workers < gains[0.001]
+    assert run.figures["loss"] < run.trace[0].loss / 100
+
+
+def test_all_workers_have_the_servers_model_after_a_round():
+    server, bowl = ParameterServer.start(ob.AddedMoves(overlap=False), Bowl().x0()), Bowl()
+    method = server.method
+    states = {k: method.init(server.join(k)) for k in range(3)}
+    for round in range(1, 9):
+        replies = server.elapse(round)
+        for k, w in states.items():
+            w = method.local(method.spent(w, 1.0, 0.0), bowl.grad(w.x, k, round)[0])
+            states[k] = method.pull(w, None)
+            replies |= server.visit(k, method.push(w))
+        states = {k: method.arrived(w, replies[k]) for k, w in states.items()}
+        assert all(torch.equal(w.x, server.x()) for w in states.values())
+    assert not torch.equal(server.x(), bowl.x0())
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        {"speed": ob.Fixed((1.0, 40.0))},
+        {"network": ob.Network(bandwidth=MODEL / 0.1, links=(ob.Link(1, bandwidth=MODEL / 2000),))},
+        {"faults": (ob.Straggler(1, 1000.0, start=20.0),)},
+    ],
+    ids=["slow steps", "slow link", "stalls"],
+)
+def test_a_worker_that_would_slow_the_run_down_costs_the_other_nothing(others):
+    settings = {"speed": ob.Fixed(1.0), "network": ob.Network(bandwidth=MODEL / 0.1)} | others
+    run = slide(ob.Cluster(2, **settings), 1000)
+    fast = [event for event in run.trace if event.worker == 0]
+    assert sum(event.waited for event in fast) < 0.025 * len(fast)
+    assert run.figures["steps"] > 0.97 * len(fast)
+
+
+@pytest.mark.parametrize(("model", "bits"), [(0.001, (32, 64)), (30.0, (0.3, 2))], ids=["fast", "slow"])
+def test_the_code_follows_the_link_and_no_dense_message_measures_a_slow_one(model, bits):
+    run = slide(cluster(1, 1, 1, 1, model=model))
+    assert bits[0] <= figure(run, "bits")[-5] <= bits[1]
+    assert (max(event.sent for event in run.trace) >= MODEL) == (model < 1)
+
+
+def test_the_round_follows_a_worker_that_becomes_slow():
+    run = slide(cluster(1, 1, model=0.001, faults=(ob.Straggler(1, 3.0, start=100.0),)))
+    assert max(figure(run, "round", 50, 100)) < 1.1
+    assert figure(run, "round", 200)[-5] == pytest.approx(3.0, rel=0.05)
+    assert sum(event.waited for event in run.trace if event.seconds > 200) < 5
+
+
+def test_a_malformed_message_changes_nothing():
+    server = ParameterServer.start(ob.AddedMoves(), Slope().x0())
+    method = server.method
+    w = method.init(server.join(0))
+    msg, before = method.push(method.local(w, torch.ones_like(w.x))), server.state
+    for wrong in {"packed": msg.packed[1:]}, {"rung": msg.rung + 7}, {"rung": msg.rung * 0}:
+        with pytest.raises(Malformed):
+            server.visit(0, msg._replace(**wrong))
+    assert server.state is before
+
+
+@pytest.mark.parametrize("n", [1, 7, 320, 4099])
+def test_the_ternary_code_keeps_zeros_signs_and_most_of_the_energy(n):
+    code, x = ob.Ternary(), torch.randn(n, generator=torch.Generator().manual_seed(n))
+    x[1::3] = 0
+    data = code.encode(x)
+    y = code.decode(data, n, x.dtype)
+    assert len(data) == code.size(n)
+    assert not y[1::3].any()
+    assert bool((x * y >= 0).all())
+    assert (x - y).square().sum() < 0.25 * x.square().sum()
+    assert not code.decode(code.encode(x.index_fill(0, torch.tensor(0), torch.inf)), n, x.dtype).isfinite().all()
