@@ -23,10 +23,10 @@ def linked(seconds, *faults, speeds=(1.0,) * 2):
 @pytest.mark.parametrize(
     ("cluster", "gradients", "text"),
     [
-        (linked(0.01), 400, "the 2 workers may reach a loss up to 1.9 times faster"),
+        (linked(0.01), 400, "the 2 workers may reach a loss up to 2.0 times faster"),
         (linked(0.01, speeds=(1.0, 30.0)), 400, "no faster than the fastest one alone: the others add only 3 %"),
-        (linked(240), 2000, "no faster than the fastest one alone: exchanges take too long"),
-        (linked(60), 30, "no faster than the fastest one alone: 30 minibatches are too few"),
+        (linked(330), 5000, "no faster than the fastest one alone: exchanges take too long"),
+        (linked(120), 20, "no faster than the fastest one alone: 20 minibatches are too few"),
     ],
     ids=["gain", "machine", "link", "length"],
 )
@@ -66,7 +66,7 @@ def test_a_schedule_goes_on_with_the_gradients_of_the_run(name):
     assert rate_of(automatic.running(chosen, 20, 4))(3) == (23 if name == "ServerOptimizer" else 32)
 
 
-@pytest.mark.parametrize("lr", [0.9, 30.0])
+@pytest.mark.parametrize("lr", [2.2, 30.0])
 def test_after_an_alarm_the_run_goes_back_with_a_smaller_rate_and_ends_well(lr):
     rule, cluster = ob.SGD(lr), ob.Cluster(8, faults=(ob.Straggler(0, 4.0),))
     run = ob.simulate(ob.Automatic(rule), PROBLEM, cluster, gradients=2000)

@@ -234,7 +234,7 @@ def test_a_gradient_that_is_not_finite_does_not_reach_the_optimizer(serve, launc
             replica.model.bias.grad.fill_(torch.nan)
 
     assert train(replica, 2, spoil) == 2 * len(DATA) + 1  # that minibatch is tried again
-    assert float((replica.model.weight - torch.tensor([1.0, -2.0, 0.5, 3.0])).abs().max()) < 1e-2
+    assert float((replica.model.weight.detach() - torch.tensor([1.0, -2.0, 0.5, 3.0])).abs().max()) < 1e-2
 
 
 def ruin_after_a_good_snapshot(run, is_ruinous=lambda: True):
@@ -293,7 +293,7 @@ def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_rate(serve)
             earlier.add(replica.worker.joins)  # a worker that does not wait for replies learns of the change later
         if replica.worker.joins not in earlier and replica.worker.joins == run.machine.joins[0]:
             after.append(replica.model.weight.detach().clone())
-        elif run.machine.change is not None and run.machine.change.goes_back:
+        elif run.machine.change is not None:
             wait_until(lambda: run.machine.change is None, "the host to go back")
         before_step(replica)
 

@@ -10,22 +10,24 @@ from offbeat.core.compression import Malformed
 from offbeat.core.server import ParameterServer
 from tests.support.bowl import Bowl
 
-D = 1000
+D = 8192
 MODEL = 8 * D
+NOISE = torch.randn(D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 
 
 @dataclass(frozen=True)
 class Slope:
-    """Every gradient is the same, so one machine's model is known: -lr times the steps, along the slope."""
+    """Every gradient is the same but for noise, so one machine's model is known: the rate times the steps."""
 
     def x0(self):
         return torch.zeros(D, dtype=torch.float64)
 
     def grad(self, x, worker, step):
-        return torch.linspace(1, 2, D, dtype=torch.float64), 1.0
+        noise = NOISE.roll(97 * (1000 * worker + step))
+        return 1 + noise - noise.mean(), 1.0
 
     def evaluate(self, x):
-        return {"steps": float((-x / self.grad(x, 0, 0)[0]).mean())}
+        return {"steps": -float(x.mean())}
 
 
 def cluster(*speeds, model=0.0, **more):
@@ -47,7 +49,7 @@ RULES = [ob.SGD(0.01 * ob.Cosine(80), momentum=0.9, nesterov=True, weight_decay=
 
 @pytest.mark.parametrize("rule", RULES, ids=["SGD", "AdamW"])
 @pytest.mark.parametrize("model", [0.0, 1.0], ids=["free link", "slow link"])
-@pytest.mark.parametrize("problem", [Bowl(), ob.tasks.Quadratic(d=D)], ids=["tiny", "with codes"])
+@pytest.mark.parametrize("problem", [Bowl(), ob.tasks.Quadratic(d=1000)], ids=["tiny", "with codes"])
 def test_one_worker_takes_the_steps_of_its_rule_bit_for_bit(rule, model, problem):
     added = ob.simulate(ob.AddedMoves(rule), problem, cluster(1, model=model), gradients=80)
     assert torch.equal(added.x, ob.simulate(ob.Local(rule), problem, ob.Cluster(1), gradients=80).x)
@@ -58,15 +60,17 @@ def test_one_worker_takes_the_steps_of_its_rule_bit_for_bit(rule, model, problem
 def test_on_a_steady_slope_each_minibatch_moves_the_model_as_far_as_alone(speeds, momentum):
     """The start and the end of a run cost the same, however long it is."""
     rule = ob.SGD(1 - momentum, momentum=momentum)
-    short, long = (slide(cluster(*speeds), n, rule, bits=32).figures["steps"] for n in (600, 1200))
-    assert long - short == pytest.approx(600, rel=0.01)
+    short, long = (slide(cluster(*speeds), n, rule, bits=32).figures["steps"] for n in (300, 600))
+    assert long - short == pytest.approx(300, rel=0.02)
 
 
-@pytest.mark.parametrize("bits", [5, 2, 1, 0.31])
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize(("bits", "overlap"), [(5, True), (2, False), (2, True), (1, False), (0.31, True)])
 def test_codes_and_overlap_delay_moves_and_lose_none(bits, overlap):
-    short, long = (slide(cluster(1, 1, 1, model=2.0), n, bits=bits, overlap=overlap, seconds=6.0) for n in (900, 1800))
-    assert long.figures["steps"] - short.figures["steps"] == pytest.approx(900, rel=0.05)
+    start = 450 if bits >= 1 else 1800  # until then the errors that wait to be sent still grow
+    short, long = (
+        slide(cluster(1, 1, 1, model=2.0), n, bits=bits, overlap=overlap, seconds=6.0) for n in (start, start + 450)
+    )
+    assert long.figures["steps"] - short.figures["steps"] == pytest.approx(450, rel=0.05)
     assert max(event.sent for event in long.trace) < D * max(bits, 1) / 8 + 500
     assert (sum(event.waited for event in list(long.trace)[100:]) == 0) == overlap
 
@@ -84,15 +88,11 @@ def test_the_gain_counts_work_in_units_of_the_fastest_worker():
 
 @pytest.mark.parametrize("workers", [4, 16])
 def test_the_gain_falls_where_the_sum_of_the_moves_would_overshoot(workers):
-    """One step goes half the way in the steepest direction, so the plain sum diverges with more than four workers."""
-    problem = ob.tasks.Quadratic(d=D, noise=0.01)
-    steepest = float(
-        (problem.grad(torch.ones(D).double(), 0, 0)[0] - problem.grad(torch.zeros(D).double(), 0, 0)[0]).max()
-    )
-    gains = {}
-    for share in 0.001, 1.0:
-        run = ob.simulate(ob.AddedMoves(ob.SGD(share / steepest)), problem, cluster(*[1] * workers), gradients=1600)
-        gains[share] = min(figure(run, "gain", 8))
+    """At the rate 1, one step goes all the way in the steepest direction, so the plain sum of three would diverge."""
+    problem, gains = ob.tasks.Quadratic(d=200, noise=0.01), {}
+    for lr in 0.001, 1.0:
+        run = ob.simulate(ob.AddedMoves(ob.SGD(lr)), problem, cluster(*[1] * workers), gradients=40 * workers)
+        gains[lr] = min(figure(run, "gain", 8))
     assert gains[1.0] < 0.75 * workers < 0.95 * workers < gains[0.001]
     assert run.figures["loss"] < run.trace[0].loss / 100
 

@@ -42,6 +42,11 @@ def with_blocks_of_three(cls: type[ob.Method]) -> ob.Method:
     return cls(**dict.fromkeys({"period", "fragments"} & {f.name for f in fields(cls)}, 3))  # type: ignore[arg-type]
 
 
+def with_short_rounds(cls: type[ob.ServerMethod]) -> ob.ServerMethod:
+    """An instance of the method. One whose rounds would follow the clock gets rounds of single steps."""
+    return cls(seconds=1e-6, overlap=False) if cls is ob.AddedMoves else cls()
+
+
 def wait_for_end(*running: ServerThread) -> None:
     """Wait until each run is over without being stopped, then for its thread."""
     for run in running:

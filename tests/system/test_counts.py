@@ -5,7 +5,6 @@ Workers and host are threads. The model is small, and so are its blocks: `BLOCKS
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -171,7 +170,10 @@ def test_sparse_messages_take_no_copy_beyond_the_start_and_the_error(
         assert 2 <= (worker.peak["cpu"] - plain.peak["cpu"]) / M <= 2 + SLACK
 
 
-@pytest.mark.parametrize(("bits", "overlap", "held"), [(32, False, 2), (32, True, 2), (2, False, 1), (2, True, 2)])
+@pytest.mark.parametrize(
+    ("bits", "overlap", "held"),
+    matrix_except([(32, False, 2), (32, True, 2), (2, False, 1), (2, True, 2)], (32, False, 2), (2, True, 2)),
+)
 def test_added_moves_take_two_copies_at_most(
     bits: int, overlap: bool, held: int, start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,7 +181,6 @@ def test_added_moves_take_two_copies_at_most(
     monkeypatch.setattr(compression, "CHUNK", D // BLOCKS)
     monkeypatch.setattr(added_moves, "SKETCH", 31)
     monkeypatch.setattr(Host, "_write_last", lambda *_: None)
-    monkeypatch.setattr(sys.modules[__name__], "STEPS", 12)
     plain, parties, host, _ = count(start_run, methods.AddedMoves(seconds=1e-6, bits=bits, overlap=overlap))
     assert host.peak["cpu"] / M <= 5 + SLACK
     for worker in parties:

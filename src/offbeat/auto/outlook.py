@@ -10,8 +10,8 @@ ROUNDS, SECONDS = 5, 10.0
 """The outlook is given after so many rounds with the same workers, or after so many seconds of the run and one such."""
 NO_GAIN = 1.05
 """A speed-up below this is none."""
-EXTRA_EXCHANGES = 2
-"""Exchanges that no steps hide: at the start of a run, and at its end."""
+LOST_ROUNDS = 1.5
+"""A run loses so many rounds, while its gain rises and while its last moves travel."""
 
 
 class Outlook:
@@ -23,14 +23,15 @@ class Outlook:
         self._seen: tuple[float, bool] | None = None  # the workers in the last plan, and the verdict on it
         self._messages = 0  # in a row for which that has held
 
-    def observe(self, event: Event, length: int | None) -> str:
-        """What to say after a gradient; empty if nothing. ``length``: the minibatches of the run or its pass, if known."""
-        figures = event.extra
-        if not figures.get("worth", 0) > 0 or figures["planned"] < 2:
+    def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
+        """What to say after a gradient; empty if nothing. The run has ``total`` minibatches, and its pass ``in_pass``,
+        as far as these are known. A pass ends with an exchange that no steps hide."""
+        figures, overall = event.extra, event.extra.get("worth", 0.0)
+        if not overall > 0 or figures["planned"] < 2:
             return ""
-        overall = figures["worth"]
-        if length and event.compute > 0:
-            overall = 1 / (1 / overall + EXTRA_EXCHANGES * figures["exchange"] / (length * event.compute))
+        losses = {in_pass: figures["exchange"], total: LOST_ROUNDS * figures["round"]}  # seconds, by minibatches
+        shares = {length: seconds / (length * max(event.compute, 1e-9)) for length, seconds in losses.items() if length}
+        overall, length = 1 / (1 / overall + sum(shares.values())), max(shares, key=shares.__getitem__, default=0)
         seen = figures["planned"], overall >= NO_GAIN
         self._seen, self._messages = seen, self._messages + 1 if seen == self._seen else 1
         is_first = self._gains is None
@@ -48,7 +49,7 @@ def _facts(figures: Mapping[str, float]) -> str:
     return f"an exchange takes {_time(figures['exchange'])}, and a round {_time(figures['round'])}, with {messages}"
 
 
-def _verdict(figures: Mapping[str, float], overall: float, length: int | None) -> str:
+def _verdict(figures: Mapping[str, float], overall: float, length: int) -> str:
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
         return f"the {workers} may reach a loss up to {overall:.1f} times faster than the fastest one alone"

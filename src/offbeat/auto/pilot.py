@@ -45,9 +45,9 @@ class Pilot:
             return None
         return self._notice(event.seconds, "alarm", finding)
 
-    def forecast(self, event: Event, length: int | None) -> Notice | None:
+    def forecast(self, event: Event, total: int | None, in_pass: int | None = None) -> Notice | None:
         """What the run's machines are worth, if that is to be said after this gradient: see `Outlook.observe`."""
-        text = isinstance(self.method, AddedMoves) and self.outlook.observe(event, length)
+        text = isinstance(self.method, AddedMoves) and self.outlook.observe(event, total, in_pass)
         return Notice(event.seconds, self.watchdog.gradients, "choice", text) if text else None
 
     def retreat(self, reason: str) -> bool:

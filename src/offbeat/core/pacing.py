@@ -31,8 +31,8 @@ SLACK, STALE = 0.15, 0.4
 """A step is planned if all but this share of it fits into the round. Steps that end in a later round count so much."""
 QUEUE = 2.5
 """The last worker in the queue at the host needs at most so many times the usual seconds for an exchange."""
-CHANGE = 1.02
-"""A coarser code must promise so many times the worth."""
+COARSER = 1.01
+"""Each coarser code must promise so many times the worth."""
 
 
 class Rung(NamedTuple):
@@ -128,7 +128,7 @@ class Planner(NamedTuple):
             return present
         if is_exact and len(self.paces) == 1 and self._exchanges(0)[0] <= ALONE_DENSE:
             return 0
-        worths = [self._rough(rung).worth * (CHANGE if rung <= present else 1) for rung in range(len(self.rungs))]
+        worths = [self._rough(rung).worth / COARSER**rung for rung in range(len(self.rungs))]
         return worths.index(max(worths))
 
     def trial(self, best: int, age: float) -> int:

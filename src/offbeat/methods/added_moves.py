@@ -157,13 +157,14 @@ class Hub(NamedTuple):
     timetable: Timetable
     position: Tensor  # minibatches that have arrived, 0-dim
     changes: Changes  # of the present round
-    agreement: Tensor  # c; below -1 until it is measured, 0-dim
+    agreement: Tensor  # c, 0-dim
+    compared: Tensor  # rounds in which it was measured, 0-dim
     was_own: Tensor  # whether the last round had one worker, whose move it has taken as it was, 0-dim
 
     @property
     def gain(self) -> float:
-        """G: n if the workers' changes are independent, and 1 if they are all the same or not measured yet."""
-        size, c = float(self.timetable.size), 1.0 if self.agreement < -1 else max(0.0, float(self.agreement))
+        """G: n if the workers' changes are independent, and 1 if they are all the same."""
+        size, c = float(self.timetable.size), max(0.0, float(self.agreement))
         return max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
 
     @property
@@ -309,7 +310,7 @@ class AddedMoves(ClockedMethod):
             rung = sum(8 * each.bytes > self.bits * CHUNK for each in _rungs(CHUNK, torch.float32))
         timetable = Timetable.first(zero, min(rung, len(_rungs(len(x), x.dtype)) - 1), RUNGS)
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero - 2, zero)
+        return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero + 1, zero, zero)
 
     def admit(self, s: Hub) -> tuple[Hub, Member, Update]:
         timetable, place = s.timetable.joined()
@@ -350,7 +351,8 @@ class AddedMoves(ClockedMethod):
         """``s`` after the end of its round."""
         was_own, zero, zeros = s.timetable.is_alone and s.timetable.messages == 1, count(s.x), torch.zeros_like(s.x)
         if (c := s.changes.agreement()) is not None:
-            s = s._replace(agreement=zero + c if s.agreement < -1 else (s.agreement + c) / 2)
+            # the first moves have none before them, so they also agree on a steady slope, and count for one round only
+            s = s._replace(agreement=(s.agreement + c) / 2 if s.compared > 1 else zero + c, compared=s.compared + 1)
         s = s._replace(timetable=self._next_round(s), changes=_no_changes(zero), was_own=zero + was_own)
         s = _published(s, int(s.timetable.rung))
         owed, momentum = zeros if was_own else s.owed, s.momentum  # the only worker keeps what the code has dropped
@@ -361,7 +363,7 @@ class AddedMoves(ClockedMethod):
 
     def _next_round(self, s: Hub) -> Timetable:
         fixed = Fixed(self.seconds, self.overlap, self.bits is not None)
-        return s.timetable.next_round(_rungs(len(s.x), s.x.dtype), fixed, bool(s.agreement < -1))
+        return s.timetable.next_round(_rungs(len(s.x), s.x.dtype), fixed, not s.compared)
 
     def ready(self, s: Hub, own: Member, clock: int, slowest: int) -> bool:
         return bool(s.timetable.version >= own.release)

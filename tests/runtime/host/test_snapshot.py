@@ -20,7 +20,18 @@ from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.cases import matrix_except
 from tests.support.runs import TOKEN, ServerThread, connect_worker, load_model, make_logger, run_workers, wait_until
-from tests.support.small import METHODS, PROBLEM, SGD, SPEEDS, Serve, config, kill, random_inputs, wait_for_end
+from tests.support.small import (
+    METHODS,
+    PROBLEM,
+    SGD,
+    SPEEDS,
+    Serve,
+    config,
+    kill,
+    random_inputs,
+    wait_for_end,
+    with_short_rounds,
+)
 
 
 def test_a_snapshot_is_read_as_it_was_written(tmp_path: Path) -> None:
@@ -93,7 +104,7 @@ def test_the_trace_of_a_resumed_run_replays_to_its_model(
     serve: Serve, tmp_path: Path, cls: type[ob.ServerMethod]
 ) -> None:
     """The log has the number of gradients that were lost since the snapshot, and the trace no longer contains them."""
-    run = serve(config(cls(), None))
+    run = serve(config(with_short_rounds(cls), None))
     with ThreadPoolExecutor(1) as pool:
         work = pool.submit(run_workers, [run.rendezvous(i) for i in range(3)], PROBLEM, SPEEDS, 24, False)
         wait_until(lambda: sum(run.machine.records.steps.values()) >= 24, "the first gradients")
@@ -106,7 +117,7 @@ def test_the_trace_of_a_resumed_run_replays_to_its_model(
             done = sum(run.machine.records.steps.values())
         work.result(60)
     run.stop()
-    resumed = serve(config(cls(), None), folder="again", resume=True)
+    resumed = serve(config(with_short_rounds(cls), None), folder="again", resume=True)
     assert resumed.resumed
     assert saved is not None
     before = sum(saved[1]["steps"].values())
@@ -116,7 +127,7 @@ def test_the_trace_of_a_resumed_run_replays_to_its_model(
     wait_for_end(resumed)
     trace = resumed.trace()
     assert len(trace) > before
-    assert same(replay(trace, cls(), PROBLEM).x, resumed.x())
+    assert same(replay(trace, with_short_rounds(cls), PROBLEM).x, resumed.x())
     assert [i.what for i in trace.incidents].count("crashed") == len(saved[1]["members"])
     assert same(load_model(resumed.folder), resumed.x())
 

@@ -439,9 +439,9 @@ class Leases:
         return min((n for n in (self.total, epochs) if n is not None), default=None)
 
     @property
-    def length(self) -> int | None:
-        """`expected`, or else the minibatches of the longest unfinished pass; None: unknown."""
-        return self.expected or max((pass_.length or 0 for pass_ in self.passes.values()), default=0) or None
+    def pass_length(self) -> int | None:
+        """The minibatches of the longest unfinished pass; None: unknown."""
+        return max((pass_.length or 0 for pass_ in self.passes.values()), default=0) or None
 
     # requests and snapshots
 

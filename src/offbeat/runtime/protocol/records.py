@@ -108,7 +108,7 @@ class Records:
                 vitals = Vitals(losses[k], session.lag, *report.vitals.get(k, ()))
                 if alarm := self.pilot.observe(entry, vitals, report.objective):
                     self.announce(alarm)
-                if outlook := self.pilot.forecast(entry, self.leases.length):
+                if outlook := self.pilot.forecast(entry, self.leases.expected, self.leases.pass_length):
                     self.announce(outlook)
                 self.kept.judge(self.pilot.watchdog)
         if report.load is not None and (load := checked_load(report.load, now, session.worker)):
