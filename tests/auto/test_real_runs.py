@@ -149,7 +149,9 @@ def test_one_launched_worker_is_the_optimizer_bit_for_bit(serve, kind):
     replica, model, _ = joined(run, 0, threading.Barrier(1), kind=kind)
     plain, optimizer = wide(kind)
     for _ in range(3):
-        list(steps(replica, 0))
+        for k, _ in enumerate(steps(replica, 0)):
+            if k % 9 == 0:
+                torch.testing.assert_close(replica.model_state(), dict(model.state_dict()), rtol=0, atol=0)
         for x, y in WIDE:
             (plain(x) - y).square().mean().backward()
             optimizer.step()
@@ -176,6 +178,34 @@ def test_after_a_pass_all_workers_have_the_model_of_the_host(serve):
         return same
 
     assert together(run, work) == [True, True]
+
+
+@pytest.mark.usefixtures("_sizes")
+def test_a_worker_goes_on_from_the_model_that_it_has_asked_for_within_a_round(serve):
+    method = ob.AddedMoves(seconds=0.05, bits=2, overlap=True)
+    run, barrier = serve(RunConfig(method, workers=2, beat=0.05)), threading.Barrier(2)
+
+    def work(worker):
+        replica, model, _ = joined(run, worker, barrier, method)
+        for k, _ in enumerate(steps(replica)):
+            if k % 5 == 0 and replica.main:
+                torch.testing.assert_close(replica.model_state(), dict(model.state_dict()), rtol=0, atol=0)
+        replica.leave()
+
+    together(run, work)
+    assert len(run.trace()) == len(WIDE)
+
+
+@pytest.mark.parametrize("launched", [False, True], ids=["alone", "launched"])
+def test_an_edit_after_the_last_step_is_in_the_result(serve, launched):
+    run = serve(RunConfig(ob.AddedMoves(), beat=0.05)) if launched else None
+    model, optimizer = wide()
+    replica = ob.Replica(model, ob.AddedMoves(), optimizer=optimizer, rendezvous=run and run.rendezvous(0))
+    list(steps(replica, 0))
+    model[0].weight.data.clamp_(-0.1, 0.1)
+    edited = vector(model)
+    replica.finish()
+    assert torch.equal(vector(model), edited)
 
 
 @pytest.mark.usefixtures("_sizes")

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import pickle
+import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -325,6 +328,42 @@ def test_a_slow_worker_0_evaluates_and_saves_the_result(name: str, serve: Serve,
     assert (
         checkpoints(ours)["checkpoint-10/model.safetensors"] == checkpoints(ours)["final/model.safetensors"] == result
     )
+
+
+def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serve, tmp_path: Path) -> None:
+    run, model, factors = serve(RunConfig(workers=2, beat=0.05, timeout=20.0)), Net(), []
+    other = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.01), rendezvous=run.rendezvous(1))
+    args = {"num_train_epochs": 8, "eval_strategy": "no"}
+    loader, begun = trainer(tmp_path, **args).get_train_dataloader(), threading.Event()
+
+    def help_out() -> None:
+        begun.wait(60)
+        for epoch in range(8):
+            for step in Steps(other, loader, epoch, 2, Plan()):
+                model(**step[0])["loss"].backward()
+                time.sleep(0.02)
+                other.step()
+        other.leave()
+
+    def record(optimizer: Any, *_: Any) -> None:
+        factors.append(optimizer.param_groups[0]["lr"] / max(ours.lr_scheduler.get_last_lr()[0], 1e-12))
+        time.sleep(0.02)
+
+    def begin() -> None:
+        ours.replica._binding.given.register_step_pre_hook(record)
+        begun.set()
+
+    ours = distribute(trainer(tmp_path, callbacks=[At(1, begin)], **args), rendezvous=run.rendezvous(0))
+    with ThreadPoolExecutor(1) as pool:
+        helped = pool.submit(help_out)
+        ours.train()
+        helped.result()
+    run.join()
+    assert run.machine.admission.method == ob.AddedMoves()
+    assert max(factors) > 1
+    assert len(factors) + 1 < len(run.trace()) == ours.state.global_step == 8 * 13
+    assert ours.lr_scheduler.get_last_lr()[0] < 0.002
+    assert torch.equal(weights(ours), torch.cat([t.flatten() for t in torch.load(run.folder / "model.pt").values()]))
 
 
 def test_a_restarted_worker_0_continues_the_state_of_the_trainer(serve: Serve, tmp_path: Path) -> None:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import runpy
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -409,6 +412,43 @@ def test_a_slow_worker_0_validates_and_saves_the_result(
     for state in module.state_dict(), *(torch.load(one.best_model_path)["state_dict"] for one in saving):
         torch.testing.assert_close(dict(state), dict(result), rtol=0, atol=0)
     assert module.validated[-1] == (module.net(X[:2]) - X[:2].sum(1, keepdim=True)).square().mean().item()
+
+
+def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
+    run, module, rates = serve(RunConfig(workers=2, beat=0.05, timeout=20.0)), Module(), []
+    other = ob.Replica(
+        helper := Module(), optimizer=torch.optim.SGD(helper.parameters(), 0.01), rendezvous=run.rendezvous(1)
+    )
+    begun = threading.Event()
+
+    def help_out() -> None:
+        begun.wait(60)
+        for epoch in range(4):
+            for ((x,),) in Steps(other, loader(), epoch, 1, Plan()):
+                helper.net(x).square().mean().backward()
+                time.sleep(0.02)
+                other.step()
+        other.leave()
+
+    class Record(Callback):  # type: ignore[misc]
+        def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+            optimizer = trainer.strategy.replica._binding.given
+            self.rate = optimizer.param_groups[0]["lr"]
+            if not begun.is_set():
+                optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"] / self.rate))
+                begun.set()
+            time.sleep(0.02)
+
+    trainer = make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(0)), callbacks=[Record()], max_epochs=4)
+    with ThreadPoolExecutor(1) as pool:
+        helped = pool.submit(help_out)
+        trainer.fit(module, loader(), loader(2))
+        helped.result()
+    run.join()
+    assert run.machine.admission.method == ob.AddedMoves()
+    assert max(rates) > 1
+    assert len(rates) < len(run.trace()) == 100
+    torch.testing.assert_close(dict(module.state_dict()), torch.load(run.folder / "model.pt"), rtol=0, atol=0)
 
 
 def test_a_restarted_worker_0_continues_its_callbacks_and_steps(serve: Serve, tmp_path: Path) -> None:

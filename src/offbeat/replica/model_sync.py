@@ -10,6 +10,7 @@ copy, and a step between two exchanges costs what the optimizer costs.
 from __future__ import annotations
 
 import torch
+from torch import Tensor
 
 from .._base.log import WORKER
 from ..core.gossip import PairGossipMethod, PushGossipMethod
@@ -106,11 +107,22 @@ class ModelSync:
             self.load(keep_gradients=self._joins == self.worker.joins)
             pages.trim()
 
+    def master(self) -> Tensor:
+        """The parameters [d] that would be shipped now. Asking for them may end a round, whose result the model gets."""
+        request, x = self.worker.request, self.worker.master()
+        is_new = self.worker.request is not request
+        del request
+        if is_new and not self.shipped:
+            self.load(keep_gradients=True)
+            return self.worker.x
+        return x
+
     def show_shipped(self) -> None:
         """Write the parameters that would be shipped now into the model, and apply the policy for its buffers."""
         self.pass_edits()
-        x = self.worker.master()
-        moved = self.ranks.any(not torch.equal(x, self.worker.x))
+        own, x = self.worker.x, self.worker.master()
+        moved = self.ranks.any(not torch.equal(x, own))
+        del own  # else it would be copied out of the model
         if not isinstance(self.flat, BlockParameters):
             self.flat.write(x)
         elif x is not self.flat.held:

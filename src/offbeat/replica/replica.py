@@ -258,7 +258,8 @@ class Replica(Optimizer):
         """A copy of the ``state_dict`` of the model that the run would ship now.
 
         That is the server's model, or for methods without a server this worker's own. Buffers are this worker's. Names
-        are those of the module without wrappers, which can load it strictly. The model itself is not changed. Only
+        are those of the module without wrappers, which can load it strictly. The model itself is not changed, except in
+        the automatic mode, where this call ends the worker's round. Only
         after `finish` does it have the last steps of all workers. Raises ``ValueError`` for a sharded model.
         """
         if not self.flat.whole:
@@ -271,7 +272,7 @@ class Replica(Optimizer):
             )
         with contextlib.suppress(RuntimeError) if self._sync.shipped else contextlib.nullcontext():
             self._sync.pass_edits()  # after a pass, a model that belongs to the server stays as it is
-        x = self.flat.read() if self.worker.left else self.worker.master()
+        x = self.flat.read() if self.worker.left else self._sync.master()
         parts = {id(p): part for p, part in zip(self.flat.tensors, self.flat.parts(x), strict=True)}
         state = {}
         for key, value in self.model.state_dict(keep_vars=True).items():

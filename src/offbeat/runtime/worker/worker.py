@@ -207,7 +207,7 @@ class Worker(Driver):
         return max(0, used + reserve - self._undrawn)
 
     def master(self) -> Tensor:
-        if isinstance(self.method, ClockedMethod):  # a download would lack the steps of this round
+        if isinstance(self.method, ClockedMethod) and not self.left:  # a download would lack the steps of this round
             with self._waiting():
                 self.loop = hurried_loop(self.method, self.node)
                 self._run_to_gradient(next(self.loop))
