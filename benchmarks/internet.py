@@ -199,7 +199,7 @@ def course(result: Result, trace: ob.Trace, group: str) -> list[Row]:
         note = f"{int((trace.column('worker') == k).sum())} minibatches"
         note += f"; by the trace it waits {100 * waiting[k]:.0f} %" if k in waiting else ""
         found.append(Row(f"learner {k} computes", "%", (100 * computed / result.seconds,), group, note))
-    for what, name, unit in ("code", "bits", "bits a parameter"), ("round", "round", "s"), ("gain", "gain", "x"):
+    for what, name, unit in ("code", "bits", "bits per parameter"), ("round", "round", "s"), ("gain", "gain", "x"):
         values = tuple(value for value in trace.column(name).tolist() if not math.isnan(value))
         found.append(Row(what, unit, values, group, f"{values[-1]:.3g} in the last of {len(values)} messages"))
     first = trace[-1].seconds - result.seconds  # the first step, by the host's clock

@@ -158,10 +158,10 @@ class Work:
         if last := self.round:
             more = [f"gain {times(last['gain'])} from {times(last['size'])} times its steps"]
             more += [f"{last['round']:.3g} s"] if "round" in last else []
-            more += [f"{last['bits']:.3g} bits a parameter"] if "bits" in last else []
+            more += [f"{last['bits']:.3g} bits per parameter"] if "bits" in last else []
             said["gain"] = (
                 times(figures["mean_gain"]),
-                "on average: the model moves so many times as far as with the fastest worker alone "
+                "on average: how much further the model moves than with the fastest worker alone "
                 f"(last round: {', '.join(more)})",
             )
         return said
