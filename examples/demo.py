@@ -29,8 +29,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import offbeat as ob
-from offbeat.tasks import digits, mnist
 from offbeat.tasks.data import folder
+from offbeat.tasks.digits import load as load_digits
+from offbeat.tasks.mnist import load as load_mnist
 
 WORKERS, BATCH, LR, WARM_UP = 4, 32, 0.005, 0.05
 EVERY = 0.4
@@ -41,9 +42,9 @@ ALONE, OURS, THEIRS = "alone", "offbeat", "ddp"
 def dataset(task: str, part: str) -> TensorDataset:
     """The ``part`` "train" or "test", with each image as a vector."""
     if task == "mnist":
-        images, labels = getattr(mnist.load(folder()), part)
+        images, labels = getattr(load_mnist(folder()), part)
         return TensorDataset((images.flatten(1) / 255 - 0.1307) / 0.3081, labels)
-    images, labels = getattr(digits.load(), part)
+    images, labels = getattr(load_digits(), part)
     images = (images - images.min()).float().view(-1, 8, 8)
     placed = [F.pad(images, (left, 4 - left, top, 4 - top)) for left in range(5) for top in range(5)]
     return TensorDataset(torch.cat(placed).flatten(1), labels.repeat(25))

@@ -1,5 +1,7 @@
 """The automatic mode in the simulator: what it says, and what it does after an alarm."""
 
+import re
+
 import pytest
 import torch
 
@@ -25,7 +27,7 @@ def linked(seconds, *faults, speeds=(1.0,) * 2):
     [
         (linked(0.01), 400, "the 2 workers may reach a loss up to 2.0 times faster"),
         (linked(0.01, speeds=(1.0, 30.0)), 400, "no faster than the fastest one alone: the others add only 3 %"),
-        (linked(330), 5000, "no faster than the fastest one alone: exchanges take too long"),
+        (linked(330, speeds=(0.1, 0.1)), 5000, "no faster than the fastest one alone: exchanges take too long"),
         (linked(120), 20, "no faster than the fastest one alone: 20 minibatches are too few"),
     ],
     ids=["gain", "machine", "link", "length"],
@@ -35,6 +37,11 @@ def test_a_run_says_early_what_its_machines_are_worth_and_the_cure(cluster, grad
     assert text in notice.text
     assert ("Cure: " in notice.text) == ("no faster" in text)
     assert notice.seconds <= 65
+
+
+def test_the_first_notice_has_the_measured_exchange():
+    """A ternary message takes 1.03 s each way. The run would be about as fast with a sparser one."""
+    assert re.match(r"an exchange takes [1-5](\.\d+)? s", said(linked(20))[0].text)
 
 
 def test_a_run_speaks_again_when_its_gain_is_gone():

@@ -196,6 +196,22 @@ def test_a_worker_goes_on_from_the_model_that_it_has_asked_for_within_a_round(se
     assert len(run.trace()) == len(WIDE)
 
 
+def test_a_scheduler_does_not_make_a_worker_wait_for_its_reply(serve):
+    """Its first step leaves a note at the host. No reply can come, because the test holds the host's lock."""
+    run = serve(RunConfig(method := ob.AddedMoves(overlap=True), beat=0.05))
+    model, optimizer = wide()
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
+    replica = ob.Replica(model, method, optimizer=optimizer, scheduler=scheduler, rendezvous=run.rendezvous(0))
+    loop = steps(replica, 0)
+    next(loop)
+    with ThreadPoolExecutor(1) as pool, run.server.lock:
+        pool.submit(scheduler.step).result(30)
+    for _ in loop:
+        scheduler.step()
+    assert run.machine.leases.notes == {"scheduler 1": "1"}
+    replica.leave()
+
+
 @pytest.mark.parametrize("launched", [False, True], ids=["alone", "launched"])
 def test_an_edit_after_the_last_step_is_in_the_result(serve, launched):
     run = serve(RunConfig(ob.AddedMoves(), beat=0.05)) if launched else None

@@ -23,6 +23,7 @@ from offbeat.reproduce.study import TITLES, by_workers, over_seeds
 from offbeat.simulator.speedup import stretched
 from offbeat.tasks import Digits, MnistMLP
 from offbeat.tasks.recipe import OnDevice
+from tests.support.cases import matrix_except
 
 SMALL = Digits(hidden=4)
 
@@ -215,9 +216,8 @@ def test_the_study_of_the_automatic_mode_says_where_another_method_wins() -> Non
     assert re.fullmatch(r"With 8 equal workers, GEM beats the automatic mode on digits \([\d.]+ against [\d.]+\).", win)
 
 
-@pytest.mark.matrix
 @pytest.mark.filterwarnings("ignore::offbeat.tasks.DataDiffers")
-@pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.parametrize("name", matrix_except(list(RECIPES), "plays"))
 def test_a_recipe_knows_the_size_of_its_model(name: str) -> None:
     try:
         assert len(RECIPES[name].task.x0()) == RECIPES[name].parameters

@@ -78,7 +78,7 @@ COMMANDS = {
     "advise": CommandEntry(
         "predict",
         "Advise",
-        "Rank methods for the cluster of a recorded run: by their speed, measured or computed, with a rule of thumb.",
+        "Say what more machines like those of a recorded run are worth against one alone, and rank methods by speed.",
     ),
 }
 

@@ -1,8 +1,9 @@
 """Plans a round of `AddedMoves` from measured times: its length, the code of its messages, and whether steps overlap them.
 
 Each plan has a *worth*: the work that it gets done, in units of the fastest worker alone, times what that work is worth
-to training. Long rounds, lossy codes and overlap all delay what the workers learn from each other. The cost of a delay
-is taken to be proportional to the minibatches that the others take meanwhile. `docs/decisions/automatic.md` has the
+to training. Long rounds and overlap delay what the workers learn from each other. The cost of a delay is taken to be
+proportional to the minibatches that the others take meanwhile, and that of a lossy code to their number.
+`docs/decisions/automatic.md` has the
 reasons for the constants.
 """
 
@@ -39,7 +40,7 @@ class Rung(NamedTuple):
     """One of the codes among which a plan chooses. The first is dense, and each has fewer bytes than the one before."""
 
     bytes: int  # of a message
-    delay: float  # rounds by which its errors delay a move
+    cost: float  # by this share its errors make a run need more minibatches, for each further worker
 
 
 class Pace(NamedTuple):
@@ -163,15 +164,15 @@ class Planner(NamedTuple):
             costs = self._costs(rung, overlaps)
             step, exchange, _ = fastest = min(costs, key=lambda cost: cost.step + cost.exchange / 100)
             if not overlaps or exchange >= step or self.fixed.overlap:
-                seconds = self.fixed.seconds or self._length(rung, overlaps, costs, fastest)
+                seconds = self.fixed.seconds or self._length(overlaps, costs, fastest)
                 plans.append(self._evaluate(rung, overlaps, costs, seconds, whole=False))
         return max(plans, key=lambda plan: plan.worth)
 
-    def _length(self, rung: int, overlaps: bool, costs: Sequence[_Costs], fastest: _Costs) -> float:
+    def _length(self, overlaps: bool, costs: Sequence[_Costs], fastest: _Costs) -> float:
         """The seconds of a round at which a longer one would lose as much by its delay as it saves in exchanges."""
         step, exchange, blocked = fastest
         others = sum(step / cost.step for cost in costs) - 1
-        steps = math.sqrt(blocked / step / (DELAY_COST * max(others, FEW_OTHERS) * (1 + self.rungs[rung].delay)))
+        steps = math.sqrt(blocked / step / (DELAY_COST * max(others, FEW_OTHERS)))
         seconds = max(blocked + steps * step, exchange + step, OVERLAP_ROUNDS * exchange * overlaps)
         if others < FEW_OTHERS:
             seconds = max(seconds, min(blocked / max(ALONE_COST, others / 4), self.settled / 2, ALONE_SECONDS))
@@ -194,9 +195,10 @@ class Planner(NamedTuple):
         most, step = max(turn.work for turn in turns), min(cost.step for cost in costs)
         size = sum(turn.work for turn in turns) / most
         overlapped = median_low(cost.exchange - cost.blocked for cost in costs) / step
-        delay = most * (1 + self.rungs[rung].delay) + OVERLAP_DELAY * overlapped
+        delay = most + OVERLAP_DELAY * overlapped
         others = max(size - 1, FEW_OTHERS / max(1.0, self.settled / seconds))
-        return Plan(rung, overlaps, seconds, size, useful * step / seconds / (1 + DELAY_COST * others * delay), turns)
+        needed = (1 + DELAY_COST * others * delay) * (1 + self.rungs[rung].cost * max(size - 1, FEW_OTHERS))
+        return Plan(rung, overlaps, seconds, size, useful * step / seconds / needed, turns)
 
     def _exchanges(self, rung: int) -> list[float]:
         """The seconds of each worker's exchange.

@@ -29,12 +29,12 @@ from .sparse_loco import SparseBins
 from .ternary import Ternary
 
 CODES: tuple[tuple[Code, float], ...] = (
-    (Levels(4), 0.15),
-    (Ternary(), 1.0),
-    (SparseBins(512), 4.0),
-    (SparseBins(128), 10.0),
+    (Levels(4), 0.002),
+    (Ternary(), 0.016),
+    (SparseBins(512), 0.08),
+    (SparseBins(128), 0.25),
 )
-"""The rungs from 1 on, each with its `Rung.delay`. Rung 0 is dense."""
+"""The rungs from 1 on, each with its `Rung.cost`. Rung 0 is dense."""
 RUNGS = 1 + len(CODES)
 FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
 """Until an exchange is timed, messages are ternary. From so many parameters on they may take long, so workers go on
@@ -487,10 +487,10 @@ def _code(rung: int) -> Code:
 def _rungs(d: int, dtype: torch.dtype) -> tuple[Rung, ...]:
     """The rungs for a model [d], as far as each has fewer bytes than the one before. A tiny model has only dense ones."""
     rungs = [Rung(d * dtype.itemsize, 0.0)]
-    for code, delay in CODES if d >= 256 else ():
+    for code, cost in CODES if d >= 256 else ():
         if (size := encoded_size(code, d)) >= rungs[-1].bytes:
             break
-        rungs.append(Rung(size, delay))
+        rungs.append(Rung(size, cost))
     return tuple(rungs)
 
 

@@ -11,10 +11,11 @@ import contextlib
 import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from random import Random
 from statistics import fmean, median
+from typing import cast
 
 import torch
 
@@ -354,12 +355,11 @@ def _fit_machines(
 
 
 def _simulated_network(trace: Trace) -> Network:
-    """The network of a simulated run. If its messages change their code, each size counts with its own time."""
-    network = Cluster.from_trace(trace).network
-    if "bits" not in trace.columns or network.bandwidth == math.inf:
-        return network
-    rates = [e.sent / (e.transit - network.latency) for e in trace if e.sent and e.transit > network.latency]
-    return replace(network, bandwidth=max(rates, default=math.inf))  # the others have queued
+    """The network of a simulated run. If its messages change their code, their sizes and times do not show it."""
+    if "bits" in trace.columns:
+        with contextlib.suppress(ValueError):  # the cluster may have parts that only its program knows
+            return cast(Cluster, read(trace.header["cluster"])).network
+    return Cluster.from_trace(trace).network
 
 
 def _fit_network(trace: Trace, waited: torch.Tensor, machines: Machines | None, size: float, shards: int) -> Network:

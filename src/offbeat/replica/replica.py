@@ -74,7 +74,7 @@ class Replica(Optimizer):
 
     **Learning rate.** ``param_groups[0]["lr"]`` is the rate of this worker's gradients, at the worker or at the server,
     and schedulers of torch may set it. The rate of a method that was given a schedule cannot be set. With
-    ``optimizer``, groups and state are those of that optimizer. A rate that the script sets by hand or by
+    ``optimizer``, groups and state are those of that optimizer. A rate that the script sets during training, by hand or by
     ``ReduceLROnPlateau``, at one worker or at all, becomes that of all workers.
 
     **Random numbers.** In a run of several workers, torch (on all devices), ``random`` and numpy are seeded here. The
@@ -312,7 +312,7 @@ class Replica(Optimizer):
                 self._sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
             if scale is not None and not skip:
                 self.flat.scale_gradients(scale)
-            is_finite = skip or closure is not None or not self.ranks.any(not self.flat.has_finite_gradients())
+            is_finite = skip or closure is not None or self._may_use_gradients(loss)
             if is_finite and not skip:
                 with contextlib.ExitStack() as adjusted:
                     for adjustment in self._adjustments:
@@ -327,6 +327,15 @@ class Replica(Optimizer):
             self._sync.pass_edits()
             self._advance(partial(self._gradient, skip, scale), loss)
         return None if closure is None else loss
+
+    def _may_use_gradients(self, loss: Loss | None) -> bool:
+        """Whether the gradients are finite, so that they cannot ruin the state of the script's optimizer.
+
+        Looking waits for an accelerator. So local steps of a named method look only if they read the ``loss`` anyway.
+        """
+        if loss is None and not self.flat.tensors[0].is_cpu and not isinstance(self.worker.terms.method, ClockedMethod):
+            return True
+        return not self.ranks.any(not self.flat.has_finite_gradients())
 
     def _gradient(self, skip: bool, scale: Tensor | None) -> Tensor:
         """The gradient [d] of the model, divided by ``scale``; 0 if the step is to be skipped."""

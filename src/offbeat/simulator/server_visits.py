@@ -59,7 +59,7 @@ class ServerVisits:
         self._set_alarm()
 
     def catch_up(self) -> None:
-        """Tell a server whose workers go by the clock the time, before one joins or leaves."""
+        """Tell a server whose workers go by the clock the time, before one joins, visits or leaves."""
         if isinstance(self.server.method, ClockedMethod):
             self.release(self.server.elapse(self.clock.now))
 
@@ -74,6 +74,7 @@ class ServerVisits:
         """Let the server serve a worker's message."""
         if worker.gone:
             return  # it has crashed meanwhile
+        self.catch_up()
         if computed:
             self.record(worker, computed, msg)
         worker.undelivered, self.last = 0, self.clock.now

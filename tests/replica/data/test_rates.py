@@ -196,6 +196,7 @@ def test_a_restarted_script_without_passes_begins_with_the_rate_of_the_run(serve
     for is_first in (True, False):
         script = Script(run)
         if is_first:
+            train_step(script.replica, torch.ones(1, 1))
             script.set(0.3)
         train_step(script.replica, torch.ones(1, 1))
         script.replica.leave(done=False)
@@ -235,8 +236,9 @@ def test_a_cut_multiplies_the_rates_of_a_scheduler_that_counts(loads: bool, serv
 def test_a_rate_that_is_a_tensor_stays_the_same_tensor(serve: Serve) -> None:
     run = serve(run_config(ASGD))
     a = Script(run, 0)
-    a.set(0.5)
     next(loop := a.train(1))
+    a.set(0.5)
+    next(loop)
     b = Script(run, 1)
     rate = b.optimizer.param_groups[0]["lr"] = torch.tensor(LR)
     train_by_turns(loop, b.train(1))

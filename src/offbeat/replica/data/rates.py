@@ -110,12 +110,11 @@ class RunRates:
         """Begin with the rates of the run, if it has any."""
         self._has_begun, run = True, self.passes.worker.shared_rates
         self._notice()
-        if self._scheduled:  # a change so far is a checkpoint that was loaded
-            self._is_changed, self._factors = False, (1.0,) * len(self._seen)
+        # a change so far is a checkpoint that was loaded, or a rate that this worker is to have for itself
+        self._is_changed, self._factors = False, (1.0,) * len(self._seen)
         if run is not None and not self._of_unknown_schedulers():
             if self._is_loaded and len(run.factors) == len(self._seen):
                 self._factors = run.factors
-            self._is_changed = False
             self._take(run)
 
     def _notice(self) -> None:

@@ -357,8 +357,8 @@ class ServerMachine(HostMachine[WorkerSession]):
         assert server is not None
         self._set_rate(session, report)
         lag = server.lag(worker)
-        gap, extra = self._measure(session, message)
         self._send_replies(server.elapse(self.seconds))
+        gap, extra = self._measure(session, message)
         try:
             replies = (server.hand_in if push.leases is None else server.visit)(worker, message, *totals)
         except NotFinite as error:

@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
+from ..._base.json import dumps
 from .fields import Count
 
 MAX_GROUPS = 4096
@@ -34,7 +35,7 @@ class SharedRates(NamedTuple):
     factors: Numbers  # the product of all such changes so far, without those of schedulers that count
 
     def as_note(self) -> str:
-        return json.dumps(self)
+        return dumps(self)
 
     @classmethod
     def from_note(cls, text: str) -> SharedRates:

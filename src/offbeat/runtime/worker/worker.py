@@ -36,6 +36,7 @@ class Worker(Driver):
         super().__init__(log)
         self.exchange, self.adapt = exchange, adapt
         self._unanswered = 0  # gradients in the message whose reply has not arrived yet
+        self._notes: list[LeaseRequest] = []  # that were set during an exchange, in which none can be sent
         self._per_step = 1  # minibatches in the last step
         self._early_reply: Message = None  # a reply that has arrived before the loop asked for it
         terms = exchange.join()
@@ -85,6 +86,10 @@ class Worker(Driver):
         return reply is not None
 
     def request_leases(self, request: LeaseRequest) -> Grant:
+        if self._unanswered and request.note is not None and (text := request.note[1]) is not None:
+            self._notes.append(request)  # the worker is to compute during the exchange, and needs no answer
+            return Grant(note=text)
+
         def call() -> Grant:
             self._await_reply()
             if request.minibatches and self._undrawn:
@@ -110,9 +115,13 @@ class Worker(Driver):
         return self.exchange.exclusive()
 
     def _await_reply(self) -> None:
-        """Wait for the reply to the last message, if the worker has continued without it."""
+        """Wait for the reply to the last message, if the worker has continued without it. Then send its notes."""
         if self._unanswered:
             self._early_reply = self._take_reply()
+        while self._notes:
+            if warning := self.exchange.request_leases(self._notes[0]).warning:
+                self.log.warning(warning)
+            del self._notes[0]
 
     def _take_reply(self) -> Message:
         """The reply to the last message. Its leases are stored."""
