@@ -3,8 +3,7 @@
 Each plan has a *worth*: the work that it gets done, in units of the fastest worker alone, times what that work is worth
 to training. Long rounds and overlap delay what the workers learn from each other. The cost of a delay is taken to be
 proportional to the minibatches that the others take meanwhile, and that of a lossy code to their number.
-`docs/decisions/automatic.md` has the
-reasons for the constants.
+`docs/decisions/automatic.md` has the reasons for the constants.
 """
 
 from __future__ import annotations

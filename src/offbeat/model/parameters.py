@@ -205,12 +205,12 @@ class Parameters:
         return spans
 
 
-def _norms_by_place(parts: list[Tensor]) -> list[Sequence[Tensor]]:
+def _norms_by_place(parts: list[Tensor]) -> list[list[Tensor]]:
     """The norms of ``parts``, 0-dim each, in groups that have one device and dtype."""
     groups = defaultdict(list)
     for part in parts:
         groups[part.device, part.dtype].append(part)
-    return [torch._foreach_norm(group) for group in groups.values()]
+    return [list(torch._foreach_norm(group)) for group in groups.values()]
 
 
 def _flat(parts: list[Tensor]) -> Tensor:
