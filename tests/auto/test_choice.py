@@ -1,11 +1,13 @@
 """The automatic mode in the simulator: what it says, and what it does after an alarm."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 import offbeat as ob
+from offbeat.auto.outlook import Outlook
 from offbeat.core.rates import rate_of
 
 MOMENTUM, ADAM = ob.SGD(0.05, momentum=0.9), ob.Adam(0.01)
@@ -48,6 +50,12 @@ def test_a_run_speaks_again_when_its_gain_is_gone():
     first, second = said(linked(0.01, ob.Straggler(1, 30.0, start=100.0)), 1500)
     assert "times faster" in first.text
     assert "no faster" in second.text
+
+
+def test_a_verdict_that_wavers_does_not_put_off_the_first_notice():
+    outlook, figures = Outlook(2), {"planned": 2, "size": 2.0, "exchange": 0.01, "round": 0.1, "bits": 32}
+    events = (SimpleNamespace(seconds=k / 10, compute=0.01, extra=figures | {"worth": 1.0 + k % 2}) for k in range(20))
+    assert sum(bool(outlook.observe(event, None, None)) for event in events) == 1
 
 
 def test_an_automatic_run_is_one_of_added_moves():

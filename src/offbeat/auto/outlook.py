@@ -32,9 +32,10 @@ class Outlook:
         losses = {in_pass: figures["exchange"], total: LOST_ROUNDS * figures["round"]}  # seconds, by minibatches
         shares = {length: seconds / (length * max(event.compute, 1e-9)) for length, seconds in losses.items() if length}
         overall, length = 1 / (1 / overall + sum(shares.values())), max(shares, key=shares.__getitem__, default=0)
-        seen = figures["planned"], overall >= NO_GAIN
-        self._seen, self._messages = seen, self._messages + 1 if seen == self._seen else 1
-        is_first = self._gains is None
+        seen, is_first = (figures["planned"], overall >= NO_GAIN), self._gains is None
+        # a verdict that wavers must not put off the first one
+        holds = self._seen is not None and seen[0] == self._seen[0] and (is_first or seen[1] == self._seen[1])
+        self._seen, self._messages = seen, self._messages + 1 if holds else 1
         if is_first and event.seconds < SECONDS and (seen[0] < self.workers or self._messages < ROUNDS * seen[0]):
             return ""
         if not is_first and (seen[1] == self._gains or self._messages < ROUNDS * seen[0]):
