@@ -101,7 +101,8 @@ class Evaluation(NamedTuple):
 
 
 class Operations(NamedTuple):
-    """What a peer of a real run did and received, in order, or a worker's last message. `simulator.replay` repeats it."""
+    """What a peer of a real run did and received, in order, for `simulator.replay`. For the worker of a server: its last
+    message, or that it shares memory with the server."""
 
     worker: int
     life: int  # the number of its incarnation

@@ -143,9 +143,9 @@ def steps(replica, pause=0.002):
 
 
 @pytest.mark.usefixtures("_sizes")
-@pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_one_launched_worker_is_the_optimizer_bit_for_bit(serve, kind):
-    run = serve(RunConfig(beat=0.05))
+@pytest.mark.parametrize(("kind", "transport"), [*((kind, "tcp") for kind in OPTIMIZERS), ("AdamW", "shared")])
+def test_one_launched_worker_is_the_optimizer_bit_for_bit(serve, kind, transport):
+    run = serve(RunConfig(beat=0.05, transport=transport))
     replica, model, _ = joined(run, 0, threading.Barrier(1), kind=kind)
     plain, optimizer = wide(kind)
     for _ in range(3):
@@ -169,8 +169,17 @@ def test_after_a_pass_all_workers_have_the_model_of_the_host(serve):
 
     def work(worker):
         replica, model, _ = joined(run, worker, barrier, method)
-        for _ in range(2):
-            list(steps(replica))
+        ours = steps(replica)
+        next(ours)
+        wait_until(lambda: all(run.machine.records.steps.get(w) for w in range(2)), "the first messages")
+        if (
+            run.machine.server.state.timetable.workers < 2
+        ):  # the other one was late, and waits for the end of this round
+            next(ours)
+            replica.model_state()
+        next(ours)
+        barrier.wait(60)  # both have a step in this round
+        list(ours)
         barrier.wait(60)
         same = torch.equal(vector(model), run.x())
         barrier.wait(60)
@@ -198,7 +207,7 @@ def test_a_worker_goes_on_from_the_model_that_it_has_asked_for_within_a_round(se
 
 def test_a_scheduler_does_not_make_a_worker_wait_for_its_reply(serve):
     """Its first step leaves a note at the host. No reply can come, because the test holds the host's lock."""
-    run = serve(RunConfig(method := ob.AddedMoves(overlap=True), beat=0.05))
+    run = serve(RunConfig(method := ob.AddedMoves(**CODED), beat=0.05))
     model, optimizer = wide()
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
     replica = ob.Replica(model, method, optimizer=optimizer, scheduler=scheduler, rendezvous=run.rendezvous(0))

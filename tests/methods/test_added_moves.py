@@ -8,6 +8,7 @@ import torch
 import offbeat as ob
 from offbeat.core.compression import Malformed
 from offbeat.core.server import ParameterServer
+from offbeat.methods import added_moves
 from tests.support.bowl import Bowl
 
 D = 8192
@@ -110,6 +111,39 @@ def test_all_workers_have_the_servers_model_after_a_round():
         states = {k: method.arrived(w, replies[k]) for k, w in states.items()}
         assert all(torch.equal(w.x, server.x()) for w in states.values())
     assert not torch.equal(server.x(), bowl.x0())
+
+
+def rungs_of_rounds(server, states, rounds=4):
+    """The codes of all messages in ``rounds`` of one step. The ``states`` of the workers are updated."""
+    method, rungs = server.method, set()
+    for _ in range(rounds):
+        replies = server.elapse(server.seconds + 1)
+        for k, w in states.items():
+            w = method.local(method.spent(w, 1.0, 0.0), Slope().grad(w.x, k, server.version)[0])
+            states[k], message = method.pull(w, None), method.push(w)
+            replies |= server.visit(k, message)
+            rungs.add(int(message.rung))
+        states |= {k: method.arrived(w, replies[k]) for k, w in states.items()}
+    return rungs
+
+
+def test_messages_are_dense_while_all_workers_share_memory_with_the_server():
+    server = ParameterServer.start(ob.AddedMoves(overlap=False), Slope().x0())
+    states = {k: server.method.init(server.join(k, is_near=True)) for k in range(2)}
+    assert rungs_of_rounds(server, states) == {0}
+    assert server.join(2).orders.rung == added_moves.FIRST_RUNG  # its link may be slow
+    assert rungs_of_rounds(server, states, 2) == {0, added_moves.FIRST_RUNG}
+    assert rungs_of_rounds(server, states) == {added_moves.FIRST_RUNG}  # the times of the others say nothing about it
+    server.leave(2)
+    rungs_of_rounds(server, states, 1)
+    assert rungs_of_rounds(server, states) == {0}
+
+
+def test_a_warm_up_is_not_taken_for_an_edit():
+    """The second moves are far longer than the first ones. If they were averaged, half of each would be lost."""
+    rule = ob.SGD(1.0 * ob.Warmup(100))
+    run, alone = slide(cluster(1, 1), 200, rule, bits=32, seconds=25.0), slide(cluster(1), 200, rule)
+    assert run.figures["steps"] > 0.9 * alone.figures["steps"]
 
 
 @pytest.mark.parametrize(

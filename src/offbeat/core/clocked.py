@@ -34,6 +34,10 @@ class ClockedMethod(ServerMethod):
     gated = timed = differences = hands_in = True
     late = 1
 
+    def admit_near(self, s: Any) -> tuple[Any, Any, Any]:
+        """`admit` for a worker that shares memory with the server, so that the size of its messages hardly matters."""
+        return self.admit(s)
+
     @abstractmethod
     def action(self, w: Any) -> Action:
         """What the worker does next."""

@@ -48,6 +48,7 @@ class Pace(NamedTuple):
     step: float
     exchange: Sequence[float]  # a reply's way to it and a message's way back
     blocked: Sequence[float]  # the part of that in which it could not compute, although it overlapped
+    is_near: bool = False  # whether it shares memory with the server
 
 
 class Fixed(NamedTuple):
@@ -121,10 +122,15 @@ class Planner(NamedTuple):
         """Whether an exchange has been timed."""
         return any(any(pace.exchange) for pace in self.paces)
 
+    @property
+    def knows_link(self) -> bool:
+        """Whether an exchange over a link has been timed."""
+        return any(any(pace.exchange) for pace in self.paces if not pace.is_near)
+
     def best_rung(self, present: int, is_exact: bool) -> int:
         """The rung with the highest worth, in a run that has the ``present`` one. If it ``is_exact``, it has had one
         worker only, and ends with that worker's model to the bit if the messages are dense."""
-        if self.fixed.keeps_rung or not self.is_measured:
+        if self.fixed.keeps_rung or not self.knows_link:
             return present
         if is_exact and len(self.paces) == 1 and self._exchanges(0)[0] <= ALONE_DENSE:
             return 0
@@ -136,7 +142,7 @@ class Planner(NamedTuple):
 
         Only a trial shows whether an exchange takes its time for bytes, or for latency and for encoding.
         """
-        if self.fixed.keeps_rung or not self.is_measured:
+        if self.fixed.keeps_rung or not self.knows_link:
             return best
         most = median_low(self._exchanges(best)) + TRIAL_SECONDS + TRIAL_SHARE * age
         return next(rung for rung in range(best + 1) if median_low(self._exchanges(rung)) <= most)

@@ -14,6 +14,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 
+from .clocked import ClockedMethod
 from .groups import with_settings
 from .method import Message, ServerMethod
 from .problem import UNNAMED, Shapes
@@ -111,15 +112,17 @@ class ParameterServer:
         method = method.for_model(len(x), shapes)
         return cls(method, method.init_server(x), handler=handler)
 
-    def join(self, worker: int, held: int | None = None) -> Message:
+    def join(self, worker: int, held: int | None = None, is_near: bool = False) -> Message:
         """Add ``worker`` and return its first reply, which is `ServerMethod.shortened` if it has the version ``held``.
+        For ``is_near`` see `ClockedMethod.admit_near`.
 
         Raises ``ValueError`` if the first worker's states contain anything else than tensors: snapshots would keep the
         first value of a Python number.
         """
         if worker in self.own:
             raise ValueError(f"worker {worker} has already joined: it must leave before it joins again")
-        state, own, reply = self.method.admit(self.state)
+        admit = self.method.admit_near if is_near and isinstance(self.method, ClockedMethod) else self.method.admit
+        state, own, reply = admit(self.state)
         if not self.own:
             for name, tree in ("s", state), ("own", own), ("reply", reply):
                 require_tensors(tree, f"{type(self.method).__name__}: {name}")

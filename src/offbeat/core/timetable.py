@@ -35,6 +35,7 @@ class Row(NamedTuple):
     work: float = 1.0  # `Turn.work`
     due: float = 0.0  # when its next message is expected
     deadline: float = 0.0  # until when a round waits for that
+    is_near: float = 0.0  # `Pace.is_near`
 
     def started(self, steps: int, now: float, patience: float) -> Row:
         """The row of a worker that gets its reply now. It may be so many seconds late."""
@@ -90,6 +91,11 @@ class Timetable(NamedTuple):
         return int(self.roster[:, 0].sum())
 
     @property
+    def far(self) -> int:
+        """The number of workers that do not share memory with the server."""
+        return self.present - int(self.roster[:, Row._fields.index("is_near")].sum())
+
+    @property
     def is_alone(self) -> bool:
         """Whether the run has one worker, and the round was planned for no other."""
         return bool(self.size == 1) and self.present == 1
@@ -102,13 +108,17 @@ class Timetable(NamedTuple):
     def row(self, place: int) -> Row:
         return Row(*self.roster[place, :WIDTH].tolist())
 
-    def joined(self) -> tuple[Timetable, int]:
+    def joined(self, is_near: bool) -> tuple[Timetable, int]:
         """The timetable with a new worker, and the place of its row."""
         roster = self.roster
         if self.present == len(roster):
             roster = torch.cat((roster, torch.zeros_like(roster)))
         place = int(roster[:, 0].argmin())
-        return self._replace(roster=_with_row(roster, place, Row(is_present=1.0))), place
+        return self._replace(roster=_with_row(roster, place, Row(is_present=1.0, is_near=is_near))), place
+
+    def with_rung(self, rung: int) -> Timetable:
+        """The timetable with this rung, until a plan finds a better one."""
+        return self._replace(best_rung=self.now.new_tensor(rung), rung=self.now.new_tensor(rung))
 
     def left(self, place: int) -> Timetable:
         roster = _with_row(self.roster, place, [0.0] * self.roster.shape[1])
@@ -152,9 +162,9 @@ class Timetable(NamedTuple):
         if not places:
             return new._with_plan(table, float(self.rung), False, 0.0, 1.0, 0.0, 1.0, 0)
         half = (len(table[0]) - WIDTH) // 2
-        paces = [Pace(rows[k].step, table[k][WIDTH:-half], table[k][-half:]) for k in places]
+        paces = [Pace(rows[k].step, table[k][WIDTH:-half], table[k][-half:], bool(rows[k].is_near)) for k in places]
         planner = Planner(paces, rungs, now - float(changed), fixed)
-        rung = best = planner.best_rung(int(self.best_rung), is_exact)
+        rung = best = planner.best_rung(int(self.best_rung) if self.far or fixed.keeps_rung else 0, is_exact)
         if now >= self.next_trial and (rung := planner.trial(best, now)) != best:
             new = new._replace(next_trial=2 * self.now)
         plan, fastest = planner.plan(rung), min(pace.step for pace in paces)

@@ -16,13 +16,22 @@ from torch import Tensor
 LARGEST = 1 << 25
 """Bytes of the largest tensor in the heap. Larger ones are mapped by themselves."""
 
-_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
+_libc = ctypes.CDLL(None) if sys.platform == "linux" else None
+_malloc_trim = getattr(_libc, "malloc_trim", None)
 
 
 def top(tensors: Iterable[Tensor], default: Tensor | None) -> Tensor | None:
     """The one of ``tensors`` that lies highest in the heap. While it exists, the memory of the others stays there."""
     ordinary = (t for t in tensors if type(t) is Tensor and t.is_cpu and t.layout is torch.strided)
     return max((t for t in ordinary if t.untyped_storage().nbytes() < LARGEST), key=Tensor.data_ptr, default=default)
+
+
+def end() -> int:
+    """The address at which the heap ends; 0 without glibc."""
+    if _libc is None or _malloc_trim is None:
+        return 0
+    _libc.sbrk.restype = ctypes.c_ssize_t
+    return int(_libc.sbrk(ctypes.c_ssize_t(0)))
 
 
 def trim() -> None:

@@ -2,8 +2,9 @@
 
 With n the steps of all workers over those of the fastest one, and a gain G from 1 to n:
 
-worker i, for a round:  steps with G^(1/4) times the rate and the momentum beta^n;   sends Delta_i = theta - theta_i
-server:                 Delta = sum_i Delta_i / n;   mu = 1 - G^(-3/4);   v <- mu v + Delta;   theta <- theta - Delta - mu v
+worker i, for a round:  steps with r = max(min(G, 1.5), G^(1/4)) times the rate and the momentum beta^n;
+                        sends Delta_i = theta - theta_i
+server:                 Delta = sum_i Delta_i / n;   mu = 1 - r / G;   v <- mu v + Delta;   theta <- theta - Delta - mu v
                         c = the mean cosine between the workers' changes of Delta_i;   G falls from n to 1 as c rises to 1
 """
 
@@ -31,20 +32,23 @@ from .ternary import Ternary
 CODES: tuple[tuple[Code, float], ...] = (
     (Levels(4), 0.002),
     (Ternary(), 0.016),
-    (SparseBins(512), 0.08),
-    (SparseBins(128), 0.25),
+    (SparseBins(512), 0.15),
+    (SparseBins(128), 0.35),
 )
 """The rungs from 1 on, each with its `Rung.cost`. Rung 0 is dense."""
 RUNGS = 1 + len(CODES)
 FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
 """Until an exchange is timed, messages are ternary. From so many parameters on they may take long, so workers go on
 meanwhile, with minibatches for so many steps."""
-INNER = 1 / 4
-"""This power of the gain multiplies the workers' rate. The server's momentum supplies the rest."""
+INNER, SAFE_RATE = 1 / 4, 1.5
+"""The workers' rate supplies a gain up to the second number, or this power of it. The server's momentum does the rest."""
 BOLDNESS = 0.2
 """By this share the gain exceeds what the workers' agreement allows, as long as that is small."""
+FIRST_AGREEMENT = 0.25
+"""c until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8 for two workers,
+and of less than 4.6 for any number."""
 JUMP = 5.0
-"""A move that is so many times as long as usual is an edit by the script, which other workers may have made too."""
+"""If a script edits its weights, a move this many times as long as usual is an edit, which others may have made too."""
 SKETCH = 4093
 """The numbers to which a move is folded, to compare it with others. A prime, so that the rows of no matrix line up."""
 LOG = 16
@@ -124,6 +128,7 @@ class Member(NamedTuple):
     sketch: Tensor  # of its last move, for each step at the script's rate [1, SKETCH]
     length: Tensor  # the usual length of its moves, at the script's rate
     steps: Tensor  # in its last move
+    edits: Tensor  # that its script has made
 
 
 class Changes(NamedTuple):
@@ -168,9 +173,14 @@ class Hub(NamedTuple):
         return max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
 
     @property
+    def rate(self) -> float:
+        """r"""
+        return float(max(min(self.gain, SAFE_RATE), self.gain**INNER))
+
+    @property
     def momentum(self) -> float:
         """mu"""
-        return float(1 - self.gain ** (INNER - 1))
+        return 1 - self.rate / self.gain
 
 
 @dataclass(frozen=True)
@@ -180,9 +190,9 @@ class AddedMoves(ClockedMethod):
     It joins the block momentum of Chen and Huo (ICASSP 2016) with a gain like that of AdaScale (Johnson et al.,
     arXiv:2007.05105). `Automatic` is this method. With one worker it takes the steps of its rule, bit for bit.
     Differences from the paper: AdaScale lowers its gain whenever gradients agree, as they also do on a long slope. Here
-    the changes of the moves from round to round must agree, which means that the run swings. Most of the gain comes from
-    the server's momentum, because in steep directions each worker has gone all the way already. A move that is far
-    longer than usual is taken for an edit, and averaged. No round waits for a worker whose steps or link are too slow
+    the changes of the moves from round to round must agree, which means that the run swings. A large gain comes from
+    the server's momentum, because in steep directions each worker has gone all the way already. If a script edits its
+    weights, a move that is far longer than usual is averaged. No round waits for a worker whose steps or link are too slow
     for it: that worker's move belongs to the round in which it arrives. What a code drops from a move stays in the
     worker's model, and what it drops from an update stays at the server, until a later round.
     Weight decay is part of the inner rule. Evaluation uses the server's point. Schedules count the gradients of all
@@ -196,7 +206,7 @@ class AddedMoves(ClockedMethod):
     """Length of a round, above 0; None: as long as the measured steps and exchanges call for."""
     bits: float | None = None
     """The most bits for a parameter in a message, at least 0.31: 32 is dense, 5 and 2 are quantized, and 1 and less are
-    sparse. None: the code follows the link."""
+    sparse. None: the code follows the link, and is dense on one machine."""
     overlap: bool | None = None
     """Whether workers take steps while their messages travel; None: if that pays."""
     scale: float = 1.0
@@ -305,18 +315,33 @@ class AddedMoves(ClockedMethod):
     # server
 
     def init_server(self, x: Tensor) -> Hub:
-        zero, zeros, rung = count(x), torch.zeros_like(x), FIRST_RUNG
+        zero, zeros = count(x), torch.zeros_like(x)
+        timetable = Timetable.first(zero, self._first_rung(x), RUNGS)
+        log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
+        return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero + FIRST_AGREEMENT, zero, zero)
+
+    def _first_rung(self, x: Tensor) -> int:
+        """The rung for a model ``x`` [d] until a link is timed."""
+        rung = FIRST_RUNG
         if self.bits is not None:
             rung = sum(8 * each.bytes > self.bits * CHUNK for each in _rungs(CHUNK, torch.float32))
-        timetable = Timetable.first(zero, min(rung, len(_rungs(len(x), x.dtype)) - 1), RUNGS)
-        log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero + 1, zero, zero)
+        return min(rung, len(_rungs(len(x), x.dtype)) - 1)
 
     def admit(self, s: Hub) -> tuple[Hub, Member, Update]:
-        timetable, place = s.timetable.joined()
+        return self._admit(s, is_near=False)
+
+    def admit_near(self, s: Hub) -> tuple[Hub, Member, Update]:
+        return self._admit(s, is_near=True)
+
+    def _admit(self, s: Hub, is_near: bool) -> tuple[Hub, Member, Update]:
+        timetable, place = s.timetable.joined(is_near)
+        if self.bits is None and not timetable.far:  # a code would only cost time and memory
+            timetable = timetable.with_rung(0)
+        elif timetable.far == 1 and not is_near and not timetable.best_rung:  # nothing is known about its link
+            timetable = timetable.with_rung(self._first_rung(s.x))
         s, zero = s._replace(timetable=timetable), count(s.x)
         orders, sketch = self._orders(s, Row()), torch.zeros_like(s.changes.new)
-        own = Member(zero + place, orders, zero, zero, timetable.now, zero, zero - 1, zero, zero, sketch, zero, zero)
+        own = Member(zero + place, orders, zero, zero, timetable.now, zero, zero - 1, zero, zero, sketch, *[zero] * 3)
         return s, own, _whole(s.x, orders)
 
     def shortened(self, s: Hub, reply: Update, version: int) -> Update:
@@ -331,6 +356,7 @@ class AddedMoves(ClockedMethod):
             move = torch.zeros_like(s.x)  # the point at which it began is gone
         elif msg.is_model and s.timetable.is_alone:
             s, move = s._replace(x=msg.dense, owed=torch.zeros_like(s.x)), torch.zeros_like(s.x)
+        own = own._replace(edits=own.edits + (msg.effort.edits > 0))
         s, own = _added(s, own, move, arrival.steps, arrival.is_late)
         timetable, waits = s.timetable.arrived(int(own.row), arrival)
         s = s._replace(timetable=timetable, position=s.position + arrival.steps)
@@ -395,7 +421,7 @@ class AddedMoves(ClockedMethod):
         stride, seconds = float(timetable.work) / row.work, (row.steps + 0.5) * row.step
         numbers = (
             stride,
-            s.gain**INNER,
+            s.rate,
             float(timetable.size),
             seconds,
             row.steps,
@@ -440,7 +466,7 @@ def _added(s: Hub, own: Member, move: Tensor, steps: float, is_late: bool) -> tu
     """
     sketch = _sketch(move) / own.orders.rate
     length, usual = float(sketch.norm()), float(own.length) * max(1.0, steps / max(1.0, float(own.steps)))
-    is_edit = not steps or 0 < JUMP * usual < length
+    is_edit = not steps or (bool(own.edits) and 0 < JUMP * usual < length)  # a warm-up makes moves jump too
     if is_edit or not own.weight:
         s = s._replace(owed=axpy(1 / s.timetable.present, move, s.owed))
     else:

@@ -40,6 +40,7 @@ class BlockParameters(Parameters):
         self.held = self.home.lend()
         self._gradients: Home | None = None  # of the last `gradient`, until they are dropped
         self._heap_top: Tensor | None = None  # keeps the memory of dropped gradients for the next ones
+        self._heap_end = 0  # when it was last trimmed
         self._fingerprints: Tensor | None = None  # at the last write; None: changes are of no interest
 
     @property
@@ -122,6 +123,9 @@ class BlockParameters(Parameters):
         if set_to_none:
             self._heap_top = heap.top([p.grad for p in self.tensors if p.grad is not None], self._heap_top)
         super().zero_grad(set_to_none)
+        if set_to_none and (end := heap.end()) > self._heap_end + heap.LARGEST:  # an exchange has split their holes
+            self._heap_end = end
+            heap.trim()
 
     def _recall_gradients(self) -> None:
         gradients, self._gradients = self._gradients, None

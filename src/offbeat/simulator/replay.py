@@ -106,7 +106,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
     method = server.method
     workers: dict[int, _ReplayedWorker] = {}
     steps: dict[int, int] = {}
-    replayed = Trace({**trace.header, "engine": "replay"})
+    replayed, is_near = Trace({**trace.header, "engine": "replay"}), False
 
     def deliver(replies: dict[int, Any]) -> None:
         for worker, reply in replies.items():
@@ -142,6 +142,8 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
                     ) from None
             if watch:
                 watch(event)
+        elif isinstance(entry, Operations) and entry.operations == [["near"]]:
+            is_near = True  # the worker that joins next
         elif isinstance(entry, Operations):  # a last message
             deliver(server.elapse(entry.operations[0][1]))
             deliver(server.hand_in(entry.worker, next(workers[entry.worker].last_messages)))
@@ -149,7 +151,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             replayed.note(entry)
             deliver(server.elapse(entry.seconds))
             if entry.what == "joined":
-                state = method.init(server.join(entry.worker))
+                state, is_near = method.init(server.join(entry.worker, is_near=is_near)), False
                 seed = int(trace.header.get("seed", 0))
                 workers[entry.worker] = _ReplayedWorker(method, entry.worker, state, steps.get(entry.worker, 0), seed)
             elif entry.what in ("left", "crashed"):

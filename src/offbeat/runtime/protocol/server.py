@@ -193,12 +193,15 @@ class ServerMachine(HostMachine[WorkerSession]):
         except ValueError as error:
             raise Refusal(str(error)) from None
         session.needs_sums = self.config.shard[1] > 1 and needs_sums(method)
-        if self.config.transport != "tcp" and session.is_local:
+        if self._shares_memory(session):
             model = self.model_form.bytes
             down, up = session.forms.bytes
             sizes = min(max(down, model), max_whole()), min(max(up, model), max_whole())
             self._emit(ShareMemory(session.link, sizes, 1))
         return {}
+
+    def _shares_memory(self, session: WorkerSession) -> bool:
+        return self.config.transport != "tcp" and session.is_local
 
     def _on_join(self, session: WorkerSession) -> None:
         assert self.server is not None
@@ -208,7 +211,9 @@ class ServerMachine(HostMachine[WorkerSession]):
         version = held[1] if held and held[0] == self._history else 0 if known == self._first_blocks else None
         session.grant, session.reply_form = None, session.forms.first_reply
         self._send_replies(self.server.elapse(self.seconds))
-        self._send_reply(session, self.server.join(session.worker, version), known)
+        if is_near := self._shares_memory(session) and isinstance(self.server.method, ClockedMethod):
+            self.records.trace(Operations(session.worker, session.incarnation, [["near"]]))
+        self._send_reply(session, self.server.join(session.worker, version, is_near), known)
 
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
         assert self.server is not None
