@@ -1,7 +1,25 @@
-"""Which addresses other machines can reach, and how long the secret of a run must then be."""
+"""The secret of a run: how it is read, and how long it must be at an address that other machines can reach."""
+
+import os
+from collections.abc import Mapping
 
 SECRET = 16
 """Least number of bytes of a secret that protects a port which other machines can reach."""
+
+
+def unpadded(text: str) -> str:
+    """``text`` without what pasting and editors put around it: spaces, line ends, and a byte order mark."""
+    return text.strip().removeprefix("\ufeff").strip()
+
+
+def read_token(environment: Mapping[str, str] = os.environ) -> str:
+    """The token in ``OFFBEAT_TOKEN``; empty if there is none."""
+    return unpadded(environment.get("OFFBEAT_TOKEN", ""))
+
+
+def key(token: str) -> bytes:
+    """The bytes of a token that count. The environment may have some that are no UTF-8."""
+    return unpadded(token).encode(errors="surrogateescape")
 
 
 def is_loopback(host: str) -> bool:
@@ -20,4 +38,4 @@ def require_secret(host: str, token: str) -> None:
 
 def is_exposed(host: str, token: str) -> bool:
     """Whether other machines can reach ``host`` and ``token`` is too short to keep them out."""
-    return not is_loopback(host) and len(token.encode()) < SECRET
+    return not is_loopback(host) and len(key(token)) < SECRET

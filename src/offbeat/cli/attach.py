@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -14,6 +13,7 @@ from tyro.conf import Positional, arg
 
 from .._base.json import numbers
 from .._base.log import Lines, lines_to
+from .._base.token import read_token
 from ..tracking import find
 from ..watch.status import STALE, RunStatus
 from ..watch.watcher import Watcher, check
@@ -37,7 +37,7 @@ class Attach(Command):
 
     @lines_to(Lines())
     def run(self, argv: Sequence[str]) -> int:
-        token = os.environ.get("OFFBEAT_TOKEN", "")
+        token = read_token()
         with usage_errors():
             check(self.folder)
             trackers = {name: find(name) for name in self.track}

@@ -16,6 +16,7 @@ from tyro.conf import arg
 
 from .._base.json import dumps
 from .._base.log import Lines, lines_to
+from .._base.token import read_token
 from ..core.values import refuse, require, require_count
 from ..experiment import warmed
 from ..experiment.summaries import WATCHDOG, entries
@@ -199,7 +200,7 @@ class LaunchCommand(Command):
         with usage_errors():
             server, worker, variables = self._commands(gradients)
             seconds = grace()
-            watcher = prepare_watcher(self.page, self.track, os.environ.get("OFFBEAT_TOKEN", ""))
+            watcher = prepare_watcher(self.page, self.track, read_token())
             default = Path("runs") / "launch"
             folder, lock = claim(self.out, default, "launch", writable, self.resume)
             check_shards(folder, max(self.shards, self.ranks))

@@ -20,6 +20,7 @@ from tyro.conf import arg
 
 from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
+from .._base.token import read_token
 from ..core.problem import Problem, widened
 from ..errors import Failure
 from ..model import vitals
@@ -142,9 +143,7 @@ class Serve(Command):
             default, stopped = Path("runs/server"), stop_status()
             folder, lock = claim(self.out, default, "server", writable, self.resume or self.again)
             address_file = None if self.where is None else AddressFile(self.where)
-            token = os.environ.get("OFFBEAT_TOKEN") or (
-                "" if address_file is None else address_file.token or secrets.token_hex(32)
-            )
+            token = read_token() or ("" if address_file is None else address_file.token or secrets.token_hex(32))
             host = self.host or ("127.0.0.1" if address_file is None else any_host())
             watcher = prepare_watcher(self.page, self.track, token)
             server = Host(config, token, folder, _read, SERVER, host, self.port, self.tls, weights)

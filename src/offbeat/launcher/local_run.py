@@ -17,6 +17,7 @@ from typing import Any
 
 from .._base.json import numbers
 from .._base.log import LAUNCH
+from .._base.token import read_token
 from ..runtime.shutdown import GRACE
 from .events import (
     Effect,
@@ -78,7 +79,7 @@ class LocalRun:
         logs = self.folder / "logs"
         logs.mkdir(parents=True, exist_ok=True)
         self._log_file = LogFile(logs / "launch.log")
-        self._token = os.environ.get("OFFBEAT_TOKEN") or secrets.token_urlsafe(32)
+        self._token = read_token() or secrets.token_urlsafe(32)
         self._addresses: dict[str, str] = {}
         supervisor = Supervisor(self.shards, self.workers, self.restarts, str(logs), self.grace)
         self._processes = {name: Process(Path(record.log)) for name, record in supervisor.processes.items()}

@@ -16,7 +16,7 @@ from pathlib import Path
 from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.log import WORKER
-from .._base.token import SECRET, is_exposed, is_loopback
+from .._base.token import SECRET, is_exposed, is_loopback, key, unpadded
 from ..errors import LinkLost
 from .jobs import Job, find_job
 
@@ -89,6 +89,7 @@ class Rendezvous:
         require_posix()
         if _current is not None and environment is os.environ:
             return _current
+        environment = {name: unpadded(text) if "OFFBEAT_" in name else text for name, text in environment.items()}
 
         def number(name: str) -> float | None:
             text = environment.get(name, "")
@@ -216,4 +217,4 @@ def _job_token(token: str, job: str) -> str:
 
     Each job has its own secret, so a host refuses processes of another job that dial the same port.
     """
-    return hmac.new(token.encode(), job.encode(), hashlib.sha256).hexdigest() if job else token
+    return hmac.new(key(token), job.encode(), hashlib.sha256).hexdigest() if job else token

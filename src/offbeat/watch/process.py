@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 from .._base.log import Lines, lines_to
+from .._base.token import read_token
 from ..tracking import find
 from .watcher import Watcher
 
@@ -23,7 +24,7 @@ def main(argument: str) -> None:
     listener = socket.socket(fileno=settings["files"][0]) if settings["files"] else None
     with lines_to(Lines("%(message)s")):
         trackers = {name: find(name) for name in settings["track"]}
-        watcher = Watcher(Path(settings["folder"]), listener, os.environ.get("OFFBEAT_TOKEN", ""), trackers)
+        watcher = Watcher(Path(settings["folder"]), listener, read_token(), trackers)
         try:
             watcher.run(lambda: not signals and os.getppid() == settings["parent"])
         except Exception as error:

@@ -22,7 +22,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from urllib.parse import parse_qs, urlsplit
 
-from .._base.token import SECRET, is_exposed, is_loopback
+from .._base.token import SECRET, is_exposed, is_loopback, key, unpadded
 
 AT_ONCE = 32
 """Largest number of open connections. Further ones are closed at once."""
@@ -72,7 +72,7 @@ def url(listener: socket.socket) -> str:
 
 def cookie(token: str) -> str:
     """The value of the cookie that opens the page. The token itself would also let its owner join the run."""
-    return hmac.new(token.encode(), b"offbeat page", hashlib.sha256).hexdigest()
+    return hmac.new(key(token), b"offbeat page", hashlib.sha256).hexdigest()
 
 
 class Web(ThreadingHTTPServer):
@@ -191,7 +191,7 @@ class Handler(BaseHTTPRequestHandler):
         return scheme == "Bearer" and self._is_token(token)
 
     def _is_token(self, token: str) -> bool:
-        return _same(token, self.server.token)
+        return _same(unpadded(token), self.server.token)
 
     def _refuse(self, reason: str) -> None:
         self._answer(403, "text/plain", f"403: {reason}\n".encode())

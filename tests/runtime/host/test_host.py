@@ -27,7 +27,6 @@ from offbeat.cli.run import train
 from offbeat.runtime.host import host, snapshot, trace_writer
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.host.trace_writer import TraceWriter, gradients_after, intact_length
-from offbeat.runtime.io import network
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
 from offbeat.runtime.protocol.peer_models import PeerModels
@@ -530,14 +529,14 @@ def test_workers_join_after_a_connection_could_not_be_accepted(serve: Serve, mon
 
 def test_silent_connections_are_limited(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     """The oldest ones are closed, so that a worker can still join."""
-    monkeypatch.setattr(network, "MAX_STRANGERS", 8)
+    monkeypatch.setattr("offbeat.runtime.io.strangers.MAX_STRANGERS", 8)
     run = serve(config())
     with contextlib.ExitStack() as stack:
         address = "127.0.0.1", run.server.port
         strangers = [stack.enter_context(socket.create_connection(address, 60)) for _ in range(40)]
         worker = connect_worker(run.rendezvous(0), PROBLEM)
         assert strangers[0].recv(1) == b""
-        wait_until(lambda: len(run.server.listener.strangers) <= 8, "the end of most connections")
+        wait_until(lambda: len(run.server.listener.strangers.links) <= 8, "the end of most connections")
         worker.leave(done=True)
     run.join()
 

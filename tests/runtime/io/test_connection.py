@@ -21,7 +21,8 @@ import torch
 
 from offbeat.runtime.io import connection, reactor
 from offbeat.runtime.io.memory import SEALS, Memory
-from offbeat.runtime.io.network import MAX_STRANGERS, any_host, listen
+from offbeat.runtime.io.network import any_host, listen
+from offbeat.runtime.io.strangers import MAX_STRANGERS
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import DeadlinePassed, Event, PartReceived
 from offbeat.runtime.protocol.handshake import GREETING
@@ -152,12 +153,14 @@ def test_ends_with_different_tokens_do_not_connect(wrong: str, make_endpoint: Ca
         make_endpoint(token="other" if "listens" in wrong else TOKEN),
         make_endpoint(token="other" if "dials" in wrong else TOKEN),
     )
-    listener = a.network.listen("127.0.0.1", 0, a)
+    warnings: list[str] = []
+    listener = a.network.listen("127.0.0.1", 0, a, warnings.append)
     b.network.dial(f"127.0.0.1:{listener.port}", "the other", b, key="mine")
-    serve_until(a, b, condition=lambda: a.closed and b.closed)
+    serve_until(a, b, condition=lambda: warnings and b.closed)
     assert b.closed[0].key == "mine"
-    assert all(isinstance(end.closed[0].error, PermissionError) for end in (a, b))
-    assert not a.links + b.links
+    assert isinstance(b.closed[0].error, PermissionError)
+    assert warnings[0].endswith("does not know the token: the connection is closed")
+    assert not a.events + b.links
     listener.close()
 
 
@@ -271,7 +274,7 @@ def test_silent_connections_need_no_threads_and_few_sockets(make_endpoint: Calla
         if k % 500 == 0:
             good.network.dial(f"127.0.0.1:{listener.port}", "the host", good)
             serve_until(host, good, condition=lambda k=k: len(good.links) > k // 500)
-    assert len(listener.strangers) <= MAX_STRANGERS
+    assert len(listener.strangers.links) <= MAX_STRANGERS
     assert open_files() - before <= len(strangers) + MAX_STRANGERS + 2 * len(good.links)
     assert threading.active_count() == threads
     assert len(host.links) == len(good.links) == 4
@@ -289,8 +292,8 @@ def test_a_connection_without_a_proof_times_out(
     host = make_endpoint()
     listener = host.network.listen("127.0.0.1", 0, host)
     with socket.create_connection(("127.0.0.1", listener.port), timeout=20) as stranger:
-        serve_until(host, condition=lambda: listener.strangers)
-        serve_until(host, condition=lambda: all(link.closed for link in listener.strangers))
+        serve_until(host, condition=lambda: listener.strangers.links)
+        serve_until(host, condition=lambda: not listener.strangers.links)
         assert stranger.recv(100) == b""
     listener.close()
 

@@ -30,7 +30,7 @@ from .dialler import Dialler, Redial, round_trip
 from .memory import Memory
 from .reactor import SIGN_INTERVAL, Owner, Reactor
 from .stream import BULK, Stream
-from .tls import TlsSocket
+from .tls import NoAgreement, TlsSocket
 
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
 PROOF_TIMEOUT = 10.0
@@ -54,9 +54,9 @@ LOCAL_BUFFER = 1 << 22
 class Connection:
     """One end of a connection between two processes that know ``token``. Its events go to ``owner``.
 
-    The owner gets `Opened` after the handshake, and `Closed` if the connection ends without a call of `close`. If an
-    accepted connection ends during the handshake, the owner gets `Closed` only for a mistake of the other end, such as
-    a wrong token. A connection that turns out to be a lane of another one passes its socket on, without an event.
+    The owner gets `Opened` after the handshake, and `Closed` if the connection ends without a call of `close`. It gets
+    no event of an accepted connection that ends during the handshake. A connection that turns out to be a lane of
+    another one passes its socket on, also without an event.
     """
 
     def __init__(
@@ -69,16 +69,19 @@ class Connection:
         timeout: float,
         dials: bool,
         key: Hashable = None,
-        proven: Callable[[Connection], None] = lambda link: None,
+        decided: Callable[[Connection, Exception | None], None] = lambda link, mistake: None,
         encrypted: bool = False,
         lane: Lane | None = None,
         redial: Redial | None = None,
     ) -> None:
         """``name`` names the other end in messages. After ``timeout`` seconds the handshake fails, and later the kernel
         closes a connection to a machine that does not respond. ``key`` is passed on in `Opened` and `Closed`.
-        ``proven`` is called after the handshake. With ``encrypted`` the connection uses TLS. The dialling end
-        either makes a ``lane`` of another connection, or makes its own further lanes by ``redial``."""
-        self.reactor, self.sock, self.name, self.owner, self.key, self.proven = reactor, sock, name, owner, key, proven
+        ``decided`` is called when the handshake is over, with the mistake of the other end if it has failed by one.
+        With ``encrypted`` the connection uses TLS. The dialling end either makes a ``lane`` of another connection, or
+        makes its own further lanes by ``redial``."""
+        self.reactor, self.sock, self.name, self.owner, self.key = reactor, sock, name, owner, key
+        self._decided = decided
+        self._mistake: Exception | None = None  # of the other end, for which the connection has ended
         self.closed, self.open, self.dials = False, False, dials
         self.dialled_host = ""  # of a local socket: the host of the address that was dialled
         self.last_event = time.monotonic()  # when the owner last got `Received` or `PartReceived`
@@ -102,7 +105,7 @@ class Connection:
         self._cancel_wait: Callable[[], None] = lambda: None  # of the wait for new ones
         self._tls_pending = encrypted  # whether the TLS key exchange is not complete
         self._handshake_data = b""  # the received part of the next handshake message
-        self._outgoing: deque[Data | Iterator[Chunk]] = deque()
+        self._outgoing: deque[Data | Iterator[Chunk]] = deque([self._handshake.first] if dials else [])
         self._began = self._last_sent = self._last_sign = time.monotonic()
         self._connected_after = 0.0  # seconds
         self._receiving = Transfer("", 0, math.inf)  # of the last large payload
@@ -250,17 +253,8 @@ class Connection:
     # called by the reactor
 
     def ready(self, events: int) -> None:
-        if self._connecting:
-            self._connecting, self._connected_after = False, time.monotonic() - self._began
-            error = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if not error and not self.is_local and self.sock.getsockname() == self.sock.getpeername():
-                error = errno.ECONNREFUSED  # a local port without a listener can get connected to itself
-            if error:
-                self._fail_to_connect(os.strerror(error), error != errno.ECONNREFUSED)
-                return
-            if not self._tls_pending:
-                self._begin_handshake()
-        if self._tls_pending and not self._continue_tls():
+        if self._handshake is not None:
+            self._shake_hands(self._handshake)
             return
         if self.stream is not None and self.stream.is_resuming:
             self._refusing(self._resume)
@@ -277,38 +271,9 @@ class Connection:
         except (Corrupt, PermissionError, OtherVersion) as error:
             self._refuse(error)
 
-    def _begin_handshake(self) -> None:
-        assert self._handshake is not None
-        self._write(self._handshake.first)
-
-    def _continue_tls(self) -> bool:
-        """Continue the TLS key exchange. Returns whether it is complete."""
-        assert self._handshake is not None
-        if not isinstance(self.sock, TlsSocket):
-            self.sock = TlsSocket(self.sock, self.dials)
-            self._watch(READ)
-        try:
-            self._handshake.binding = self.sock.agree()
-        except BlockingIOError:
-            return False
-        except OSError as error:
-            cure = "write its address without tls://" if self.dials else "it must dial tls://"
-            reason = f"{self.name} and this process cannot agree on a key ({error.strerror or error}): {cure}"
-            if not self.dials:
-                with contextlib.suppress(OSError):
-                    os.write(self.sock.fileno(), ENCRYPTED)
-            self._disconnect(reason, PermissionError(reason))
-            return False
-        self._tls_pending = False
-        self._begin_handshake()
-        return True
-
     def _read(self) -> None:
         if self._closing:
             self._discard()
-            return
-        if self._handshake is not None:
-            self._continue_handshake()
             return
         budget, stream = BUDGET, self.stream
         while budget > 0 or (stream is not None and stream.pending()):
@@ -389,41 +354,6 @@ class Connection:
             raise Corrupt(f"{self.name} sends more than one file descriptor")
         return int(count)
 
-    def _continue_handshake(self) -> None:
-        """Read and answer the next messages of the handshake."""
-        assert self._handshake is not None
-        while self._handshake is not None and not self.closed:
-            try:
-                data = self.sock.recv(self._handshake.due - len(self._handshake_data))
-            except OSError as error:
-                self._on_read_error(error)
-                return
-            if not data:
-                self._disconnect(f"{self.name} has closed the connection")
-                return
-            self._handshake_data += data
-            if len(self._handshake_data) == self._handshake.due:
-                message, self._handshake_data = self._handshake_data, b""
-                self._write(self._handshake.receive(message))
-                if self._handshake.done and not self.closed:
-                    self._on_proof(self._handshake.lane)
-
-    def _on_proof(self, lane: Lane) -> None:
-        """Open the connection, or pass its socket on to the one whose ``lane`` it is."""
-        self._cancel_timer()
-        self.proven(self)
-        if lane.generation or lane.number:
-            ends = (link for link in self.reactor.links if link.stream is not None and link.dials == self.dials)
-            link = next((link for link in ends if link.stream.name == lane.stream), None)
-            self._forget()
-            if link is None or self.is_local or not link.add_lane(self.sock, lane):
-                self.sock.close()
-            return
-        if not self.is_local:
-            self._begin_stream(lane.stream)
-        self._handshake, self.open = None, True
-        self.owner.handle(Opened(self, self.key, self.is_local))
-
     def _admit(self, frame: Frame, length: int) -> None:
         if not isinstance(frame, SharedMemory):
             self.owner.admit(self, frame, length)
@@ -453,20 +383,15 @@ class Connection:
             with contextlib.suppress(OSError):
                 socket.close(self._descriptors.pop())
 
-    def _write(self, data: bytes) -> None:
-        if data:
-            self._outgoing.append(data)
-            self._flush()
-
     def _flush(self) -> None:
         """Send as much of the queued data as the socket takes."""
         self._flush_scheduled = False
-        if self.closed or self._connecting:
+        if self.closed:
             return
         try:
             self._send_some()
         except OSError as error:
-            if not self._closing and self._handshake is None:
+            if not self._closing:
                 self.ready(READ)  # a `Refused` with the reason may have arrived
             self._on_break(f"{self.name} is disconnected ({error.strerror or error})")
             return
@@ -555,6 +480,82 @@ class Connection:
             self.stream.watch(events)
         self._events = events
 
+    # the handshake
+
+    def _shake_hands(self, handshake: Handshake) -> None:
+        """Go on towards the proofs. The other end may be anybody, so whatever fails here ends only this connection."""
+        if self._connecting and not self._complete_dialling():
+            return
+        try:
+            if self._tls_pending:
+                handshake.binding, self._tls_pending = self._agree_on_key(), False
+            self._exchange_proofs(handshake)
+        except BlockingIOError:
+            self._watch(READ | WRITE if self._outgoing and not self._tls_pending else READ)
+        except EOFError:
+            self._disconnect(f"{self.name} has closed the connection")
+        except (Corrupt, PermissionError, OtherVersion) as error:
+            self._refuse(error)
+        except OSError as error:
+            self._disconnect(f"{self.name} is disconnected ({error.strerror or error})")
+        else:
+            self._watch(READ | WRITE if self._outgoing else READ)
+            self._on_proof(handshake.lane)
+
+    def _complete_dialling(self) -> bool:
+        """Whether the other machine has accepted the connection. If not, the connection ends."""
+        self._connecting, self._connected_after = False, time.monotonic() - self._began
+        try:
+            code = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if not code and not self.is_local and self.sock.getsockname() == self.sock.getpeername():
+                code = errno.ECONNREFUSED  # a local port without a listener can get connected to itself
+        except OSError:
+            code = errno.ECONNRESET
+        if code:
+            self._fail_to_connect(os.strerror(code), code != errno.ECONNREFUSED)
+        return not code
+
+    def _agree_on_key(self) -> bytes:
+        """Continue the key exchange of TLS, and return the channel binding. Raises ``BlockingIOError`` until then."""
+        if not isinstance(self.sock, TlsSocket):
+            self._watch(0)  # the plain socket gives up its descriptor, also if the encrypted one cannot be made
+            self.sock = TlsSocket(self.sock, self.dials)
+        try:
+            return self.sock.agree()
+        except NoAgreement as error:
+            cure = "write its address without tls://" if self.dials else "it must dial tls://"
+            raise PermissionError(f"{self.name} and this process cannot agree on a key ({error}): {cure}") from None
+
+    def _exchange_proofs(self, handshake: Handshake) -> None:
+        """Send and read the messages of the handshake. Raises ``BlockingIOError`` until it is done."""
+        self._send_some()
+        while not handshake.done:
+            if not (data := self.sock.recv(handshake.due - len(self._handshake_data))):
+                raise EOFError
+            self._handshake_data += data
+            if len(self._handshake_data) == handshake.due:
+                message, self._handshake_data = self._handshake_data, b""
+                if answer := handshake.receive(message):
+                    self._outgoing.append(answer)
+                    self._send_some()
+
+    def _on_proof(self, lane: Lane) -> None:
+        """Open the connection, or pass its socket on to the one whose ``lane`` it is."""
+        self._cancel_timer()
+        self._handshake = None
+        self._decided(self, None)
+        if lane.generation or lane.number:
+            ends = (link for link in self.reactor.links if link.stream is not None and link.dials == self.dials)
+            link = next((link for link in ends if link.stream.name == lane.stream), None)
+            self._forget()
+            if link is None or self.is_local or not link.add_lane(self.sock, lane):
+                self.sock.close()
+            return
+        if not self.is_local:
+            self._begin_stream(lane.stream)
+        self.open = True
+        self.owner.handle(Opened(self, self.key, self.is_local))
+
     # lanes
 
     def _begin_stream(self, name: bytes) -> None:
@@ -625,10 +626,15 @@ class Connection:
 
     def _refuse(self, error: Exception) -> None:
         """Disconnect because the other end has broken the protocol, and send it the reason."""
+        if self._handshake is None:
+            last = encode(Refused(str(error), "lost"))
+        else:
+            last = ENCRYPTED if self._tls_pending and not self.dials else self._handshake.last_bytes
         with contextlib.suppress(OSError):  # the other end may have disconnected already
-            self.sock.send(
-                encode(Refused(str(error), "lost")) if self._handshake is None else self._handshake.last_bytes
-            )
+            if self._tls_pending:
+                os.write(self.sock.fileno(), last)
+            else:
+                self.sock.send(last)
         self._disconnect(str(error), error)
 
     def _on_read_error(self, error: OSError) -> None:
@@ -639,9 +645,9 @@ class Connection:
     def _disconnect(self, reason: str, error: Exception | None = None, is_unanswered: bool = False) -> None:
         """Close the socket, and send `Closed` to the owner in the cases that `Connection` names."""
         if not self.closed:
-            notify = not self._closing
+            notify, self._mistake = not self._closing and (self.open or self.dials), error
             self.release()
-            if notify and (self._handshake is None or self.dials or error is not None):
+            if notify:
                 self.owner.handle(Closed(self, reason, self.key, error, is_unanswered))
 
     def release(self) -> None:
@@ -658,6 +664,8 @@ class Connection:
     def _forget(self) -> None:
         """Release all but the socket."""
         self.closed, self.open = True, False
+        if self._handshake is not None:
+            self._decided(self, self._mistake)
         self.reactor.closing.discard(self)
         self.reactor.links.discard(self)
         self.reactor.staging.forget(self)
@@ -687,17 +695,24 @@ def prepare(sock: socket.socket, timeout: float) -> None:
     """Send small frames without delay, and have the kernel notice a dead machine or a cut wire within ``timeout``
     seconds."""
     if sock.family == getattr(socket, "AF_UNIX", None):
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOCAL_BUFFER)
+        _set_option(sock, socket.SOL_SOCKET, "SO_SNDBUF", LOCAL_BUFFER)
         return
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (("TCP_KEEPIDLE", timeout / 2), ("TCP_KEEPINTVL", timeout / 8), ("TCP_KEEPCNT", 4)):
-        if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), min(max(1, int(value)), MAX_KEEPALIVE))
+    _set_option(sock, socket.IPPROTO_TCP, "TCP_NODELAY", 1)
+    _set_option(sock, socket.SOL_SOCKET, "SO_KEEPALIVE", 1)
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # its name on macOS
+    for option, value in (idle, timeout / 2), ("TCP_KEEPINTVL", timeout / 8), ("TCP_KEEPCNT", 4):
+        _set_option(sock, socket.IPPROTO_TCP, option, min(max(1, int(value)), MAX_KEEPALIVE))
     limit_silence(sock, timeout)
 
 
 def limit_silence(sock: socket.socket, seconds: float) -> None:
     """Have the kernel close a connection whose other end has taken no data for so many ``seconds``; 0: never."""
-    if hasattr(socket, "TCP_USER_TIMEOUT"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, min(int(1000 * seconds), 2**31 - 1))
+    _set_option(sock, socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", min(int(1000 * seconds), 2**31 - 1))
+
+
+def _set_option(sock: socket.socket, level: int, name: str, value: int) -> None:
+    """Set an option, if the system has it. macOS refuses all options of a socket whose connection has ended already.
+    The next read reports why it has."""
+    if hasattr(socket, name):
+        with contextlib.suppress(OSError):
+            sock.setsockopt(level, getattr(socket, name), value)

@@ -27,12 +27,13 @@ from .dialler import REDIAL_PATIENCE, Redial
 from .memory import AVAILABLE
 from .reactor import Owner, Reactor
 from .relay import Relay
+from .strangers import Strangers
 from .tls import tls_context
 
 TLS = "tls://"
 """The prefix of an address whose connections are encrypted."""
-MAX_STRANGERS = 128
-"""Accepted connections at most that have not proven yet that they know the token. The oldest is closed for the next."""
+ACCEPT_AT_ONCE = 16
+"""Connections that a socket accepts before the others are served, also those in the handshake."""
 ACCEPT_PAUSE = 0.1
 """Seconds without accepting connections after the system has refused one, for example because of too many open
 files."""
@@ -44,8 +45,8 @@ class Listener:
     """Listens at ``host`` and ``port`` (0: any free port), and accepts connections from processes that know ``token``.
 
     The connections belong to ``owner``. With ``local``, processes of this machine and user connect through a local
-    socket, and can share memory. With ``encrypted``, connections from the network must use TLS. ``warn`` is called with
-    a message if the system refuses a connection. Raises ``OSError`` if it cannot listen.
+    socket, and can share memory. With ``encrypted``, connections from the network must use TLS. ``warn`` logs
+    connections that fail: see `Strangers`. Raises ``OSError`` if it cannot listen.
     """
 
     closed = False
@@ -62,9 +63,8 @@ class Listener:
         warn: Callable[[str], None] = lambda message: None,
         encrypted: bool = False,
     ) -> None:
-        self.reactor, self.token, self.owner, self.timeout, self.warn = reactor, token, owner, timeout, warn
-        self.encrypted = encrypted
-        self.strangers: dict[Connection, None] = {}  # connections in the handshake, the oldest first
+        self.reactor, self.token, self.owner, self.timeout, self.encrypted = reactor, token, owner, timeout, encrypted
+        self.strangers = Strangers(reactor, warn)
         sock = listen(host, port)
         self.host, self.port = sock.getsockname()[:2]
         self._sockets = [sock]
@@ -85,39 +85,31 @@ class Listener:
         if self._paused:  # both sockets were ready, and the system has refused a connection of the first
             return
         for listening in self._sockets:
-            while True:
+            for _ in range(ACCEPT_AT_ONCE):
                 try:
-                    sock, address = listening.accept()
+                    self._accept(*listening.accept())
                 except BlockingIOError:
                     break
+                except ConnectionError:  # it has ended while it waited
+                    continue
                 except OSError as error:
-                    self.warn(f"a connection could not be accepted ({error.strerror or error})")
+                    self.strangers.complain(f"a connection could not be accepted ({error.strerror or error})")
                     self._pause()
                     return
-                self._accept(sock, address)
 
     def _accept(self, sock: socket.socket, address: Any) -> None:
-        is_local = not isinstance(address, tuple)
-        if is_local and _peer_user(sock) != os.getuid():
+        is_local = sock.family == getattr(socket, "AF_UNIX", None)
+        is_unwanted = _peer_user(sock) != os.getuid() if is_local else not address  # macOS has none after a reset
+        if is_unwanted:
             sock.close()
             return
-        name = (
-            "a process of this machine"
-            if is_local
-            else f"the process at {address[0].removeprefix('::ffff:')}:{address[1]}"
-        )
+        machine = "" if is_local else address[0].removeprefix("::ffff:")
+        name = "a process of this machine" if is_local else f"the process at {machine}:{address[1]}"
         link = Connection(
             self.reactor, sock, name, self.owner, self.token, self.timeout, False,
-            proven=lambda link: self._forget_stranger(link), encrypted=self.encrypted and not is_local,
+            decided=self.strangers.remove, encrypted=self.encrypted and not is_local,
         )  # fmt: skip
-        self.strangers[link] = None
-        if len(self.strangers) > MAX_STRANGERS:
-            next(iter(self.strangers)).abort()
-        for stranger in [stranger for stranger in self.strangers if stranger.closed]:
-            self._forget_stranger(stranger)
-
-    def _forget_stranger(self, link: Connection) -> None:
-        self.strangers.pop(link, None)
+        self.strangers.add(link, machine)
 
     def _listen(self) -> None:
         self._paused = False
@@ -140,8 +132,7 @@ class Listener:
             with contextlib.suppress(KeyError, ValueError):
                 self.reactor.selector.unregister(sock)
             sock.close()
-        for stranger in list(self.strangers):
-            stranger.abort()
+        self.strangers.close()
 
     def release(self) -> None:
         self.close()

@@ -12,7 +12,6 @@ import contextlib
 import heapq
 import math
 import os
-import select
 import selectors
 import threading
 import time
@@ -344,31 +343,28 @@ class _WakePipe:
 class _Idle:
     """Blocks the background thread. Events wake it only while this is armed.
 
-    An ``epoll`` object watches the selector's own file descriptor. A thread that takes over the loop only disarms this,
-    which does not wake the background thread.
+    A second selector watches the file descriptor of the first, which ``epoll`` and ``kqueue`` both allow. A thread that
+    takes over the loop only disarms this, which does not wake the background thread.
     """
 
-    armed = False
+    armed = closed = False
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
-        self.poll = select.epoll() if hasattr(select, "epoll") and hasattr(selector, "fileno") else None
-        if self.poll is not None:
-            self.fd: int = selector.fileno()  # type: ignore[attr-defined]
-            self.poll.register(self.fd, 0)
+        self.fd: int = selector.fileno()  # type: ignore[attr-defined]
+        self.selector = selectors.DefaultSelector()
 
     def arm(self, on: bool) -> None:
-        if on == self.armed:
+        if on == self.armed or self.closed:
             return
         self.armed = on
-        if self.poll is not None and not self.poll.closed:
-            self.poll.modify(self.fd, select.EPOLLIN if on else 0)
+        if on:
+            self.selector.register(self.fd, selectors.EVENT_READ)
+        else:
+            self.selector.unregister(self.fd)
 
     def wait(self, seconds: float) -> None:
-        if self.poll is None:
-            time.sleep(min(seconds, BACKGROUND_INTERVAL))
-        else:
-            self.poll.poll(seconds)
+        self.selector.select(seconds)
 
     def close(self) -> None:
-        if self.poll is not None:
-            self.poll.close()
+        self.closed = True
+        self.selector.close()

@@ -63,25 +63,39 @@ def tls_context(accepts: bool) -> ssl.SSLContext:
     return context
 
 
+class NoAgreement(Exception):
+    """The other end has answered the key exchange, but with no TLS or with another kind."""
+
+
 class TlsSocket:
     """An encrypted socket with the methods that `Connection` uses. It raises ``BlockingIOError`` instead of
     blocking."""
 
     def __init__(self, sock: socket.socket, dials: bool) -> None:
+        """Raises ``OSError`` if the connection of ``sock`` has ended."""
+        sock.getpeername()  # `ssl` fails on such a socket too, but leaves its descriptor to the garbage collector
         self.family = sock.family
         self._unfinished = 0  # bytes in a record that the socket has not taken completely
         self._sock = tls_context(not dials).wrap_socket(sock, server_side=not dials, do_handshake_on_connect=False)
 
     def agree(self) -> bytes:
         """Continue the key exchange. Returns the channel binding once it is complete, and raises ``BlockingIOError``
-        until then."""
-        self._call(self._sock.do_handshake)
+        until then. Raises `NoAgreement`, or an ``OSError`` if the connection has merely ended."""
+        try:
+            self._sock.do_handshake()
+        except OSError as error:
+            if type(error) is ssl.SSLError:  # its subclasses are for a socket that blocks or has ended
+                raise NoAgreement(error.reason or error) from None
+            raise _as_of_a_socket(error) from None
         binding = self._sock.get_channel_binding("tls-unique")
         assert binding is not None
         return binding
 
     def recv(self, count: int) -> bytes:
-        return bytes(self._call(self._sock.recv, count))
+        try:
+            return self._sock.recv(count)
+        except OSError as error:
+            raise _as_of_a_socket(error) from None
 
     def recv_into(self, space: memoryview) -> int:
         """Read as many records as have arrived and fit."""
@@ -117,12 +131,6 @@ class TlsSocket:
 
     def shutdown(self, how: int) -> None:
         socket.socket.shutdown(self._sock, how)  # that of `ssl` would end the encryption
-
-    def _call(self, method: Any, *args: Any) -> Any:
-        try:
-            return method(*args)
-        except OSError as error:
-            raise _as_of_a_socket(error) from None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sock, name)

@@ -15,6 +15,7 @@ import struct
 from typing import NamedTuple
 
 from ..._base import formats
+from ..._base.token import key
 from .frames import Corrupt
 
 GREETING = f"{formats.PROTOCOL:<23}\n".encode()
@@ -49,7 +50,7 @@ class Handshake:
         for messages. ``binding`` is the channel binding of an encrypted connection (RFC 5929): only its two ends have
         the same. The accepting end learns the ``lane`` from the dialling one."""
         self.lane = lane or Lane()
-        self.key, self.binding, self.nonce, self.dials, self.name = token.encode(), binding, nonce, dials, name
+        self.key, self.binding, self.nonce, self.dials, self.name = key(token), binding, nonce, dials, name
         self.other_nonce = b""
         self.first = GREETING + nonce if dials else b""
         self.due = len(GREETING) + NONCE

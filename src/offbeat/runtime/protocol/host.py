@@ -242,8 +242,6 @@ class HostMachine(ABC, Generic[S]):
                     self.records.warn(f"{name}{reason}" if error is None else f"refused: {error}")
                     self.records.refused += error is not None
                     self._end_session(session, False)
-                elif error is not None:
-                    self.records.log_refusal(f"{error}: the connection is closed")
             case DeadlinePassed() if now >= self._next_beat:
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()

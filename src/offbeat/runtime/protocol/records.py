@@ -35,7 +35,7 @@ class Records:
     ) -> None:
         self.config, self.leases, self._emit, self._clock = config, leases, emit, clock
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
-        self.refused = 0  # frames, workers and connections
+        self.refused = 0  # frames and workers
         self.last_gradient_at = 0.0  # in seconds of the run
         self.pilot: Pilot | None = None  # once the run has begun
         self.kept = BestModel(0)  # by the number of its snapshot; 0: none

@@ -125,7 +125,7 @@ class Peer(Driver):
             if self.run.host:  # it may be a router's address, so this peer listens at all of its own
                 own_address = "::" if ":" in address else "0.0.0.0"
                 require_secret(own_address, self.run.token)
-            self.listener = self.network.listen(own_address, 0, self.actor)
+            self.listener = self.network.listen(own_address, 0, self.actor, self.log.warning)
             endpoint = None
             if self.run.backend:
                 self.actor.collectives = self.network.collectives(
