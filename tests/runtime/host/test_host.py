@@ -31,6 +31,7 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
 from offbeat.runtime.protocol.peer_models import PeerModels
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.worker import Worker
 from tests.support.peer_runs import PROBLEM as QUADRATIC
 from tests.support.peer_runs import Run, start_run  # noqa: F401
@@ -552,6 +553,25 @@ def test_a_failed_thread_of_the_host_ends_the_run(
     run.threads[0].join(60)
     assert run.host.failure == "the connection thread failed (ZeroDivisionError('division by zero'))"
     assert "in <lambda>" in "".join(run.log_lines)
+
+
+@pytest.mark.parametrize("method", [SGD, ob.methods.LocalSGD(period=1)], ids=["server", "peers"])
+def test_an_error_in_the_middle_of_an_event_ends_the_host_without_a_snapshot_of_it(
+    method: ob.Method, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here the host has taken a gradient, and not counted its minibatch. It must not give that to another worker."""
+    run = serve(config(method=method))
+    worker = enter(run.rendezvous(0, patience=0.0), PROBLEM.x0(), method, {}, ob.names.read, make_logger())
+    step(worker, 2)
+    assert run.server.save()
+    saved = snapshot.list_snapshots(run.folder / "snapshots")
+    monkeypatch.setattr("offbeat.runtime.protocol.records.Records.add_leases", lambda *arguments: 1 / 0)
+    with pytest.raises(ob.LinkLost):
+        step(worker, 10**6)
+    run.join()
+    assert not run.succeeded
+    assert count(run, "the run ends, and can be resumed from its last snapshot\nTraceback") == 1
+    assert snapshot.list_snapshots(run.folder / "snapshots") == saved
 
 
 def test_a_watcher_that_fails_ends_the_run_with_a_snapshot(serve: Serve) -> None:

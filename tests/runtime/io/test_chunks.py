@@ -18,10 +18,11 @@ from offbeat.runtime.protocol import progress
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.events import PartReceived
 from offbeat.runtime.protocol.form import Form
+from offbeat.runtime.protocol.needs import Needs
 from offbeat.runtime.protocol.parcel import Parcel, digests
 from offbeat.runtime.protocol.wire import Place, encode, encode_chunk
 from tests.support.endpoints import connected_pair, each_transport, serve_until
-from tests.support.runs import wait_until
+from tests.support.runs import connect_worker, wait_until
 
 pytestmark = pytest.mark.usefixtures("small_blocks")
 X = torch.randn(301, generator=torch.Generator().manual_seed(0))
@@ -90,6 +91,41 @@ def test_staging_admits_in_turn_what_fits():
     assert staging.hand_over("a")
     staging.sending["a"] = 60
     assert not staging.admit("c", 60), "the reply has taken the message's memory"
+
+
+def test_slow_connections_take_spare_memory_and_leave_the_limit_to_the_others(monkeypatch):
+    staging = Staging()
+    staging.limit, staging.spare = 100, 120
+    assert staging.admit("slow", 50)
+    staging.send("slower", 50)
+    monkeypatch.setattr("offbeat.runtime.io.staging.SLOW", 1e9)
+    assert not staging.admit("a", 50), "they may end in a moment"
+    monkeypatch.setattr("offbeat.runtime.io.staging.SLOW", 0.0)
+    assert staging.admit("a", 50)
+    monkeypatch.setattr("offbeat.runtime.io.staging.SLOW", 1e9)
+    assert staging.hand_over("slow")
+    assert [staging.admit(link, 50) for link in ("slow", "b", "c")] == [True, True, False], "it is known to be slow"
+    monkeypatch.setattr("offbeat.runtime.io.staging.SLOW", 0.0)
+    assert not staging.admit("c", 50), "the spare memory is used up"
+
+
+@each_transport
+@pytest.mark.parametrize("is_tight", [False, True], ids=["spare memory", "none"])
+def test_two_stalled_uploads_hold_a_server_up_only_if_it_lacks_memory(local, is_tight, serve, monkeypatch):
+    """Processes of its own machine need that memory themselves."""
+    monkeypatch.setattr("offbeat.runtime.host.host.MIN_STAGING", 0)
+    monkeypatch.setattr("offbeat.runtime.io.staging.SLOW", 0.0)
+    problem = ob.tasks.Quadratic(d=300)
+    memory = (Needs.of(ob.ASGD(), problem.d, torch.float64, 0).total(3) + 100) / 1e9 if is_tight else None
+    run = serve(RunConfig(ob.ASGD(), workers=3, memory=memory, transport="auto" if local else "tcp"))
+    workers = [connect_worker(run.rendezvous(k), problem) for k in range(3)]
+    links, staging = [run.machine.sessions[k].link for k in range(3)], run.server.network.staging
+    with run.server.lock:
+        assert [staging.admit(link, problem.x0().nbytes) for link in links] == [True, True, not (local or is_tight)]
+        for link in links:
+            staging.forget(link)
+    for worker in workers:
+        worker.leave(True)
 
 
 @pytest.mark.parametrize("why", ["no room", "a snapshot"])

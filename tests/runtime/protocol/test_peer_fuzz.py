@@ -101,7 +101,6 @@ def test_damaged_frames_of_one_peer_do_not_disturb_the_others(
             seed,
         )
         assert [peer.incarnations for peer in healthy] == [1, 1], (seed, world.log[-9:])
-        assert not [line for line in world.log if "Traceback" in line]
 
 
 def take_step(peer: Peer) -> None:

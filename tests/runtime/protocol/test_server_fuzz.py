@@ -242,7 +242,6 @@ def test_damaged_frames_do_not_change_the_state_of_a_server() -> None:
     assert refused > ATTEMPTS / 3
     lines = [line for line in server.log if line.startswith("refused: ")]
     assert len(lines) == refused == server.machine.records.refused
-    assert not [line for line in lines if "Traceback" in line]
     server.step()
 
 

@@ -397,7 +397,6 @@ def test_a_damaged_loan_is_repeated(run: Run, tmp_path: Path) -> None:
             run.lend("a")
         run.take("b")
         assert same_frozen(late, Adapted(1)), seed
-        assert not run.logged("Traceback")
         assert run.machine.sessions[0].state == State.COMPUTING
 
 

@@ -19,7 +19,7 @@ from offbeat.names import read
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.protocol.admission import Admission
-from offbeat.runtime.protocol.frames import Hello
+from offbeat.runtime.protocol.frames import Corrupt, Hello
 from offbeat.runtime.protocol.handshake import GREETING, NONCE
 from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.rendezvous import Rendezvous
@@ -206,11 +206,11 @@ def test_a_worker_gives_up_after_incarnations_without_an_accepted_message(
     def accept_one_in_three(self: ServerMachine, *args: Any) -> None:
         pushes[0] += 1
         if pushes[0] % 3:
-            raise RuntimeError("refused by this test")
+            raise Corrupt("refused by this test")
         on_push(self, *args)
 
     def accept_none(*args: Any) -> None:
-        raise RuntimeError("refused by this test")
+        raise Corrupt("refused by this test")
 
     def step() -> None:
         g, loss = PROBLEM.grad(worker.x, 0, worker.node.step)
@@ -222,7 +222,7 @@ def test_a_worker_gives_up_after_incarnations_without_an_accepted_message(
     monkeypatch.setattr(ServerMachine, "_on_push", accept_none)
     joins = worker.joins
     text = error_message(lambda: [step() for _ in range(12)], ob.LinkLost)
-    assert "the host failed (RuntimeError('refused by this test')): see its log" in text
+    assert "has closed the connection: refused by this test" in text
     assert "3 incarnations in a row ended before a message was accepted: see the log of the other end" in text
     assert worker.joins == joins + 2
 

@@ -150,6 +150,7 @@ class Host(Actor):
         self.machine: Any = machine_kind(config.method)(config, read, process.now(), int(process.now() * 1000), resumed)
         self.process, self.snapshot, self.disk_full = process, snapshot, False
         self.on_commit: Callable[[Any], None] = lambda states: None  # is called before new states are computed
+        self.on_failure: Callable[[], None] = lambda: None  # is called when a `failing` handler has raised
         self.is_torn = False  # whether its model was a mixture of two
         self.gradients = 0  # gradients that were recorded in the trace
         if snapshot is not None:
@@ -158,6 +159,14 @@ class Host(Actor):
         process.listen(HOST, 1, self)
         process.set_alarm()
         self._save_regularly()
+
+    def handle(self, event: Any) -> None:
+        try:
+            super().handle(event)
+        except RuntimeError as error:
+            if str(error) != HANDLER_ERROR:
+                raise
+            self.on_failure()
 
     def close(self) -> int:
         """End the run. Returns the number of minibatches that the log then reports as unused."""
@@ -231,7 +240,7 @@ class Run:
         self.world.on_chunk = self._on_chunk
         self.chunk_failures = self.chunks.choice([0, 1, 2, 3]) if self.in_blocks else 0  # that may still happen
         self.logger = logging.Logger("disaster", logging.INFO if self.log else logging.WARNING)
-        self.logger.addHandler(EventLogHandler(self._on_log))
+        self.logger.addHandler(EventLogHandler(self.world.log_event))
         # passes over shared data; 0: a task without passes
         self.passes = Random(f"{self.seed}, passes").choice([0, 0, 0, 2, 3])
         self.gradients = max(self.passes, 1) * self.gradients
@@ -292,12 +301,6 @@ class Run:
         self._check_result(over)
         return self.violations
 
-    def _on_log(self, text: str) -> None:
-        """A host survives its own exceptions by dismissing a worker, so only its log shows them."""
-        self.world.log_event(text)
-        if "Traceback" in text and HANDLER_ERROR not in text:
-            self.violations.append(text)
-
     def _is_member(self, worker: int, incarnation: int) -> bool:
         """Whether the host still has this incarnation of a worker."""
         session = self.host.machine.sessions.get(worker)
@@ -355,7 +358,7 @@ class Run:
     def _start_host(self, snapshot: Any) -> None:
         process = Process(self.world, "host", HOST)
         self.hosts.append(Host(process, self.config, self.logger, snapshot, self.host_crashed))
-        self.host.on_commit = self._on_commit
+        self.host.on_commit, self.host.on_failure = self._on_commit, self._crash_host
 
     def _start_worker(self, worker: int) -> None:
         """Start a worker's process, unless it is running."""

@@ -227,7 +227,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         elif isinstance(frame, Model):
             staging.entrance.close(self.config.timeout)
         if isinstance(frame, Hello):
-            staging.limit = max(MIN_STAGING, self.machine.staging_bytes)
+            staging.limit, staging.spare = max(MIN_STAGING, self.machine.staging_bytes), self.machine.spare_bytes
         # the first worker's method needs the other kind of `HostMachine`; the worker will join again
         if self.machine.other_method is not None:
             self.perform(self.machine.disconnect_all())
@@ -320,12 +320,16 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
 
     def fail(self, name: str, error: BaseException) -> None:
         """End the run in this process because ``name`` has failed. It can be resumed from the last snapshot."""
-        self.log.error(
-            f"{name} failed ({error!r}): the run ends with a snapshot\n{''.join(traceback.format_exception(error))}"
-        )
+        details = "".join(traceback.format_exception(error))
+        self.log.error(f"{name} failed ({error!r}): the run ends, and can be resumed from its last snapshot\n{details}")
         self.failure = self.failure or f"{name} failed ({error!r})"
         self.stop_requested = True
         self.attention.set()
+
+    @property
+    def _is_torn(self) -> bool:
+        """Whether an event has failed half-way, so that the machine's state must not be saved."""
+        return self.network.error is not None
 
     @property
     def running_threads(self) -> list[str]:
@@ -370,19 +374,20 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         written."""
         with self.network.locked():
             self.listener.close()
-            self.perform(self.machine.disconnect_all())
+            self.perform(() if self._is_torn else self.machine.disconnect_all())
         self.stopping.set()
         self.network.wake()
-        if self.machine.running:
+        if self.machine.running and not self._is_torn:
             complete = self._write_last(watch)
             if self.machine.over or self.machine.trained:
                 self._judge()
             if evaluator is not None:
                 self._evaluate_last(evaluator, watch)
+        else:
+            complete = not self._is_torn
+        if self.archive.trace is not None:
             with self.archive.writing:
                 complete = self.archive.trace.close() and complete
-        else:
-            complete = True
         until = time.monotonic() + 2.0
         for thread in self.threads:
             thread.join(max(0.0, until - time.monotonic()))
@@ -473,7 +478,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         archive, staging = self.archive, self.network.staging
         with archive.writing:
             with self.lock:
-                if not self.machine.running:
+                if not self.machine.running or self._is_torn:
                     return False
                 self.machine.now = self.network.now()
                 self._record_traffic()

@@ -9,7 +9,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from ...kernels import blocks
 from ...model.layout import Layout
+from ..protocol.description import ModelDescription
 from .safetensors_files import read_tensors
 
 
@@ -31,12 +33,16 @@ class Weights:
         if not self.tensors:
             raise ValueError(f"the weights {path} have no tensors: {cure}")
 
-    def vector(self, layout: Layout, dtype: torch.dtype) -> Tensor:
-        """A guess at the parameters [d] of a model with this ``layout``. Those that the files lack are 0."""
-        x = torch.zeros(sum(sizes := [math.prod(shape) for _, shape in layout]), dtype=dtype)
+    def vector(self, layout: Layout, dtype: torch.dtype, description: ModelDescription | None = None) -> Tensor:
+        """A guess at the parameters [d] of a model with this ``layout``. Those that the files lack are 0.
+
+        This reads the files, which may take minutes. So it goes block by block, and connections send meanwhile.
+        """
+        x = torch.empty(sum(sizes := [math.prod(shape) for _, shape in layout]), dtype=dtype)
         for (name, shape), part in zip(layout, torch.split(x, sizes), strict=True):
-            if (t := self._named(name)) is not None and t.shape == shape and t.is_floating_point():
-                part.view(shape).copy_(t)
+            if (t := self._named(name)) is None or t.shape != shape or not t.is_floating_point():
+                t = torch.zeros(()).expand(shape)
+            _copy(part.view(shape), t)
         return x
 
     def _named(self, name: str) -> Tensor | None:
@@ -44,6 +50,17 @@ class Weights:
         while name and name not in self.tensors:
             name = name.partition(".")[2]
         return self.tensors.get(name)
+
+
+def _copy(target: Tensor, source: Tensor) -> None:
+    """Copy between tensors of one shape, in pieces of at most a block."""
+    if target.numel() <= blocks.BLOCK:
+        target.copy_(source)
+        blocks.pulse.beat()
+        return
+    dim = next(k for k, size in enumerate(target.shape) if size > 1)
+    for halves in zip(target.chunk(2, dim), source.chunk(2, dim), strict=True):
+        _copy(*halves)
 
 
 def _tensors(file: Path) -> dict[str, Tensor]:

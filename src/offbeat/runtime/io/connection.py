@@ -93,6 +93,8 @@ class Connection:
         self._descriptors = array("i")  # received file descriptors that are not mapped yet
         self._payloads_taken = 0  # payloads taken from shared memory so far, modulo 2**32
         staging = reactor.staging
+        if self.is_local:
+            staging.local.add(self)
         self._decoder = Decoder(
             self._admit, self._shared_payload, partial(staging.admit, self), partial(staging.hand_over, self)
         )
@@ -144,8 +146,7 @@ class Connection:
         if payload is None or not length:
             self._outgoing.append(encode(frame, taken=self._payloads_taken))
         elif isinstance(payload, Parcel):
-            sending = self.reactor.staging.sending
-            sending[self] = sending.get(self, 0) + length
+            self.reactor.staging.send(self, length)
             self._outgoing.append(encode(frame, Place.CHUNKS, length, taken=self._payloads_taken))
             self._outgoing.append(self._tracked(frame, length, payload.take()))
         elif self.memory is not None and (shared_checksum := self.memory.put(payload)) is not None:
@@ -444,15 +445,14 @@ class Connection:
 
     def _tracked(self, frame: Frame, length: int, chunks: Iterator[Chunk]) -> Iterator[Chunk]:
         """``chunks``, while the staging and the log learn how far they are sent."""
-        sending, done = self.reactor.staging.sending, 0
+        done = 0
         transfer = Transfer(f"sending {_subject(frame)} to {self.name}", length, time.monotonic())
         for chunk in chunks:
             self._show_progress(transfer, done)
             yield chunk
             size = chunk if isinstance(chunk, int) else chunk.numel()
             done += size
-            if (rest := sending.pop(self, 0) - size) > 0:
-                sending[self] = rest
+            self.reactor.staging.sent(self, size)
 
     def _show_progress(self, transfer: Transfer, done: int) -> None:
         if line := transfer.line(done, time.monotonic()):

@@ -5,6 +5,9 @@ from __future__ import annotations
 import math
 import time
 
+SLOW = 0.5
+"""Seconds for which a payload from or to another machine is under way before its connection counts as slow."""
+
 
 class Gate:
     """A place at which large payloads can be made to wait. It opens by itself, so that none waits for ever."""
@@ -24,26 +27,50 @@ class Gate:
 
 
 class Staging:
-    """Decides when a connection may receive a large payload. Those that may not stop reading, and ask again."""
+    """Decides when a connection may receive a large payload. Those that may not stop reading, and ask again.
+
+    A slow connection occupies its memory for long. So its payloads take `spare` memory, and leave the `limit` to others.
+    """
 
     def __init__(self) -> None:
         self.limit = math.inf
         """Bytes that are being received and sent at once. One payload always fits."""
+        self.spare = 0.0
+        """Further bytes for the payloads of slow connections."""
         self.entrance, self.exit = Gate(), Gate()  # before a payload is received, and before its owner gets it
         self.receiving: dict[object, int] = {}  # bytes, by connection
         self.sending: dict[object, int] = {}  # bytes that are not sent yet, by connection
         self.waiting: dict[object, None] = {}  # connections that were not admitted, the first one first
+        self.local: set[object] = set()  # connections to this machine, whose other ends need its spare memory
+        self._began: dict[object, float] = {}  # when the last payload of each connection did
+        self._slow: set[object] = set()
 
     def admit(self, link: object, length: int) -> bool:
         """Whether ``link`` may begin to receive ``length`` bytes now. Connections are admitted in turn."""
         self.waiting[link] = None
-        used = sum(self.receiving.values()) + sum(self.sending.values())
-        is_full = (used and used + length > self.limit) or not self.entrance.is_open
-        if is_full or next(iter(self.waiting)) is not link:
+        if next(iter(self.waiting)) is not link or not self.entrance.is_open or not self._fits(link, length):
             return False
         del self.waiting[link]
-        self.receiving[link] = length
+        self.receiving[link], self._began[link] = length, time.monotonic()
         return True
+
+    def _fits(self, link: object, length: int) -> bool:
+        payloads, long_ago = [*self.receiving.items(), *self.sending.items()], time.monotonic() - SLOW
+        self._slow |= {other for other, _ in payloads if self._began.get(other, math.inf) <= long_ago} - self.local
+        payloads.append((link, length))
+        in_spare = min(self.spare, sum(size for other, size in payloads if other in self._slow))
+        return sum(size for _, size in payloads) - in_spare <= max(self.limit, length)
+
+    def send(self, link: object, length: int) -> None:
+        """Count ``length`` bytes that ``link`` is to send."""
+        if link not in self.sending:
+            self._began[link] = time.monotonic()
+        self.sending[link] = self.sending.get(link, 0) + length
+
+    def sent(self, link: object, length: int) -> None:
+        """Release ``length`` bytes that ``link`` has sent."""
+        if (rest := self.sending.pop(link, 0) - length) > 0:
+            self.sending[link] = rest
 
     def hand_over(self, link: object) -> bool:
         """Whether ``link`` may hand a complete payload to its owner now."""
@@ -54,8 +81,10 @@ class Staging:
 
     def forget(self, link: object) -> None:
         """Release all that a connection has taken."""
-        for table in self.receiving, self.sending, self.waiting:
+        for table in self.receiving, self.sending, self.waiting, self._began:
             table.pop(link, None)
+        self.local.discard(link)
+        self._slow.discard(link)
 
     @property
     def active(self) -> bool:

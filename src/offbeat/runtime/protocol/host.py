@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import operator
-import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import asdict, replace
@@ -29,6 +28,7 @@ from . import frames as f
 from .admission import Admission, NumberInUse, OtherKind, Parse, Refusal
 from .calls import Calls
 from .config import RunConfig
+from .description import ModelDescription
 from .events import (
     INFO,
     WARNING,
@@ -101,7 +101,7 @@ class HostMachine(ABC, Generic[S]):
         self.idle_since = now  # valid while no worker is joined
         self.memory_limit = math.inf
         """Bytes of main memory that the host may use. A driver sets it."""
-        self.weights: Callable[[Layout, torch.dtype], Tensor] | None = None
+        self.weights: Callable[[Layout, torch.dtype, ModelDescription], Tensor] | None = None
         """Returns a guess at the first model [d], of which the first worker then sends the rest. A driver sets it."""
         self.shortage = ""  # why the run could not begin with the last worker's model, if memory was the reason
         self._next_beat = now + config.beat  # when heartbeats are sent next
@@ -292,7 +292,10 @@ class HostMachine(ABC, Generic[S]):
         self.transfers.pass_on()
 
     def _guarded(self, session: S, act: Callable[[], None]) -> None:
-        """Call ``act``. An error in it ends this session only."""
+        """Call ``act``. If it finds a fault of the worker, only this session ends.
+
+        Any other exception ends the host: the event may be half applied, such as a gradient without its minibatch.
+        """
         try:
             act()
         except OtherKind as other:
@@ -308,9 +311,6 @@ class HostMachine(ABC, Generic[S]):
         except f.Corrupt as corrupt:
             self.records.log_refusal(str(corrupt))
             self._dismiss(session, str(corrupt), "lost")
-        except Exception as error:
-            self.records.log_refusal(f"{session.name}: {error!r}\n{traceback.format_exc()}")
-            self._dismiss(session, f"the host failed ({error!r}): see its log", "lost")
 
     def _on_frame(self, session: S, frame: f.Frame, payload: Payload) -> None:
         match frame:
@@ -415,7 +415,7 @@ class HostMachine(ABC, Generic[S]):
         size = sum(math.prod(shape) for _, shape in admission.layout)
         if self.weights is None or not self.model_form.is_large or size != (admission.whole or admission.parameters):
             return []
-        x = self.weights(admission.layout, admission.dtype)
+        x = self.weights(admission.layout, admission.dtype, admission.description)
         session.guess = admission.model_fragments().share(x, *self.config.shard) if admission.whole else x
         blocks = digests(session.guess)
         if hello.blocks:
@@ -427,13 +427,25 @@ class HostMachine(ABC, Generic[S]):
                 self.records.log(text, INFO)
         return blocks
 
-    def _require_memory(self, workers: int, begins: bool) -> None:
-        """Raise `Refusal` if the host has too little memory for so many ``workers``. If it ``begins`` to host the run,
-        log how much it needs."""
+    def _needs(self) -> Needs:
         admission = self.admission
         needs = Needs.of(admission.served, admission.parameters, admission.dtype, self.staging_bytes)
         if torch.device(self.config.device).type != "cpu":  # only snapshots bring the shared state into main memory
             needs = needs._replace(per_worker=0)
+        return needs
+
+    @property
+    def spare_bytes(self) -> float:
+        """Half of the memory that the host does not need for its present workers. Slow transfers may take it."""
+        workers = {session.worker for session in self.links.values() if session.worker >= 0}
+        if not workers:
+            return 0.0
+        return max(0.0, self.memory_limit - self._needs().total(max(len(workers), self.config.workers))) / 2
+
+    def _require_memory(self, workers: int, begins: bool) -> None:
+        """Raise `Refusal` if the host has too little memory for so many ``workers``. If it ``begins`` to host the run,
+        log how much it needs."""
+        needs = self._needs()
         shortage = needs.shortage(workers, self.memory_limit)
         if begins:
             self.shortage = shortage
@@ -655,7 +667,7 @@ class HostMachine(ABC, Generic[S]):
         return {
             **self.admission.content(),
             "seed": self.config.seed,
-            "buffers": dict(self.model_state.changed),
+            **self.model_state.changes(),
             "seconds": self.seconds,
             "incarnation": self.incarnation,
             "steps": dict(self.records.steps),
@@ -681,7 +693,7 @@ class HostMachine(ABC, Generic[S]):
         self.now, self._effects = now, []
         self.resumed, method = True, self.require_fit(content, where)
         self.admission.default_expected = restarted and self.admission.default
-        self.model_state.changed = dict(content["buffers"])
+        self.model_state.restore_changes(content)
         joined = self.restore(method, content)
         self._continue_from(content)
         self.finished = set() if restarted else set(content["finished"])

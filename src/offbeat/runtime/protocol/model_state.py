@@ -115,6 +115,14 @@ class ModelState:
         combined = self.buffers[min(self.buffers)] if rule == "first" else average(self.buffers)
         return {k: as_bytes(combined[k]) for k in sent if k in combined}
 
+    def changes(self) -> dict[str, Any]:
+        """What training has changed, as entries of a snapshot."""
+        return {"buffers": dict(self.changed)}
+
+    def restore_changes(self, content: dict[str, Any]) -> None:
+        """Take the `changes` in a snapshot's ``content``."""
+        self.changed = dict(content["buffers"])
+
     def content(self) -> dict[str, Any]:
         """The account and the data, to be saved in a file for `restored`. It has no data that are in a vault, but
         their indices. It may be called while the run goes on."""
