@@ -95,7 +95,7 @@ def renumber(path: Path, number: int) -> None:
     path.write_bytes(content.replace(formats.SNAPSHOT.encode(), f"offbeat snapshot {number}".encode(), 1))
 
 
-@pytest.mark.parametrize("number", [0, 4, 10])
+@pytest.mark.parametrize("number", [0, 5, 10])
 def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: int) -> None:
     """To resume from the one before it, or to start the run again, would silently lose progress."""
     old, new = (snapshot.write(tmp_path, n, {"x": torch.ones(3)}) for n in (1, 2))
@@ -142,6 +142,9 @@ FIELDS = {
         "leases": "done passes first over skipped stopped numbered notes",
         "pass": "key length order end next returned again failed drained first streamed",
     },
+}
+FIELDS["offbeat snapshot 4"] = FIELDS["offbeat snapshot 3"] | {
+    "": FIELDS["offbeat snapshot 3"][""].replace("buffers", "changed")
 }
 """What each format has. An entry never changes after a release: a change needs a new number, and a migration."""
 

@@ -139,6 +139,8 @@ def test_the_run_of_a_script_goes_on_as_it_did_in_its_release(stored: Stored, pr
     now, then, before = load(run / "model.pt"), load(stored.resumed), load(stored.folder / "model.pt")
     assert [(n, t.dtype, t.shape) for n, t in now.items()] == [(n, t.dtype, t.shape) for n, t in then.items()]
     assert stored.tolerance is not None
+    if "1.num_batches_tracked" in then:  # its release began to count anew
+        then["1.num_batches_tracked"] += before["1.num_batches_tracked"]
     assert (joined(now) - joined(then)).norm() < stored.tolerance * (joined(then) - joined(before)).norm()
 
 

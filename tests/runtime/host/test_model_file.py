@@ -6,6 +6,7 @@ import errno
 import json
 import mmap
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,21 +17,34 @@ import torch
 from peft import IA3Config, LoraConfig, PeftModel, PromptEncoderConfig, get_peft_model
 from safetensors.torch import load_file, load_model
 from torch import Tensor, nn
-from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, MixtralConfig, MixtralForCausalLM
+from transformers import (
+    AutoModel,
+    AutoModelForCausalLM,
+    LlamaConfig,
+    LlamaForCausalLM,
+    MixtralConfig,
+    MixtralForCausalLM,
+    ViTConfig,
+    ViTForImageClassification,
+)
+from transformers import core_model_loading as loading
 
 import offbeat as ob
 from offbeat.names import read
 from offbeat.runtime.host import safetensors_files, spool
 from offbeat.runtime.host.export import loading_calls
 from offbeat.runtime.host.model_file import unite_files, write_model
+from offbeat.runtime.host.weights import Weights
 from offbeat.runtime.protocol.admission import Admission, Refusal
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.conversions import Conversion, View
 from offbeat.runtime.protocol.description import ModelDescription
 from offbeat.runtime.protocol.frames import Hello
 from offbeat.runtime.protocol.model_state import ModelState
 from offbeat.runtime.worker.describe import module_hello
 from offbeat.runtime.worker.frozen import FrozenState
 from tests.support.runs import Processes, make_logger
+from tests.support.small import vector
 
 SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 2}
 SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 1}
@@ -218,6 +232,104 @@ def test_a_compiled_model_whose_tensors_are_converted_on_loading_is_loaded(tmp_p
     assert_loads(tmp_path, model)
 
 
+VISION = {
+    "hidden_size": 16,
+    "intermediate_size": 24,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "image_size": 32,
+}
+Q, K, V = (f"self_attn.{letter}_proj.weight" for letter in "qkv")
+OPERATIONS: dict[str, Callable[[], tuple[Any, ...]]] = {
+    "chunk": lambda: ("self_attn.kv.weight", [K, V], [loading.Chunk(dim=1)]),
+    "transpose": lambda: ("self_attn.old_k.weight", K, [loading.Transpose()]),
+    "interleave": lambda: ("self_attn.kv.weight", [K, V], [loading.Interleave(), loading.Chunk()]),
+    "rope": lambda: (Q, Q, [loading.PermuteForRope()]),
+}
+
+
+def converted_by(kind: str) -> Any:
+    """A model whose files transformers converts when it loads them."""
+    if kind == "experts":
+        return MixtralForCausalLM(MixtralConfig(**SIZES, num_local_experts=3))
+    if kind == "renaming":
+        return ViTForImageClassification(ViTConfig(**VISION))
+    model = llama()
+    model._weight_conversions = [loading.WeightConverter(*OPERATIONS[kind]())]
+    return model
+
+
+@pytest.mark.parametrize("kind", ["experts", "renaming", *OPERATIONS])
+def test_tensors_that_transformers_converts_are_written_and_read_as_it_does(tmp_path: Path, kind: str) -> None:
+    model, (ours, theirs) = converted_by(kind), (tmp_path / "ours", tmp_path / "theirs")
+    ours.mkdir()
+    write(ours, model)
+    model.save_pretrained(theirs)
+    saved = load_file(theirs / "model.safetensors")
+    assert any(name not in saved or not torch.equal(saved[name], p) for name, p in model.named_parameters())
+    assert_equal(load_file(ours / "model.safetensors"), saved)
+    for whole in model, nn.ModuleDict({"around": model}):
+        hello = hello_of(whole)
+        assert torch.equal(Weights(theirs).vector(hello.layout, torch.float32, hello.description), vector(model))
+
+
+def test_the_body_of_a_model_is_found_in_the_files_of_the_whole(tmp_path: Path) -> None:
+    (model := converted_by("experts")).save_pretrained(tmp_path)
+    hello = hello_of(body := AutoModel.from_pretrained(tmp_path))
+    assert torch.equal(Weights(tmp_path).vector(hello.layout, torch.float32, hello.description), vector(model.model))
+    assert type(body).__name__ == "MixtralModel"
+
+
+def test_a_worker_says_if_transformers_computes_the_tensors_of_its_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(loading, "revert_weight_conversion", lambda model, state: {k: -t for k, t in state.items()})
+        write(tmp_path, model := llama())
+    assert "save_original_format=False) (a tensor is computed" in caplog.text
+    assert_loads(tmp_path, model)
+
+
+OWN_CODE = {
+    "sizes.py": "import transformers\nclass Config(transformers.PretrainedConfig):\n    model_type = 'own'\n",
+    "layers.py": "from torch.nn import Linear\n",
+    "own.py": """
+import transformers
+from .layers import Linear
+from .sizes import Config
+class Model(transformers.PreTrainedModel):
+    config_class = Config
+    def __init__(self, config):
+        super().__init__(config)
+        self.layer = Linear(2, 2, bias=False)
+        self.post_init()
+""",
+    "config.json": '{"model_type": "own", "auto_map": {"AutoConfig": "sizes.Config", "AutoModel": "own.Model"}}',
+}
+
+
+def test_a_model_with_its_own_code_has_that_in_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    hub, ours, theirs = (tmp_path / name for name in ("hub", "ours", "theirs"))
+    hub.mkdir()
+    ours.mkdir()
+    for name, text in OWN_CODE.items():
+        (hub / name).write_text(text)
+    safetensors_files.write_tensors(hub, "model", {"layer.weight": torch.eye(2)})
+    try:
+        model = AutoModel.from_pretrained(hub, trust_remote_code=True)
+        assert f"load with from_pretrained('{ours}', trust_remote_code=True)" in write(ours, model)
+        model.save_pretrained(theirs)
+        assert files(ours) == sorted([*files(theirs), "model.pt"])
+        assert_equal(AutoModel.from_pretrained(ours, trust_remote_code=True).state_dict(), model.state_dict())
+        (ours / "own.py").write_text("mine")
+        assert f"offbeat has not written {ours / 'own.py'}" in write(ours, model)
+    finally:
+        for name in [name for name in sys.modules if name.startswith("transformers_modules")]:
+            del sys.modules[name]
+
+
 def test_shards_have_an_index_and_replace_earlier_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model, counts = llama(), []
     for limit in 10**6, 3000, 9000, 10**6:
@@ -358,14 +470,34 @@ def test_a_description_that_does_not_fit_its_layout_is_refused(dtypes: list[str]
         admitted(hello)
 
 
+@pytest.mark.parametrize(
+    ("description", "message"),
+    [
+        *(
+            (ModelDescription(code=[(name, "")]), "no name of a Python file")
+            for name in ("../a.py", "/a.py", "model.pt")
+        ),
+        (ModelDescription(conversions=[Conversion("a", [], 0)]), "do not fit together"),
+        (ModelDescription(conversions=[Conversion("a", [View("weight", (2,), (-1,), 1)], 0)]), "do not fit together"),
+    ],
+)
+def test_a_description_of_files_that_cannot_be_written_is_refused(description: ModelDescription, message: str) -> None:
+    hello = hello_of(nn.Linear(2, 2))
+    hello.description = description
+    with pytest.raises(Refusal, match=message):
+        admitted(hello)
+
+
 def test_a_snapshot_keeps_the_description_and_a_worker_completes_an_earlier_one() -> None:
-    first = admitted(hello := hello_of(llama()))
+    first = admitted(hello := hello_of(converted_by("chunk")))
     content, resumed = first.content() | {"seed": 0}, Admission(RunConfig(), read, ob.ServerMethod)
     resumed.resume(content, "the snapshot")
     assert resumed.description == first.description
     del content["description"]
     resumed.resume(content, "the snapshot")
-    assert resumed.description == ModelDescription(["torch.float32"] * 20, names=[])
+    assert resumed.description == ModelDescription(
+        ["torch.float32"] * 20, names=[], code=[], conversions=[], origins=[]
+    )
     resumed.agree(hello)
     assert resumed.description == first.description
 

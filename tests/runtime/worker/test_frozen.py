@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import copy
+import math
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 import torch
@@ -12,10 +15,13 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.names import read
+from offbeat.runtime.host.safetensors_files import read_tensors
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.description import StateAccount, StateEntry
+from offbeat.runtime.protocol.description import Change, StateAccount, StateEntry
 from offbeat.runtime.protocol.digests import BLOCK, PART, as_bytes, digest, digest_and_sum, parts
+from offbeat.runtime.protocol.model_state import ModelState
+from offbeat.runtime.worker import frozen
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import HostLink
 from offbeat.runtime.worker.joining import agree_on_terms
@@ -57,8 +63,8 @@ class Net(nn.Module):
 
 def untrained_state(model: nn.Module) -> dict[str, Tensor]:
     """Copies of the frozen parameters and buffers, by name."""
-    frozen = {name: p.detach().clone() for name, p in model.named_parameters() if not p.requires_grad}
-    return frozen | {name: buffer.clone() for name, buffer in model.named_buffers()}
+    fixed = {name: p.detach().clone() for name, p in model.named_parameters() if not p.requires_grad}
+    return fixed | {name: buffer.clone() for name, buffer in model.named_buffers()}
 
 
 def equal(a: dict[str, Tensor], b: dict[str, Tensor]) -> bool:
@@ -130,6 +136,10 @@ class HostState:
     def __init__(self) -> None:
         self.network = FakeNetwork(HostHarness(SERVER))
 
+    @property
+    def state(self) -> ModelState:
+        return self.network.host.machine.model_state
+
     def join(self, model: nn.Module, buffers: bool = True) -> FrozenState:
         shared, host = FrozenState(model, buffers), HostLink(self.network, "10.0.0.1:1", "the server")
         if agree_on_terms(host, f.Hello(str(len(self.network.host.sent)), 2, 0), read, shared).first:
@@ -183,18 +193,28 @@ def test_a_worker_that_joins_again_keeps_its_state() -> None:
     assert int(model.steps) == 5
 
 
-@pytest.mark.parametrize(("number", "changed"), [(99, True), (6, True), (0, False)])
-def test_state_that_was_not_requested_is_refused(number: int, changed: bool) -> None:
-    """There is no number 99, number 6 is a frozen parameter, and the host already has number 0."""
+A = Change(StateEntry("a", (PART + 1,), "torch.uint8", True), ["a"])
+
+
+@pytest.mark.parametrize(
+    ("frames", "why"),
+    [
+        ([f.StateTensor(99)], "sends StateTensor 99, which was not requested"),
+        ([f.StateTensor(0)], "sends StateTensor 0, which was not requested"),
+        ([f.StateTensor(0, A._replace(entry=A.entry._replace(dtype="torch.int3000")))], "which was not requested"),
+        ([f.StateTensor(0, A), f.StateTensor(0, A._replace(keys=["b"]), PART)], "sends StateTensor 0 from byte"),
+    ],
+    ids=["no such entry", "the host has it", "no such dtype", "a part of another tensor"],
+)
+def test_state_that_was_not_requested_is_refused(frames: list[f.StateTensor], why: str) -> None:
     harness, shared = HostHarness(SERVER), FrozenState(Net(1))
     entries = [shared.bytes_of(k) for k in range(len(shared.entries))]
     harness.join("it", torch.zeros(20), entries, state=shared.account())
-    assert not shared.entries[6].buffer
-    assert shared.entries[0].buffer
-    harness.send("it", f.StateTensor(0, changed=True), entries[0])
-    harness.send("it", f.StateTensor(number, changed), entries[min(number, 6)])
-    assert f"sends StateTensor {number}, which was not requested" in harness.refusal("it").reason
-    assert list(harness.machine.model_state.changed) == [0]
+    harness.send("it", f.StateTensor(0, Change(shared.entries[0], ["mask"])), entries[0])
+    for frame in frames:
+        harness.send("it", frame, torch.zeros(1 if frame.offset else PART, dtype=torch.uint8))
+    assert why in harness.refusal("it").reason
+    assert list(harness.machine.model_state.changed) == ["mask"]
 
 
 def test_a_first_worker_whose_state_does_not_match_its_digest_is_refused() -> None:
@@ -213,6 +233,7 @@ def test_a_first_worker_whose_state_does_not_match_its_digest_is_refused() -> No
         StateAccount([StateEntry("a", (1,), "torch.float32", True)], [], []),
         StateAccount([StateEntry("a", (1,), "torch.int8", True)], [], [1], sums=[1, 2]),
         StateAccount([StateEntry("a", (1,), "torch.int8", True)], [], [None], earlier=[1, 2]),
+        StateAccount([StateEntry("a", (1,), "torch.int8", True)], [], [1], sealed=[1]),
         StateAccount([StateEntry("a", (-1,), "torch.int8", True)], [], [1]),
         StateAccount([StateEntry("a", (1,), "torch.float31", True)], [], [1]),
     ],
@@ -222,6 +243,176 @@ def test_an_invalid_account_of_the_state_is_ignored(account: StateAccount) -> No
     harness = HostHarness(SERVER)
     assert harness.join("it", torch.zeros(20), state=account).requested == []
     assert harness.machine.model_state.entries == ()
+
+
+# quantized and offloaded tensors
+
+
+class Wrapper(Tensor):
+    """Like the tensors of torchao: it reports a floating-point dtype, and has its numbers in others."""
+
+    @staticmethod
+    def __new__(cls, codes: Tensor, scale: Tensor) -> Any:
+        return Tensor._make_wrapper_subclass(cls, codes.shape, dtype=scale.dtype)
+
+    def __init__(self, codes: Tensor, scale: Tensor) -> None:
+        self.codes, self.scale = codes, scale
+
+    def __tensor_flatten__(self) -> tuple[list[str], None]:
+        return ["scale", "codes"], None
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        assert func is torch.ops.aten.detach.default, func
+        return cls(args[0].codes, args[0].scale)
+
+
+def quantized(kind: str, checkpoint: int, seed: int) -> Net:
+    """As torchao does it, or bitsandbytes in 4 or 8 bits."""
+    model, codes, scale = Net(seed), torch.full((4, 3), checkpoint, dtype=torch.int8), torch.tensor(0.5 + checkpoint)
+    model.features.weight = nn.Parameter(Wrapper(codes, scale) if kind == "wrapper" else codes, requires_grad=False)
+    if kind != "wrapper":
+        setattr(model.features.weight, kind, scale)
+    return model
+
+
+@pytest.mark.parametrize("kind", ["wrapper", "quant_state", "SCB"])
+def test_a_quantized_tensor_is_compared_and_never_travels(kind: str) -> None:
+    """With the codes of one checkpoint and the scales of another, a worker would train a third model."""
+    host, first, second = HostState(), quantized(kind, 1, 1), quantized(kind, 1, 2)
+    states = [host.join(first), host.join(second)]
+    assert torch.equal(second.features.bias, first.features.bias)
+    assert not [frame for state in states for frame, _ in state.changed(True)]
+    assert "1 of its frozen parameters and buffers (0.0 MB: features.weight)" in host.state.omission
+    with pytest.raises(ValueError, match=r"features.weight \[4, 3\] of \w+ is quantized, .* load the same checkpoint"):
+        host.join(quantized(kind, 2, 1))
+
+
+def offloaded(seed: int) -> Net:
+    """As accelerate leaves a module for which the card has no room."""
+    model = Net(seed)
+    model.features.to("meta")
+    return model
+
+
+@pytest.mark.parametrize("order", [(True, False, False), (False, True, False)], ids=["the first", "a later one"])
+def test_a_worker_may_offload_what_others_keep(order: tuple[bool, ...]) -> None:
+    host, models = HostState(), [offloaded(k) if offloads else Net(k) for k, offloads in enumerate(order)]
+    assert not [frame for model in models for frame, _ in host.join(model).changed(True)]
+    kept = [model for model in models if not model.features.weight.is_meta]
+    assert len(kept) == 2
+    assert torch.equal(kept[1].features.weight, kept[0].features.weight)
+    assert torch.equal(host.state.state_dict({})["features.weight"], kept[0].features.weight)
+    assert all(torch.equal(model.order, models[0].order) for model in models)
+
+
+def test_a_run_that_was_stored_without_its_offloaded_tensors_goes_on() -> None:
+    """Earlier releases did not list them."""
+    host, earlier = HostState(), Net(1)
+    earlier.features = nn.Identity()
+    host.join(earlier)
+    host.network.host.machine.transfers.model_state = ModelState.restored(host.state.content())
+    host.join(offloaded(1))
+    assert torch.equal(host.state.state_dict({})["order"], earlier.order)
+
+
+# what a script changes
+
+
+class Averaged(nn.Module):
+    """Changes each kind of tensor that is not trained, in each way."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Linear(3, 8)
+        self.average, self.target, self.base = (copy.deepcopy(self.net).requires_grad_(False) for _ in range(3))
+        self.alias, self.calls = self.average, 0
+        self.register_buffer("queue", torch.zeros(0))
+        self.register_buffer("order", torch.arange(5))
+        self.register_buffer("scale", torch.ones(2))
+        self.register_buffer("first", None)
+
+    def forward(self, x: Tensor) -> Tensor:
+        for slow, fast in zip(self.average.parameters(), self.net.parameters(), strict=True):
+            slow.data.lerp_(fast.data, 0.5)
+        self.target = copy.deepcopy(self.net).requires_grad_(False)
+        self.order.data.copy_(self.order.roll(1))
+        self.queue, self.scale, self.calls = torch.cat([self.queue, x[0]]), self.scale.double() / 3, self.calls + 1
+        self.first = x.clone() if self.first is None else self.first
+        return self.net(x).square().mean()
+
+    def get_extra_state(self) -> Tensor:
+        return torch.tensor(self.calls)
+
+
+@pytest.mark.parametrize("done", [True, False], ids=["done", "stopped"])
+def test_a_worker_that_leaves_sends_what_has_changed_and_nothing_else(done: bool) -> None:
+    model = Averaged()
+    state = HostState().join(model)
+    for _ in range(2):
+        model.net.bias.data += 1
+        model.net.weight.data += 1
+        model(torch.ones(1, 3))
+    model.net.requires_grad_(False)  # it is still a part of the vector
+    for _ in "again, if its connection breaks", "meanwhile":
+        keys = {key for frame, _ in state.changed(done) for key in frame.change.keys}
+        assert keys == {key for key in model.state_dict() if not key.startswith(("net.", "base."))}
+
+
+def test_a_worker_that_is_done_finds_a_single_changed_number() -> None:
+    model = nn.ModuleList([nn.Linear(1, 1), nn.Linear(4 * frozen.SAMPLE, 1).requires_grad_(False)])
+    state = HostState().join(model)
+    model[1].weight.data[0, 1] += 1
+    assert {frame.change.entry.name for frame, _ in state.changed(True)} == {"1.weight"}
+
+
+def leave_with(harness: HostHarness, worker: int, steps: int, done: bool, value: float) -> None:
+    """Let a worker that has joined take ``steps``, and leave with this ``value`` in its buffer."""
+    for _ in range(steps):
+        harness.send(worker, f.Push(harness.machine.records.steps.get(worker, 0), 1), as_bytes(torch.zeros(2)))
+    harness.send(worker, f.StateTensor(0, Change(ONE.entries[0], ["a"], done)), as_bytes(torch.tensor([value])))
+    harness.send(worker, f.Leaving(done))
+
+
+ONE = StateAccount([StateEntry("a", (1,), "torch.float32", False)], [("a", "a")], [digest(torch.zeros(1))])
+
+
+@pytest.mark.parametrize(
+    ("first_is_done", "steps", "restarts", "kept"), [(True, 5, False, 2), (True, 4, False, 1), (False, 1, False, 2), (True, 1, True, 1)]
+)  # fmt: skip
+def test_the_result_has_the_last_version_unless_that_has_seen_few_steps(
+    first_is_done: bool, steps: int, restarts: bool, kept: int
+) -> None:
+    """The steps before a restart do not count: the new process has begun its average anew."""
+    harness = HostHarness(SERVER, workers=2)
+    for worker in range(2):
+        harness.join(worker, torch.zeros(2), [as_bytes(torch.zeros(1))], worker=worker, state=ONE)
+    if restarts:
+        for step in range(20):
+            harness.send(1, f.Push(step, 1), as_bytes(torch.zeros(2)))
+        harness.disconnect(1)
+        harness.connect(1)
+        harness.send(1, f.Hello("another process", 2, 0, 1, state=ONE))
+    leave_with(harness, 0, 10, first_is_done, 1.0)
+    leave_with(harness, 1, steps, True, 2.0)
+    assert 1 in harness.machine.finished
+    assert harness.machine.model_state.state_dict({})["a"].item() == kept
+
+
+@pytest.mark.parametrize("value", [3.0, math.nan])
+def test_a_newcomer_goes_on_with_what_a_worker_has_left_unless_that_has_diverged(value: float) -> None:
+    harness = HostHarness(SERVER)
+    harness.join(0, torch.zeros(2), [as_bytes(torch.zeros(1))], worker=0, state=ONE)
+    leave_with(harness, 0, 1, False, value)
+    provided = harness.join(1, torch.zeros(2), state=ONE).provided
+    assert [harness.expect(1, f.StateTensor)[1].view(torch.float32).item() for _ in provided] == [3.0] * (value == 3)
+
+
+def test_the_buffers_in_a_snapshot_of_format_3_are_kept() -> None:
+    state = ModelState(ONE, {0: as_bytes(torch.zeros(1))})
+    state.restore_changes({"buffers": {0: as_bytes(torch.ones(1))}})
+    assert state.state_dict({})["a"].item() == 1
 
 
 # runs in this process
@@ -271,8 +462,30 @@ def test_the_saved_model_loads_strictly(serve: Serve, method: ob.Method) -> None
     assert int(saved.steps) == 4
 
 
+@pytest.mark.usefixtures("each_size")
+@pytest.mark.parametrize("method", [SERVER, PEERS, ob.Automatic()], ids=["server", "peers", "automatic"])
+def test_the_result_has_every_tensor_that_the_script_has_changed(serve: Serve, method: ob.Method) -> None:
+    """Also after its host is resumed, without any worker."""
+    run, model = serve(RunConfig(method, workers=1, timeout=20.0, beat=0.05)), Averaged()
+    optimizer = None if method is SERVER else torch.optim.SGD(model.net.parameters(), 0.1)
+    with ob.Replica(model, method, optimizer=optimizer, rendezvous=run.rendezvous(0)) as replica:
+        for x in replica.shard(torch.randn(4, 2, 3)):
+            model(x).backward()
+            replica.step()
+        replica.finish()
+    for _ in range(2):
+        run.join()
+        saved = torch.load(run.folder / "model.pt", weights_only=True)
+        torch.testing.assert_close(saved, dict(model.state_dict()), rtol=0, atol=0)
+        files = read_tensors(run.folder / "model.safetensors")
+        assert {"average.weight", "target.bias", "queue", "first"} <= files.keys()
+        torch.testing.assert_close(files, {key: saved[key] for key in files}, rtol=0, atol=0)
+        (run.folder / "model.pt").unlink()
+        run = serve(RunConfig(method, workers=1), resume=True)
+
+
 def test_a_resumed_run_keeps_the_state(serve: Serve) -> None:
-    """A worker that joins after the restart gets the state of the first worker."""
+    """A worker that joins after the restart gets the state of the first worker, as training has left it."""
     run, first = serve(run_config(SERVER)), Net(1)
     before = untrained_state(first)
     replica = ob.Replica(first, SERVER, rendezvous=run.rendezvous(0))
@@ -282,7 +495,7 @@ def test_a_resumed_run_keeps_the_state(serve: Serve) -> None:
     run.stop()
     resumed, second = serve(run_config(SERVER), resume=True), Net(2)
     replica = ob.Replica(second, SERVER, rendezvous=resumed.rendezvous(1))
-    assert equal(untrained_state(second), before)
+    assert equal(untrained_state(second), untrained_state(first))
     replica.leave(done=False)
     resumed.stop()
     model = torch.load(run.folder / "model.pt", weights_only=True)

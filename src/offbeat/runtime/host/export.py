@@ -13,6 +13,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ..._base.files import whole_file
+from ..protocol.conversions import Converted
 from ..protocol.description import ModelDescription
 from .safetensors_files import CODES, is_ours, remove_tensors, weight_files, write_tensors
 
@@ -27,11 +28,11 @@ class Convention(NamedTuple):
 
 CONVENTIONS = {
     "torch": Convention("model", "", "safetensors.torch.load_model(model, {file!r})"),
-    "transformers": Convention("model", "config.json", "from_pretrained({folder!r})"),
+    "transformers": Convention("model", "config.json", "from_pretrained({folder!r}{trust})"),
     "peft": Convention("adapter_model", "adapter_config.json", "PeftModel.from_pretrained(base, {folder!r})"),
 }
 GENERATION_CONFIG = "generation_config.json"
-FILES = ("*.safetensors", "*.safetensors.index.json", "config.json", "adapter_config.json", GENERATION_CONFIG)
+FILES = ("*.safetensors", "*.safetensors.index.json", "config.json", "adapter_config.json", GENERATION_CONFIG, "*.py")
 """Patterns for all files that `export` may write."""
 INSTEAD = "load model.pt into the model that the script begins with, by load_state_dict(..., strict=False)"
 
@@ -49,23 +50,26 @@ def export(folder: Path, model: Mapping[str, Tensor], description: ModelDescript
     weights = weight_files(folder, convention.stem)
     foreign = [path for path in weights if not is_ours(path)]
     foreign += [] if weights else [folder / name for name in texts if _differs(folder / name, texts[name])]
+    foreign += [folder / name for name, text in description.code if _differs(folder / name, text)]
     if foreign:
         log.warning(f"no safetensors are written, because offbeat has not written {foreign[0]}: the result is model.pt")
         return
-    names = description.names or [(key, key) for key in model]
-    if obstacle := _obstacle(model, [key for _, key in names]):
+    names, converted = dict(description.names) or {key: key for key in model}, Converted(model, description.conversions)
+    if obstacle := _obstacle(converted.outlines, names):
         remove_tensors(folder, convention.stem)  # of the run before it was resumed
         level = logging.INFO if description.library == "torch" else logging.WARNING
         log.log(level, f"no safetensors are written, because {obstacle}: {INSTEAD}")
         return
-    tensors = {name: model[key] for name, key in names}
+    tensors = {name: converted.outlines[key] for name, key in names.items()}
     if description.library == "torch":  # `load_model` wants one name of tied tensors
         tensors = dict({id(t): (name, t) for name, t in reversed(tensors.items())}.values())
-    file = write_tensors(folder, convention.stem, tensors, sharded=description.library != "peft")  # PEFT reads no index
+    sharded = description.library != "peft"  # PEFT reads no index
+    file = write_tensors(folder, convention.stem, tensors, sharded, lambda name: converted.read(names[name]))
+    texts.update(description.code)
     for name, text in texts.items():
         with whole_file(folder / name) as config:
             config.write(text.encode())
-    call = convention.call.format(file=str(file), folder=str(folder))
+    call = _call(convention, folder, file)
     if description.library == "torch" and file.suffix == ".json":
         call = "safetensors.torch.load_file, for each file that it names"
     log.info(f"{', '.join([file.name, *texts])} written beside model.pt: load with {call}")
@@ -74,14 +78,21 @@ def export(folder: Path, model: Mapping[str, Tensor], description: ModelDescript
 def loading_calls(folder: Path) -> list[str]:
     """The calls of transformers or PEFT that load what `export` has written to ``folder``."""
     configured = [c for c in CONVENTIONS.values() if c.config and (folder / c.config).exists()]
-    return [c.call.format(folder=str(folder)) for c in configured if any(map(is_ours, weight_files(folder, c.stem)))]
+    return [_call(c, folder, folder) for c in configured if any(map(is_ours, weight_files(folder, c.stem)))]
 
 
-def _obstacle(model: Mapping[str, Tensor], keys: list[str]) -> str:
-    """Why the tensors with these keys cannot be written; empty if they can."""
-    if missing := [key for key in keys if key not in model]:
-        return f"the host lacks {len(missing):,} of {len(keys):,} tensors, such as {missing[0][:200]}, which is not trained"
-    return next((f"they have no {model[k].dtype} for {k[:200]}" for k in keys if model[k].dtype not in CODES), "")
+def _call(convention: Convention, folder: Path, file: Path) -> str:
+    """The call that loads the files in ``folder``."""
+    has_code = any(folder.glob("*.py")) and b'"auto_map"' in b"".join(map(Path.read_bytes, folder.glob("config.json")))
+    return convention.call.format(file=str(file), folder=str(folder), trust=", trust_remote_code=True" * has_code)
+
+
+def _obstacle(tensors: Mapping[str, Tensor], names: dict[str, str]) -> str:
+    """Why the files cannot have the ``tensors`` whose keys ``names`` gives; empty if they can."""
+    if missing := [name for name, key in names.items() if key not in tensors]:
+        return f"the host lacks {len(missing):,} of {len(names):,} tensors, such as {missing[0][:200]}, which is not trained"
+    dtypes = {name: tensors[key].dtype for name, key in names.items()}
+    return next((f"they have no {dtype} for {name[:200]}" for name, dtype in dtypes.items() if dtype not in CODES), "")
 
 
 def _differs(path: Path, text: str) -> bool:

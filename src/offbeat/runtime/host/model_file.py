@@ -65,7 +65,10 @@ def file_content(
     vector = assemble({"x": Planned((len(x),), x.dtype, all_of([x]))}, spool)
     if not layout:
         return vector
-    entries, rest = [tuple(entry) for entry in layout], ModelState(state.account, state.data | state.changed).content()
+    entries, rest = (
+        [tuple(entry) for entry in layout],
+        ModelState(state.account, state.data).content() | state.changes(),
+    )
     pieces = fragments and [[tuple(piece) for piece in pieces] for pieces in fragments.pieces]
     return {"part": vector | {"fragments": pieces, "layout": entries, "state": rest, "dtypes": list(dtypes)}}
 
@@ -79,8 +82,8 @@ def model_content(x: Tensor, admission: Admission, state: ModelState, spool: Pat
 def write_model(folder: Path, x: Tensor, admission: Admission, state: ModelState, log: logging.Logger) -> None:
     """Write the files of the model with the parameters ``x``, or of this host's part. Raises ``OSError``."""
     content, description = model_content(x, admission, state, folder), admission.description
-    if not description.names and state.account is not None:  # with these, `export` can tell what is missing
-        description = description._replace(names=[(key, key) for key, _ in state.account.keys])
+    if not description.names:  # with these, `export` can tell what is missing
+        description = description._replace(names=[(key, key) for key in state.keys])
     snapshot.write_whole(folder / MODEL, content)
     if admission.config.shard[1] == 1 and all(isinstance(value, Tensor) for value in content.values()):
         export(folder, content, description, log)

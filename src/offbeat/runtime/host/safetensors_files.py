@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import torch
@@ -44,22 +44,30 @@ MARK = b'{"__metadata__":{"format":"pt","writer":"offbeat"'
 """The beginning of each header that this module writes."""
 
 
-def write_tensors(folder: Path, stem: str, tensors: Mapping[str, Tensor], sharded: bool = True) -> Path:
+def write_tensors(
+    folder: Path,
+    stem: str,
+    tensors: Mapping[str, Tensor],
+    sharded: bool = True,
+    read: Callable[[str], Tensor] | None = None,
+) -> Path:
     """Write ``STEM.safetensors``; or, above `SHARD` bytes and if ``sharded``, shards and their index. Other
     `weight_files` of this stem are deleted. Returns the file or the index. Raises ``OSError``.
 
-    The index is deleted first and written last, so that no reader finds a mix of old and new shards.
+    The index is deleted first and written last, so that no reader finds a mix of old and new shards. With ``read``,
+    which returns a tensor by its name, the ``tensors`` need to have only shapes and dtypes.
     """
+    read = read or tensors.__getitem__
     shards = _shards(tensors) if sharded else [dict(tensors)]
     names = [f"{stem}-{k + 1:05d}-of-{len(shards):05d}.safetensors" for k in range(len(shards))]
     single, index = folder / f"{stem}.safetensors", _index(folder, stem)
     if len(shards) == 1:
-        _write_file(single, tensors)
+        _write_file(single, tensors, read)
         remove_tensors(folder, stem, but=single)
         return single
     remove_tensors(folder, stem)
     for name, shard in zip(names, shards, strict=True):
-        _write_file(folder / name, shard)
+        _write_file(folder / name, shard, read)
     places = {key: name for name, shard in zip(names, shards, strict=True) for key in shard}
     content = {"metadata": {"total_size": sum(t.nbytes for t in tensors.values())}, "weight_map": places}
     with whole_file(index) as file:
@@ -123,7 +131,7 @@ def _shards(tensors: Mapping[str, Tensor]) -> list[dict[str, Tensor]]:
     return shards
 
 
-def _write_file(path: Path, tensors: Mapping[str, Tensor]) -> None:
+def _write_file(path: Path, tensors: Mapping[str, Tensor], read: Callable[[str], Tensor]) -> None:
     ordered = sorted(tensors.items(), key=lambda item: -item[1].itemsize)  # so each is aligned; gaps are not allowed
     header: dict[str, object] = json.loads(MARK + b"}}")
     offset = 0
@@ -134,7 +142,6 @@ def _write_file(path: Path, tensors: Mapping[str, Tensor]) -> None:
     text += b" " * (-len(text) % 8)
     with whole_file(path) as file:
         file.write(len(text).to_bytes(8, "little") + text)
-        for _, t in ordered:
+        for name, t in ordered:
             if t.nbytes:
-                data = as_bytes(t)  # `view` does not keep it alive
-                file.write(view(data))
+                file.write(view(as_bytes(read(name))))

@@ -1,9 +1,10 @@
 """Snapshots: files that are written completely or not at all, and are read only if their hash is right.
 
-A snapshot has a line with the name of its format, and a line with the SHA-256 of the rest. In format 3 the rest is the
-length of a description in 8 bytes, the description, and the bytes of the large vectors. The description is the content
+A snapshot has a line with the name of its format, and a line with the SHA-256 of the rest. From format 3 on, the rest is
+the length of a description in 8 bytes, the description, and the bytes of the large vectors. The description is the content
 as ``torch.save`` writes it, with a tensor on the meta device in the place of each large vector. In formats 1 and 2 the
 rest is the whole content as ``torch.save`` writes it. The content of format 1 has other entries: see `snapshot_format_1`.
+Format 4 has each tensor that a script has changed, and a longer description of the model: see `ModelState.restore_changes`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from ...kernels.vector import Vector, is_large
 from ..protocol.parcel import aligned_bytes, view
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
-EARLIER = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
+IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
+EARLIER = *IN_ONE_PIECE, b"offbeat snapshot 3\n"
 HEAD = len(MAGIC) + 65
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
 Check = Callable[[Path, dict[str, Any]], None]
@@ -147,7 +149,9 @@ def read(path: Path, check: Check | None = None) -> dict[str, Any]:
         def load(device: str) -> Any:
             file.seek(HEAD)
             try:
-                return torch.load(file, device, weights_only=True) if earlier else _load(file, device == "meta")
+                if head.startswith(IN_ONE_PIECE):
+                    return torch.load(file, device, weights_only=True)
+                return _load(file, device == "meta")
             except (pickle.UnpicklingError, RuntimeError, EOFError) as error:
                 raise Damaged(f"{path} cannot be read ({str(error).splitlines()[0]})") from None
 
@@ -158,7 +162,7 @@ def read(path: Path, check: Check | None = None) -> dict[str, Any]:
 
 
 def _load(file: io.BufferedReader, outline: bool) -> Any:
-    """The content in a file of format 3, from its description on. An ``outline`` is the description alone."""
+    """The content in a file of format 3 or 4, from its description on. An ``outline`` is the description alone."""
 
     def block(size: int, dtype: torch.dtype) -> Tensor:
         values = pages.empty(size, dtype)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import pickle
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
@@ -11,8 +12,11 @@ from torch import Tensor
 
 from ...kernels import blocks
 from ...model.layout import Layout
+from ..protocol.conversions import Conversion
 from ..protocol.description import ModelDescription
 from .safetensors_files import read_tensors
+
+UNDESCRIBED = ModelDescription()
 
 
 class Weights:
@@ -32,24 +36,50 @@ class Weights:
                 raise ValueError(f"the weights {file} cannot be read ({str(error)[:200]}): {cure}") from None
         if not self.tensors:
             raise ValueError(f"the weights {path} have no tensors: {cure}")
+        self._inner = {name.partition(".")[2]: t for name, t in self.tensors.items() if name.count(".") > 1}
 
-    def vector(self, layout: Layout, dtype: torch.dtype, description: ModelDescription | None = None) -> Tensor:
+    def vector(self, layout: Layout, dtype: torch.dtype, description: ModelDescription = UNDESCRIBED) -> Tensor:
         """A guess at the parameters [d] of a model with this ``layout``. Those that the files lack are 0.
 
         This reads the files, which may take minutes. So it goes block by block, and connections send meanwhile.
         """
         x = torch.empty(sum(sizes := [math.prod(shape) for _, shape in layout]), dtype=dtype)
-        for (name, shape), part in zip(layout, torch.split(x, sizes), strict=True):
-            if (t := self._named(name)) is None or t.shape != shape or not t.is_floating_point():
-                t = torch.zeros(()).expand(shape)
-            _copy(part.view(shape), t)
+        targets = {name: part.view(shape) for (name, shape), part in zip(layout, torch.split(x, sizes), strict=True)}
+        origins = {key: name for name, key in description.origins}
+        for key, target in targets.items():
+            found = self._fitting(target.shape, origins.get(key, ""), key)
+            _copy(target, torch.zeros(()).expand(target.shape) if found is None else found)
+        self._convert_back(description.conversions, origins, targets, dtype)
         return x
 
+    def _convert_back(
+        self, conversions: Sequence[Conversion], origins: dict[str, str], targets: dict[str, Tensor], dtype: torch.dtype
+    ) -> None:
+        """Distribute the tensors that only the files have over the ``targets``, of which they are made."""
+        shapes = {conversion.name: conversion.shape for conversion in conversions}
+        between: dict[str, Tensor] = {}  # what has been gathered of conversions that later ones are made of
+        for name, views, dim in reversed(conversions):
+            whole = between.pop(name) if name in between else self._fitting(shapes[name], origins.get(name, ""))
+            if whole is None:
+                continue
+            for view, part in zip(views, torch.split(whole, [view.shape[dim] for view in views], dim), strict=True):
+                if view.source in shapes and view.source not in between:
+                    between[view.source] = torch.zeros(shapes[view.source], dtype=dtype)
+                target = between.get(view.source, targets.get(view.source))
+                if target is not None and view.fits(target.numel()):
+                    _copy(view.of(target), part)
+
+    def _fitting(self, shape: Sequence[int], *names: str) -> Tensor | None:
+        """The tensor with the first of the ``names`` that has this ``shape``."""
+        tensors = (self._named(name) for name in names if name)
+        return next((t for t in tensors if t is not None and t.shape == shape and t.is_floating_point()), None)
+
     def _named(self, name: str) -> Tensor | None:
-        """The tensor of a parameter. A file lacks the prefixes of the modules that were put around its model."""
-        while name and name not in self.tensors:
+        """The tensor of a parameter. A file lacks the prefixes of the modules that were put around its model, and has
+        one more if the script takes only the model's body."""
+        while name and name not in self.tensors and name not in self._inner:
             name = name.partition(".")[2]
-        return self.tensors.get(name)
+        return self.tensors.get(name, self._inner.get(name))
 
 
 def _copy(target: Tensor, source: Tensor) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any, Literal, NamedTuple
 
+import msgspec
 import torch
 
 from ...model.layout import Layout
+from .conversions import Conversion
 
 STATE_DTYPES = {
     str(d): d for d in vars(torch).values() if isinstance(d, torch.dtype) and not str(d).startswith("torch.q")
@@ -42,6 +45,17 @@ class StateEntry(NamedTuple):
         return f"{kind} {self.name[:200]} {list(self.shape)} of {self.dtype.removeprefix('torch.')}"
 
 
+class Change(NamedTuple):
+    """A tensor outside of the model's vector that a script has changed or added, as its worker describes it."""
+
+    entry: StateEntry
+    """The tensor as it is now. It may have another shape or dtype than at the start."""
+    keys: Sequence[str]
+    """Its keys in the module's ``state_dict``."""
+    done: bool = False
+    """Whether the worker has ended its loop."""
+
+
 class StateAccount(NamedTuple):
     """The description of a model's frozen parameters and buffers that a worker sends to its host."""
 
@@ -55,8 +69,11 @@ class StateAccount(NamedTuple):
     """Whether this is the whole model. False if it is sharded over the ranks of a worker."""
     sums: Sequence[int] = ()
     """The `digests.WordSum` of each entry, for a run that has stored no digests; empty: not known."""
-    earlier: Sequence[int] = ()
+    earlier: Sequence[int | None] = ()
     """Of a worker that joins again: the digest of each entry, for a host that has lost the run's. Else empty."""
+    sealed: Sequence[int] = ()
+    """The entries that the worker can neither send nor overwrite. A quantized one has the digest of its codes, and an
+    offloaded one has none."""
 
     @property
     def small(self) -> set[int]:
@@ -71,22 +88,29 @@ class StateAccount(NamedTuple):
         """Whether the description is valid, as far as it can be checked."""
         count = len(self.entries)
         complete = len(self.digests) == count and {len(self.sums), len(self.earlier)} <= {0, count}
-        return complete and all(entry.valid for entry in self.entries)
+        return complete and all(entry.valid for entry in self.entries) and set(self.sealed) <= set(range(count))
 
 
 class ModelDescription(NamedTuple):
-    """What a host needs to write the model's files. It names no file: the host chooses those by ``library``."""
+    """What a host needs to write the model's files. The host chooses their names by ``library``, except for ``code``."""
 
     dtypes: Sequence[str] = ()
     """The dtype of each trainable parameter, as a key of `STATE_DTYPES`; empty: all have that of the vector."""
     library: Literal["torch", "transformers", "peft"] = "torch"
     """The library that is to load the safetensors."""
     names: Sequence[tuple[str, str]] = ()
-    """The name of each tensor in the safetensors, and its key in the ``state_dict``. Empty: all, under their keys."""
+    """The name of each tensor in the safetensors, and its key in the ``state_dict`` or the name of its conversion. Empty:
+    all, under their keys."""
     config: str = ""
     """The JSON of the model's configuration, or of the adapter's; empty: it has none."""
     generation_config: str = ""
     """The JSON of the model's settings for generating text; empty: it has none."""
+    code: Sequence[tuple[str, str]] = ()
+    """The name and the text of each Python file of a model that brings its own code."""
+    conversions: Sequence[Conversion] = ()
+    """How tensors that only the files have follow from the model's. Each uses only those before it."""
+    origins: Sequence[tuple[str, str]] = ()
+    """As ``names``, for the files of pretrained models that are this one or parts of it. It has only what they rename."""
 
     def defect(self, layout: Layout) -> str:
         """Why this cannot describe a model with ``layout``; empty if it can. Other processes may send anything."""
@@ -95,6 +119,10 @@ class ModelDescription(NamedTuple):
         for entry, dtype in zip(layout, self.dtypes, strict=False):
             if dtype not in STATE_DTYPES or not STATE_DTYPES[dtype].is_floating_point:
                 return f"the worker's parameter {entry} is of {dtype[:50]!r}, which is no floating-point dtype here"
+        if names := [name for name, _ in self.code if not re.fullmatch(r"\w[\w.-]{0,200}\.py", name)]:
+            return f"the worker's model has its code in {names[0][:200]!r}, which is no name of a Python file"
+        if invalid := [conversion.name for conversion in self.conversions if not conversion.valid]:
+            return f"the worker describes the tensor {invalid[0][:200]} of its files by parts that do not fit together"
         return ""
 
     def difference(self, run: ModelDescription, layout: Layout) -> str:
@@ -106,12 +134,12 @@ class ModelDescription(NamedTuple):
 
     def content(self) -> dict[str, Any]:
         """The fields as plain values, to be saved in a file for `restored`."""
-        return self._asdict() | {"dtypes": list(self.dtypes), "names": [list(pair) for pair in self.names]}
+        return dict(zip(self._fields, msgspec.to_builtins(self), strict=True))
 
     @classmethod
     def restored(cls, content: dict[str, Any]) -> ModelDescription:
         """The description whose `content` this is."""
-        return cls(**content)._replace(names=[(name, key) for name, key in content["names"]])
+        return msgspec.convert(list(cls(**content)), cls)
 
 
 def difference(worker_layout: Sequence[object], run_layout: Sequence[object], what: str = "parameter") -> str:

@@ -9,6 +9,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
+from ...kernels.blocks import paced
 from ...kernels.home import views
 from .parcel import view
 from .wire import WORD_MASK
@@ -62,7 +63,7 @@ def _factors() -> Tensor:
 def digest(t: Tensor) -> int:
     """The `Digest` of the elements of ``t``, on any device and in any memory format."""
     total = Digest()
-    for _, part in parts(t):
+    for _, part in paced(parts(t)):
         total.add(part)
     return total.value
 

@@ -24,7 +24,7 @@ from msgspec import Meta
 
 from ...model.layout import ParameterEntry
 from ...trace import Load
-from .description import ModelDescription, StateAccount
+from .description import Change, ModelDescription, StateAccount
 from .fields import Count, Endpoint, Members, Short
 from .leases import Grant, Lease, LeaseRequest
 from .shared_rates import SharedRates
@@ -164,8 +164,8 @@ class StateTensor(Frame, tag=4):
 
     number: Count
     """Its index in `StateAccount.entries`."""
-    changed: bool = False
-    """Whether it is a buffer that has changed in training, from a worker that leaves."""
+    change: Change | None = None
+    """From a worker that leaves: the tensor, which its script has changed. Then ``number`` only counts these."""
     offset: Count = 0
     """The bytes of the tensor before this part."""
 

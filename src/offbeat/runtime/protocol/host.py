@@ -93,6 +93,7 @@ class HostMachine(ABC, Generic[S]):
         refuse = partial(self._dismiss, code="lost")
         self.calls = Calls(self.links, self.sessions, self.records, self._emit, refuse, config.timeout)
         self.joins: dict[int, int] = {}  # how many incarnations each worker has had, with the current one
+        self._first_steps: dict[str, int] = {}  # `Session.first_step`, by process
         self.finished: set[int] = set()  # workers whose training loops have ended
         self._last_passes: dict[int, int] = {}  # the last `COUNTED` pass of each of them, if it is known
         self.resumed = resumed
@@ -464,6 +465,7 @@ class HostMachine(ABC, Generic[S]):
             self._end_session(old, False)
         worker = session.worker
         self.sessions[worker] = session
+        session.first_step = self._first_steps.setdefault(session.process, self.records.steps.get(worker, 0))
         session.joins = self.joins[worker] = self.joins.get(worker, 0) + 1
         self.leases.join(worker)
         self._on_join(session)
@@ -626,7 +628,7 @@ class HostMachine(ABC, Generic[S]):
         """Go on with the run of ``old`` from the model ``x`` [d], with this machine's method and no workers."""
         self._effects, content = [], old.snapshot() | {"method": repr(self.config.method)}
         self.admission.resume(content, "the run")
-        self.transfers.model_state, self.resumed = old.model_state, old.resumed
+        self.transfers.model_state, self.resumed, self._first_steps = old.model_state, old.resumed, old._first_steps
         self._begin_run(x)
         self._continue_from(content)
         self.records.pilot, self.records.notices = old.records.pilot, old.records.notices

@@ -11,6 +11,7 @@ from typing import TypeVar
 from torch import Tensor
 
 from . import frames as f
+from .description import Change
 from .digests import Digest
 from .events import Link
 from .progress import Transfer
@@ -77,6 +78,7 @@ class Arrival:
 
     number: int  # its index in `StateAccount.entries`
     digest: Digest
+    change: Change | None = None  # `StateTensor.change`
     size: int = 0  # bytes so far
     parts: list[Tensor] = field(default_factory=list)  # empty if they go to a vault
     lost: bool = False  # whether the vault has failed to take a part
@@ -97,10 +99,12 @@ class Session:
     first: bool = False  # whether it is still to send the first model of the run
     guess: Tensor | None = None  # until then, the host's own weights [d]: see `Welcome.blocks`
     missing_entries: set[int] = field(default_factory=set)  # those that it is still to send: see `Welcome.requested`
+    sealed: set[int] = field(default_factory=set)  # those that it cannot send: see `StateAccount.sealed`
     arrival: Arrival | None = None  # the entry that it is sending
     transfer: Transfer | None = None  # of the requested entries, for the log
     transferred: int = 0  # bytes of them so far
     unsent: deque[tuple[int, int]] = field(default_factory=deque)  # parts of `Welcome.provided`: entry and offset
+    inherited: dict[int, Tensor] = field(default_factory=dict)  # the bytes of those that training has changed
     untaken: int = 0  # parts that were sent, and not answered by `StateTaken`
     failed_loans: int = 0  # how often it has not sent what an `AskState` requests
     lender: int = -1  # the worker whose separate connection this is, after `OfferState`
@@ -114,6 +118,7 @@ class Session:
     computing: bool = False  # `Heartbeat.computing`
     last_active: float = 0.0  # seconds of the run at its last transfer, or at its last step that is not reported yet
     quiet: float = 0.0  # seconds without a gradient that were logged last: see `Records.log_quiet`
+    first_step: int = 0  # the worker's gradients when its process first joined
     joins: int = 1  # how many incarnations the worker has had, with this one
     report: f.Progress | None = None  # belongs to the next frame
     warning: str = ""  # for the worker's log, sent when it next opens a pass

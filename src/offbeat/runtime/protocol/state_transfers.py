@@ -21,7 +21,7 @@ from .config import RunConfig
 from .description import StateAccount
 from .digests import Digest, offsets, part_size, parts
 from .events import INFO, Effect, Link, Save, Transmit
-from .model_state import ModelState, Vault
+from .model_state import Changed, ModelState, Vault
 from .parcel import Payload
 from .progress import Transfer
 from .records import Records
@@ -84,13 +84,16 @@ class StateTransfers(Generic[S]):
         it has another model."""
         state, account = self.model_state, hello.state if hello.state.valid else StateAccount()
         provided, self._vault_error = state.compare(account), ""  # there may be room by now
-        lacking = set(range(len(state.entries))) - set(state.data) - set(provided) - self._awaited_entries()
+        lacking = (
+            set(range(len(state.entries))) - set(state.data) - {*provided, *account.sealed, *self._awaited_entries()}
+        )
         requested = lacking & account.small
         # with the transport tcp the host has no local socket, by which it would recognise its own machine
         near = session.is_local or (hello.loopback and self.config.transport == "tcp")
         if near and account.whole and self._has_room(lacking - requested):
             requested = lacking
-        session.missing_entries = requested
+        session.missing_entries, session.sealed = requested, set(account.sealed)
+        session.inherited = {k: changed.data for k in provided if (changed := state.latest(k)) is not None}
         session.unsent = deque((k, offset) for k in provided for offset in offsets(state.entries[k].bytes))
         return sorted(requested), provided
 
@@ -121,21 +124,21 @@ class StateTransfers(Generic[S]):
             if session.buffers is None
             else set(session.buffers[0].entries) - set(session.buffers[1])
         )
-        joined = self.sessions.get(session.worker) is session
+        change, joined = frame.change, self.sessions.get(session.worker) is session
         session.require(
-            joined and k < len(entries) and entries[k].buffer if frame.changed else k in due,
+            k in due if change is None else joined and change.entry.valid,
             f"sends StateTensor {k}, which was not requested",
         )
         number, offset = (k, 0) if arrival is None else (arrival.number, arrival.size)
         session.require(
-            (k, frame.offset) == (number, offset),
+            (k, frame.offset) == (number, offset) and (arrival is None or arrival.change == change),
             f"sends StateTensor {k} from byte {frame.offset:,} on instead of {number} from byte {offset:,} on",
         )
-        return part_size(entries[k].bytes, offset)
+        return part_size((entries[k] if change is None else change.entry).bytes, offset)
 
     def on_tensor(self, session: S, frame: f.StateTensor, payload: Tensor) -> None:
         state, k = self.model_state, frame.number
-        arrival = session.arrival = session.arrival or Arrival(k, Digest())
+        arrival = session.arrival = session.arrival or Arrival(k, Digest(), frame.change)
         requested = k in session.missing_entries
         vault = self.vault if requested and k not in state.small else None
         if requested:
@@ -149,16 +152,18 @@ class StateTransfers(Generic[S]):
             except OSError as error:
                 self._lose(arrival, error)
         arrival.size += len(payload)
-        if arrival.size < state.entries[k].bytes:
+        if arrival.size < (state.entries[k] if frame.change is None else frame.change.entry).bytes:
             return
         session.arrival = None
-        if requested:
+        if frame.change is not None:
+            entry, keys, done = frame.change
+            steps = self.records.steps.get(session.worker, 0) - session.first_step if done else 0
+            state.offer(Changed.of(entry, keys, torch.cat(arrival.parts), steps))
+        elif requested:
             self._keep(session, arrival, vault)
         elif session.buffers is not None:
             session.buffers[1][k] = torch.cat(arrival.parts)
             self._answer_buffers(session)
-        else:
-            state.changed[k] = torch.cat(arrival.parts)
 
     def _keep(self, session: S, arrival: Arrival, vault: Vault | None) -> None:
         """Keep a requested entry that is complete. Raises `Corrupt` if it contradicts the worker's account."""
@@ -209,13 +214,15 @@ class StateTransfers(Generic[S]):
     def _send_parts(self, session: S) -> None:
         """Send a newcomer the next parts that the host has, as far as `WINDOW` allows."""
         state = self.model_state
-        while session.unsent and session.untaken < WINDOW and session.unsent[0][0] in state.data:
+        while session.unsent and session.untaken < WINDOW:
             k, offset = session.unsent[0]
+            if (data := session.inherited.get(k, state.data.get(k))) is None:
+                return
             size = part_size(state.entries[k].bytes, offset)
             try:
                 # a read leaves nothing in the memory of this process, unlike an access to the mapped file
-                vault = self.vault if k in state.in_vault else None
-                part = state.data[k][offset : offset + size] if vault is None else vault.read(k, offset, size)
+                vault = self.vault if k in state.in_vault and k not in session.inherited else None
+                part = data[offset : offset + size] if vault is None else vault.read(k, offset, size)
             except OSError as error:
                 self.records.warn(
                     f"{state.entries[k]} cannot be read from the disk ({error}): a worker must send it again"
@@ -225,13 +232,15 @@ class StateTransfers(Generic[S]):
             session.unsent.popleft()
             session.untaken += 1
             self._send(session, f.StateTensor(k, offset=offset), part)
+        if not session.unsent:
+            session.inherited = {}
 
     def pass_on(self) -> None:
         """Send newcomers what the host has. Ask a lender for the rest, or refuse them if there is no hope for one."""
         state, waiting = self.model_state, dict[S, set[int]]()
         for session in self.links.values():
             self._send_parts(session)
-            if lacking := {k for k, _ in session.unsent if k not in state.data}:
+            if lacking := {k for k, _ in session.unsent if k not in state.data and k not in session.inherited}:
                 waiting[session] = lacking
         self._check_loan()
         wanted = set[int]().union(*waiting.values()) - self._awaited_entries()
@@ -242,7 +251,7 @@ class StateTransfers(Generic[S]):
         need = f"{names}: {len(wanted)} of the frozen parameters and buffers ({state.size(wanted) / 1e6:,.1f} MB)"
         if self._vault_error:
             self._refuse_waiting(waiting, f"the host cannot write it to its disk ({self._vault_error}): make room, or")
-        elif (lender := self._next_lender()) is not None and (entries := sorted(wanted - state.small)):
+        elif (entries := sorted(wanted - state.small)) and (lender := self._next_lender(entries)) is not None:
             self.records.warn(f"{need} differ from the run's, and {lender.name} is asked for them; a seed avoids this")
             self._loan, self._hopeless_at = Loan(lender, entries, self._clock() + self.config.timeout), math.inf
             self._send(lender, f.AskState(entries))
@@ -254,9 +263,9 @@ class StateTransfers(Generic[S]):
         elif self._clock() >= self._hopeless_at:
             self._refuse_waiting(waiting, "no worker that has the run's is left to send it:")
 
-    def _next_lender(self) -> S | None:
-        """The worker to ask next. All that have joined have the run's entries."""
-        able = [session for session in self.sessions.values() if session.failed_loans < ATTEMPTS]
+    def _next_lender(self, entries: list[int]) -> S | None:
+        """The worker to ask next for ``entries``. All that have joined have the run's, but may have offloaded them."""
+        able = [s for s in self.sessions.values() if s.failed_loans < ATTEMPTS and s.sealed.isdisjoint(entries)]
         return min(able, key=lambda s: (s.failed_loans, not s.is_local, s.worker), default=None)
 
     def _check_loan(self) -> None:
@@ -269,7 +278,9 @@ class StateTransfers(Generic[S]):
             failure = "has not sent all of them" if loan.connection.missing_entries else ""
         elif self._clock() >= loan.deadline:
             failure = f"has not connected within {self.config.timeout:g} s"
-        elif loan.lender.state == State.GONE and self._next_lender() is not None:  # else it may still connect
+        elif (
+            loan.lender.state == State.GONE and self._next_lender(loan.entries) is not None
+        ):  # else it may still connect
             failure = "has left"
         else:
             return

@@ -1,11 +1,12 @@
 """How a worker describes its model to a host.
 
-transformers and PEFT are asked under which names and with which configuration they would save it.
-Neither is imported here. If the model is of one of their classes, the script has imported it.
+transformers and PEFT are asked which files they would save, and how the tensors in them follow from the model's. They
+work on stand-ins without numbers for that. Neither is imported here: if the model is of one of their classes, the script has imported it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import sys
 import tempfile
@@ -13,12 +14,13 @@ from pathlib import Path
 from typing import Any, TypedDict
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from ..._base.log import WORKER
 from ...core.problem import Problem
 from ...model.layout import Layout, layout_of, task_layout, unwrapped
 from ..protocol.description import ModelDescription
+from .recorder import Recorder
 
 PEFT_PREFIX = "base_model.model."
 """What the keys of a ``PeftModel`` have before those of the model inside."""
@@ -63,7 +65,7 @@ def describe(model: Any) -> ModelDescription:
     if _is_a(model, "peft", "PeftModel"):
         return _adapter(model, model.active_adapter, model.get_base_model(), "")
     if not _is_a(model, "transformers", "PreTrainedModel"):
-        return ModelDescription()
+        return _with_pretrained_parts(model)
     if getattr(model, "_hf_peft_config_loaded", False):  # by `add_adapter`
         return _adapter(model, model.active_adapters()[0], model, PEFT_PREFIX)
     if getattr(model, "hf_quantizer", None) is not None:
@@ -92,18 +94,69 @@ def _class_name(model: nn.Module) -> str:
     return type(model).__name__.removeprefix("FSDP")
 
 
+def _stand_ins(model: nn.Module) -> dict[str, Tensor]:
+    """The model's ``state_dict`` on the meta device. A sharded tensor has its whole shape there."""
+    state = model.state_dict()
+    return {_uncompiled(key): torch.empty(getattr(t, "shape", ()), device="meta") for key, t in state.items()}
+
+
 def _pretrained(model: Any) -> ModelDescription:
-    """As ``PreTrainedModel.save_pretrained``. A tied tensor is left out only if loading ties it again."""
-    keys, ties = _keys(model), getattr(model, "all_tied_weights_keys", None) or {}
-    names = [(name, key) for name, key in keys.items() if name not in ties or keys.get(ties[name]) != key]
+    """As ``PreTrainedModel.save_pretrained``."""
     config = copy.deepcopy(model.config)
     config.dtype, config.architectures = str(model.dtype).removeprefix("torch."), [_class_name(model)]
+    with tempfile.TemporaryDirectory() as folder:
+        if model._auto_class is not None:
+            sys.modules["transformers.dynamic_module_utils"].custom_object_save(model, folder, config=config)
+        config.save_pretrained(folder)
+        text = Path(folder, "config.json").read_text("utf-8")
+        code = [(path.name, path.read_bytes().decode()) for path in sorted(Path(folder).glob("*.py"))]
     generation = ""
     if model.can_generate():
         settings = copy.deepcopy(model.generation_config)
         settings.compile_config = None
         generation = settings.to_json_string()
-    return ModelDescription((), "transformers", names, config.to_json_string(), generation)
+    names, recorder = _saved_keys(model), Recorder()
+    try:
+        names = _original_names(model, names, recorder)
+    except Exception as error:  # of transformers, in any of its versions
+        recorder = Recorder()
+        WORKER.warning(
+            f"the run's files will be like those of save_pretrained(save_original_format=False) ({error}): for the names "
+            "of the hub, load model.pt into the model, and call save_pretrained"
+        )
+    origins = [(name, key) for name, key in names.items() if name != key]
+    return ModelDescription((), "transformers", [*names.items()], text, generation, code, recorder.conversions, origins)
+
+
+def _saved_keys(model: Any) -> dict[str, str]:
+    """Those `_keys` that transformers saves. A tied tensor is left out only if loading ties it again."""
+    keys, ties = _keys(model), getattr(model, "all_tied_weights_keys", None) or {}
+    ignored = getattr(model, "_keys_to_ignore_on_save", None) or ()
+    return {name: key for name, key in keys.items() if name not in ignored and keys.get(ties.get(name, "")) != key}
+
+
+def _original_names(model: Any, keys: dict[str, str], recorder: Recorder) -> dict[str, str]:
+    """Turn `_saved_keys` into the names that the hub's files have. transformers renames, cuts and joins tensors when it
+    loads them, and undoes that here. The ``recorder`` learns how."""
+    stand_ins = _stand_ins(model)
+    state = {name: recorder.source(key, stand_ins[name]) for name, key in keys.items()}
+    with recorder:
+        saved = sys.modules["transformers.core_model_loading"].revert_weight_conversion(model, state)
+    return {name: recorder.name_of(t) for name, t in saved.items()}
+
+
+def _with_pretrained_parts(model: nn.Module) -> ModelDescription:
+    """The description of any module. If it contains models of transformers, the host's ``--weights`` may be theirs."""
+    recorder, origins, outer = Recorder(), list[tuple[str, str]](), list[str]()
+    for path, part in model.named_modules():
+        if _is_a(part, "transformers", "PreTrainedModel") and not path.startswith(tuple(outer)):
+            outer.append(f"{path}.")
+            with contextlib.suppress(Exception):  # the worker then uploads these tensors
+                keys = {name: _uncompiled(f"{path}.{key}") for name, key in _saved_keys(part).items()}
+                origins += [
+                    (name, key) for name, key in _original_names(part, keys, recorder).items() if keys.get(name) != key
+                ]
+    return ModelDescription(conversions=recorder.conversions, origins=origins)
 
 
 def _adapter(model: Any, adapter: str, base: nn.Module, prefix: str) -> ModelDescription:
@@ -116,8 +169,7 @@ def _adapter(model: Any, adapter: str, base: nn.Module, prefix: str) -> ModelDes
         raise ValueError(f"PEFT computes the file of a {type(config).__name__} from the trained tensors")
     keys = _keys(model)
     # PEFT selects and renames these, and so shows what it would do to the tensors, without gathering any shards
-    shapes = {_uncompiled(key): getattr(t, "shape", ()) for key, t in model.state_dict().items()}
-    tokens = {name: torch.empty(shapes[name], device="meta") for name in keys}
+    tokens = _stand_ins(model)
     sources = {id(token): keys[name] for name, token in tokens.items()}
     selected = sys.modules["peft"].get_peft_model_state_dict(model, tokens, adapter, save_embedding_layers=False)
     if computed := [name for name, token in selected.items() if id(token) not in sources]:

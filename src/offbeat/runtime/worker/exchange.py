@@ -339,8 +339,9 @@ class RemoteServer(Exchange):
     def leave(self, done: bool, report: f.Progress) -> None:
         for k, server in enumerate(self.servers):
             if server.host.lost is None:
-                for entry, data in () if k else self.applicant.changed_buffers():
+                for entry, data in () if k else self.applicant.changes(done):
                     server.host.send(entry, data)
+                    server.host.flush()
                 server.host.send(report)
                 server.host.send(f.Leaving(done))
                 server.host.flush()

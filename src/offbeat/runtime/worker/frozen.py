@@ -3,69 +3,67 @@
 They are compared by digests, and a worker receives those that differ from the first worker's.
 
 - If the ranks of a worker have shards of the model, each rank compares its shards at a host of its own.
-- Buffers that change in training, such as running statistics, change at each worker separately. `replica.buffers` can
-  make them equal after a pass. A worker that leaves sends them for ``model.pt``.
+- What a script changes, such as running statistics or an average of the weights, changes at each worker separately.
+  `replica.buffers` can make buffers equal after a pass. A worker that leaves sends all changed tensors for the result.
+- Quantized and offloaded tensors are *sealed*: they never travel, because their bytes are elsewhere, or mean nothing
+  without scales that are.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from ...model.layout import local, unwrapped_name
-from ..protocol.description import STATE_DTYPES, StateAccount, StateEntry
+from ..protocol.description import STATE_DTYPES, Change, StateAccount, StateEntry
 from ..protocol.digests import as_bytes, digest, digest_and_sum, parts
 from ..protocol.frames import StateTensor
 from ..protocol.model_state import shaped
 from .ranks import RankGroup
+
+SAMPLE = 1 << 16
+"""Elements of a frozen parameter, or up to twice as many, by which a worker that is stopped sees if it has changed."""
+
+
+class _Found(NamedTuple):
+    """A parameter or a buffer of a model."""
+
+    tensor: Tensor
+    entry: StateEntry
+    place: tuple[nn.Module, str]  # the first module that has it, and its key there
+    keys: list[str]  # in the model's ``state_dict``
 
 
 class FrozenState:
     """The frozen parameters and buffers of a worker's model."""
 
     def __init__(self, model: nn.Module, buffers: bool = True, whole: bool = True) -> None:
-        """``buffers``: whether buffers are made equal at the start. ``whole``: whether no rank has only a shard.
-
-        Tensors without bytes to send are left out: sparse, quantized, on the meta device, or without a shape yet.
-        """
-        self.whole = whole
-        self.places: list[tuple[nn.Module, str]] = []  # the module of each entry, and its key there
-        self.entries: list[StateEntry] = []
-        self.keys: list[tuple[str, str]] = []  # see `StateAccount`
-        self._shards: dict[int, Tensor] = {}  # during a step, a module has the gathered parameter in their place
-        names: dict[int, str] = {}
-        for prefix, module in model.named_modules(remove_duplicate=False):
-            for key, t in (*module._parameters.items(), *module._buffers.items()):
-                if (
-                    t is None
-                    or is_lazy(t)
-                    or t.layout != torch.strided
-                    or t.is_meta
-                    or str(t.dtype) not in STATE_DTYPES
-                ):
-                    continue
-                path, buffer = unwrapped_name(model, f"{prefix}.{key}" if prefix else key), key in module._buffers
-                if id(t) not in names:
-                    names[id(t)] = path
-                    if buffer or not t.requires_grad:
-                        if not (whole or buffer):
-                            self._shards[len(self.places)] = t
-                        self.places.append((module, key))
-                        self.entries.append(StateEntry(path, tuple(local(t).shape), str(t.dtype), buffer))
-                if key not in module._non_persistent_buffers_set:
-                    self.keys.append((path, names[id(t)]))
+        """``buffers``: whether buffers are made equal at the start. ``whole``: whether no rank has only a shard."""
+        self.model, self.whole = model, whole
+        found, self.keys = _tensors_of(model)  # for the keys see `StateAccount`
+        self._trained = {
+            one.entry.name: one.tensor for one in found if one.tensor.requires_grad and not one.entry.buffer
+        }
+        found = [one for one in found if one.entry.name not in self._trained]
+        self.places, self.entries = [one.place for one in found], [one.entry for one in found]
+        # during a step, a module has the gathered parameter in the place of a shard
+        self._shards = {k: one.tensor for k, one in enumerate(found) if not (whole or one.entry.buffer)}
+        self.sealed = [k for k, one in enumerate(found) if _is_sealed(one.tensor)]
+        """See `StateAccount.sealed`."""
         self.compared = [buffers or not entry.buffer for entry in self.entries]
         """Whether each entry is to be equal at all workers at the start."""
-        both = [digest_and_sum(self._tensor(k)) for k in range(len(self.entries))]
-        self.sums = [words for _, words in both]
+        self.digests: list[int | None] = [None] * len(found)
+        """The digest of each entry as the host knows it; None for one that is offloaded."""
+        self.sums = [0] * len(found)
         """See `StateAccount.sums`."""
-        self.digests = [own for own, _ in both]
-        """The digest of each entry, as the host knows it."""
+        self._samples: dict[int, int] = {}  # the `_sample_digest` of frozen parameters, by index
+        self._measure(range(len(found)))
         self.received: list[int] = []
-        """The entries that were replaced by those of the first worker."""
+        """The entries that were replaced by those of the run."""
         self.has_joined = False
         """Whether the worker has joined before. When it joins again, it keeps its state, which training has changed."""
 
@@ -74,12 +72,18 @@ class FrozenState:
         compared = [not self.has_joined and compared for compared in self.compared]
         digests = [own if known else None for own, known in zip(self.digests, compared, strict=True)]
         earlier = self.digests if self.has_joined else ()
-        return StateAccount(self.entries, self.keys, digests, self.whole, self.sums, earlier)
+        return StateAccount(self.entries, self.keys, digests, self.whole, self.sums, earlier, self.sealed)
+
+    def _measure(self, entries: Iterable[int]) -> None:
+        for k in entries:
+            if not (t := _codes(self._tensor(k))).is_meta:
+                self.digests[k], self.sums[k] = digest_and_sum(t)
+                if not self.entries[k].buffer:
+                    self._samples[k] = _sample_digest(t)
 
     def note_received(self, entries: list[int]) -> None:
         """Record that these entries were overwritten, completely or in part, while the worker joined."""
-        for k in entries:
-            self.digests[k], self.sums[k] = digest_and_sum(self._tensor(k))
+        self._measure(entries)
         self.received = sorted({*self.received, *entries})
 
     def joined(self, ranks: RankGroup) -> None:
@@ -91,18 +95,32 @@ class FrozenState:
             self.note_received(self.received if ranks.rank else [])
         self.has_joined = True
 
-    def changed(self) -> list[tuple[StateTensor, Tensor]]:
-        """The buffers that have changed since the host last received them, each part as a frame and its payload."""
+    def changed(self, done: bool) -> Iterator[tuple[StateTensor, Tensor]]:
+        """The tensors of the ``state_dict`` that the script has changed, replaced or added, each part as a frame and its
+        payload. Only their bytes can tell, because a write to ``.data`` leaves no other trace.
+
+        A worker that is not ``done`` has only seconds to leave, so it compares a sample of each frozen parameter.
+        """
         if not (self.has_joined and self.whole):
-            return []
-        now = [digest(self._tensor(k)) if entry.buffer else self.digests[k] for k, entry in enumerate(self.entries)]
-        changed = [k for k, own in enumerate(now) if own != self.digests[k]]
-        self.digests = now
-        return [(StateTensor(k, True, offset), part) for k in changed for offset, part in parts(self._tensor(k))]
+            return
+        numbers, trained = {entry: k for k, entry in enumerate(self.entries)}, set(map(id, self._trained.values()))
+        sealed = {self.entries[k].name for k in self.sealed}
+        for count, (t, entry, _, keys) in enumerate([*_tensors_of(self.model)[0], *_extra_states(self.model)]):
+            if not keys or id(t) in trained or entry.name in self._trained or entry.name in sealed or _is_sealed(t):
+                continue
+            t, k = local(t.detach()), numbers.get(entry)
+            if k is None:
+                differs = True
+            elif done or entry.buffer:
+                differs = digest(t) != self.digests[k]
+            else:
+                differs = _sample_digest(t) != self._samples[k]
+            for offset, part in parts(t) if differs else ():
+                yield StateTensor(count, Change(entry, keys, done), offset), part
 
     def has_changed(self, k: int) -> bool:
         """Whether entry ``k`` differs from what the host knows of it."""
-        return digest(self._tensor(k)) != self.digests[k]
+        return k not in self.sealed and digest(self._tensor(k)) != self.digests[k]
 
     def parts(self, k: int) -> Iterator[tuple[int, Tensor]]:
         """The `digests.parts` of entry ``k``. Raises ``ValueError`` if the script has changed its dtype or size."""
@@ -140,3 +158,50 @@ class FrozenState:
         t = module._parameters.get(key) if key in module._parameters else module._buffers[key]
         assert t is not None
         return local(self._shards.get(k, t).detach())
+
+
+def _tensors_of(model: nn.Module) -> tuple[list[_Found], list[tuple[str, str]]]:
+    """Each parameter and buffer of ``model`` once, and `StateAccount.keys`. Tensors without a shape yet are left out,
+    and so are sparse ones and those of torch's own quantized dtypes."""
+    found: dict[int, _Found] = {}
+    keys = []
+    for prefix, module in model.named_modules(remove_duplicate=False):
+        for key, t in (*module._parameters.items(), *module._buffers.items()):
+            if t is None or is_lazy(t) or t.layout != torch.strided or str(t.dtype) not in STATE_DTYPES:
+                continue
+            path = unwrapped_name(model, f"{prefix}.{key}" if prefix else key)
+            entry = StateEntry(path, tuple(local(t).shape), str(t.dtype), key in module._buffers)
+            one = found.setdefault(id(t), _Found(t, entry, (module, key), []))
+            if key not in module._non_persistent_buffers_set:
+                one.keys.append(path)
+                keys.append((path, one.entry.name))
+    return list(found.values()), keys
+
+
+def _extra_states(model: nn.Module) -> Iterator[_Found]:
+    """The results of ``get_extra_state`` that are tensors. The ``state_dict`` has them too."""
+    for prefix, module in model.named_modules():
+        if type(module).get_extra_state is not nn.Module.get_extra_state and isinstance(
+            t := module.get_extra_state(), Tensor
+        ):
+            path = f"{unwrapped_name(model, prefix) if prefix else ''}._extra_state".removeprefix(".")
+            yield _Found(t, StateEntry(path, tuple(t.shape), str(t.dtype), True), (module, ""), [path])
+
+
+def _is_sealed(t: Tensor) -> bool:
+    """Whether ``t`` is offloaded, wraps other tensors as those of torchao do, or has its scales in an attribute, as the
+    parameters of bitsandbytes do."""
+    has_scales = getattr(t, "quant_state", None) is not None or (hasattr(t, "SCB") and t.dtype is torch.int8)
+    return t.is_meta or has_scales or hasattr(local(t), "__tensor_flatten__")
+
+
+def _codes(t: Any) -> Tensor:
+    """``t``, or the largest tensor that it wraps. The others are scales, whose last bits may depend on the device."""
+    while hasattr(t, "__tensor_flatten__"):
+        t = max((getattr(t, name) for name in t.__tensor_flatten__()[0]), key=lambda inner: inner.nbytes)
+    codes: Tensor = t
+    return codes
+
+
+def _sample_digest(t: Tensor) -> int:
+    return digest(t.reshape(-1)[:: t.numel() // SAMPLE | 1])

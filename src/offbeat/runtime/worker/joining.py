@@ -6,7 +6,7 @@ import contextlib
 import logging
 import math
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -50,9 +50,9 @@ class Applicant:
         named, dtype = self.run.worker is not None or shard[0] > 0, DTYPES.index(self.model.dtype)
         return f.Hello(self.process, self.model.size, dtype, self.worker, named, shard, **self.introduction, **more)
 
-    def changed_buffers(self) -> list[tuple[f.StateTensor, Tensor]]:
+    def changes(self, done: bool) -> Iterable[tuple[f.StateTensor, Tensor]]:
         """What to send before leaving: see `FrozenState.changed`."""
-        return [] if self.frozen is None else self.frozen.changed()
+        return () if self.frozen is None else self.frozen.changed(done)
 
     def join_with_retries(
         self,

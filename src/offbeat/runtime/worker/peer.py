@@ -351,12 +351,12 @@ class Peer(Driver):
         sys.setswitchinterval(self.switch_interval)
 
     def _submit_last_report(self, done: bool) -> None:
-        """Give the machine the last report, and send buffers that have changed in training."""
+        """Give the machine the last report, and send the tensors that the script has changed."""
         if done:  # else other workers get the minibatches that this one has begun
             self.report.used += self.begun_leases
         self.begun_leases = []
         with self.network.locked():
-            for entry, data in self.applicant.changed_buffers():
+            for entry, data in self.applicant.changes(done):
                 self.machine.link.send(entry, data)
         self._submit_report()
 
