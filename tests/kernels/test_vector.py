@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import mmap
+import os
+import sys
 import weakref
 
 import pytest
@@ -150,6 +152,21 @@ def test_the_memory_of_a_block_serves_the_next_one_when_its_last_view_is_gone():
     assert part.tolist() == [7.0] * 8
     del part
     assert pages.empty(1 << 18, torch.float32).data_ptr() == address
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, the workers of a DataLoader are not forked")
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+def test_a_forked_child_keeps_no_block_but_all_that_a_script_has_got():
+    """With the blocks, it would hold a second copy of the state as soon as its parent has rewritten them."""
+    model = nn.Linear(1100, 1000)
+    with ob.Replica(model, ob.DiLoCo(period=1)) as replica:
+        model(torch.ones(1100)).sum().backward()
+        replica.step()
+        tensors = [pages.empty(1 << 18, torch.float32).fill_(7), model.weight.data, replica.model_state()["weight"]]
+        if not (child := os.fork()):
+            os._exit(sum(bool(t.view(-1)[0]) << k for k, t in enumerate(tensors)))
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0b110
+    assert tensors[0][0] == 7
 
 
 # ---------------------------------------------------------------- a script's tensors

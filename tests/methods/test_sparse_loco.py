@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import offbeat as ob
 from offbeat.core import compression
@@ -104,6 +105,24 @@ def test_the_bits_of_a_block_are_fields_and_then_marks(keep: int, block: int, n:
     bits = sum((p % 2**low * 4 + values.index(ours[p])) << i * (2 + low) for i, p in enumerate(positions))
     bits += sum(1 << keep * (2 + low) + i + (p >> low) for i, p in enumerate(positions))
     assert int.from_bytes(data[16:].tolist(), "little") == bits
+
+
+class SumsIn32Bits(TorchDispatchMode):
+    """As Apple's GPUs up to torch 2.12 (``scatter_mps_general``): integers are scattered as int32."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten.scatter_add_.default and args[0].dtype is torch.int64:
+            target, dim, index, source = args
+            return target.copy_(target.int().scatter_add_(dim, index, source.int()))
+        return func(*args, **(kwargs or {}))
+
+
+@pytest.mark.parametrize("code", [SparseBins(), SparseBins(512), SparseBins(3, block=1000)], ids=repr)
+def test_a_message_does_not_depend_on_sums_of_64_bits(code: Code) -> None:
+    x = torch.randn(10_000, generator=torch.Generator().manual_seed(0))
+    with SumsIn32Bits():
+        data = code.encode(x)
+    assert torch.equal(data, code.encode(x))
 
 
 def test_the_sparse_merge_has_the_bits_of_the_dense_one() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import runpy
 import subprocess
 import sys
 
@@ -13,6 +14,7 @@ import torch
 import offbeat as ob
 from offbeat import cli
 from offbeat.runtime.rendezvous import Rendezvous, require_posix
+from tests import ROOT
 
 
 def run_python(code: str) -> str:
@@ -105,3 +107,11 @@ def test_real_runs_are_refused_on_other_systems(monkeypatch: pytest.MonkeyPatch)
             with pytest.raises(OSError, match="real runs need Linux or macOS, and this is 'nt'") as refused:
                 start()
             assert "the simulator" in str(refused.value)
+
+
+def test_the_fake_device_can_be_imported_with_a_torch_that_lacks_its_classes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such as 2.6, the oldest that is promised."""
+    for name in "_DummyBackendModule", "_DummyPrivateUse1Hook", "_setup_privateuseone_for_python_backend":
+        monkeypatch.delattr(f"torch.utils.backend_registration.{name}", raising=False)
+    module = runpy.run_path(str(ROOT / "tests/support/fake_device.py"))
+    assert (module["AVAILABLE"], module["install"]().type) == (False, "meta")

@@ -42,6 +42,8 @@ from tests.support.runs import ServerThread, make_logger, wait_until
 
 DEVICE_NAME = os.environ.get("OFFBEAT_DEVICE", "")
 CPU, DEVICE = torch.device("cpu"), torch.device(DEVICE_NAME, 0) if DEVICE_NAME else fake_device.install()
+has_device = pytest.mark.skipif(not (DEVICE_NAME or fake_device.AVAILABLE), reason=fake_device.WHY_NOT)
+pytestmark = has_device
 fake = pytest.mark.skipif(bool(DEVICE_NAME), reason="tests the device that is written in Python")
 METHODS = [cls for cls in ob.methods.all_methods() if not issubclass(cls, Local)]
 SERVER = [cls for cls in METHODS if issubclass(cls, ob.ServerMethod)]
@@ -355,11 +357,11 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.parametrize("has_optimizer", [True, False])
+@pytest.mark.parametrize(("has_optimizer", "is_apples"), [(True, False), (False, False), (True, True)])
 def test_sparse_messages_are_encoded_on_the_device_chunk_by_chunk(
-    has_optimizer: bool, small_blocks: None, monkeypatch: pytest.MonkeyPatch
+    has_optimizer: bool, is_apples: bool, small_blocks: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The method's state is in main memory."""
+    """The method's state is in main memory. Chunks of Apple's GPUs go there too."""
     encode, seen = ob.methods.SparseBins.encode, list[tuple[torch.device, int]]()
 
     def recorded(code: Any, x: Tensor, serial: Any) -> Tensor:
@@ -376,10 +378,11 @@ def test_sparse_messages_are_encoded_on_the_device_chunk_by_chunk(
                 x, y = data(device, step)
                 (model(x) - y[:, None]).square().mean().backward()
                 replica.step()
-            assert seen == [(device, 32), (device, 31)] * 3
+            assert seen == [(CPU if is_apples else device, size) for size in (32, 31)] * 3
         return vector(model)
 
     monkeypatch.setattr("offbeat.core.compression.CHUNK", 32)
+    monkeypatch.setattr("offbeat.core.compression.ENCODED_ON_CPU", {DEVICE.type} if is_apples else set())
     monkeypatch.setattr(ob.methods.SparseBins, "encode", recorded)
     assert same(trained(DEVICE), trained(CPU))
 

@@ -22,6 +22,8 @@ from torch.utils import backend_registration, dlpack
 from torch.utils._pytree import tree_map
 
 NAME = "fake"
+AVAILABLE = hasattr(backend_registration, "_DummyBackendModule")
+WHY_NOT = "this version of torch has no devices that are written in Python"
 ADDRESS_SHIFT = 1 << 62
 """The distance in bytes between the addresses of a tensor on the device and its memory. No memory is mapped there."""
 CPU, EXTENSION = 1, 12
@@ -104,25 +106,29 @@ def _copy_(to: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     return to
 
 
-class _Module(backend_registration._DummyBackendModule):
-    """The counterpart of ``torch.cuda``. It reports that it is not available, so that no memory is pinned for it."""
-
-    def is_available(self) -> bool:
-        return False
-
-    def manual_seed_all(self, seed: int) -> None:
-        seeds.append(seed)
-
-
-class _Hooks(backend_registration._DummyPrivateUse1Hook):
-    def is_available(self) -> bool:
-        return False
-
-
 def install() -> torch.device:
-    """Register the device, and return it. Call this before the first backward pass: autograd then lists all devices."""
+    """Register the device, and return it. Call this before the first backward pass: autograd then lists all devices.
+
+    Unless it is `AVAILABLE`, the result is the meta device, and the tests that need it must be skipped.
+    """
+    if not AVAILABLE:
+        return torch.device("meta")
+
+    class Module(backend_registration._DummyBackendModule):
+        """The counterpart of ``torch.cuda``. It reports that it is not available, so that no memory is pinned for it."""
+
+        def is_available(self) -> bool:
+            return False
+
+        def manual_seed_all(self, seed: int) -> None:
+            seeds.append(seed)
+
+    class Hooks(backend_registration._DummyPrivateUse1Hook):
+        def is_available(self) -> bool:
+            return False
+
     if not _libraries:
-        backend_registration._setup_privateuseone_for_python_backend(NAME, _Module(), _Hooks())
+        backend_registration._setup_privateuseone_for_python_backend(NAME, Module(), Hooks())
         _libraries.extend((torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")))
         _libraries[0].fallback(_run_on_cpu, "PrivateUse1")
         _libraries[1].impl("copy_", _copy_, "PrivateUse1")

@@ -226,6 +226,7 @@ def test_a_host_grows_only_by_its_state_for_each_worker(case: Case, start_run: C
     assert host.peak["cpu"] / M <= state + 4 * per_worker + messages + SLACK
 
 
+@pytest.mark.skipif(not fake_device.AVAILABLE, reason=fake_device.WHY_NOT)
 @pytest.mark.parametrize("name", matrix_except(list(CASES)[:9], "all-reduce", "diloco", "decoupled-diloco"))
 def test_a_device_holds_a_few_blocks_more_than_in_the_plain_loop(name: str, start_run: Callable[..., Run]) -> None:
     plain, workers, host, _ = count(start_run, CASES[name].method, device=DEVICE)

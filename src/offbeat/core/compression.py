@@ -13,6 +13,9 @@ from torch import Tensor
 
 CHUNK = 1 << 18
 """Numbers of a vector that `encoded` and `decoded` handle at once. Each chunk is encoded by itself."""
+ENCODED_ON_CPU = {"mps"}
+"""Devices whose chunks are encoded in main memory. Depending on the versions of torch and macOS, Apple's lack some
+operations on integers, or take them in 32 bits."""
 
 
 class Malformed(ValueError):
@@ -82,7 +85,9 @@ def encoded(code: Code, x: Tensor, serial: Tensor | int = 0) -> Tensor:
     """``x`` [n] as ``uint8 Tensor[encoded_size(code, n)]``, without a copy of ``x``. For ``serial`` see `Code.encode`."""
     data = torch.empty(encoded_size(code, len(x)), dtype=torch.uint8, device=x.device)
     for start, stop in chunks(len(x)):
-        data[encoded_size(code, start) : encoded_size(code, stop)] = code.encode(chunk_of(x, start, stop), serial)
+        chunk = chunk_of(x, start, stop)
+        chunk = chunk.cpu() if chunk.device.type in ENCODED_ON_CPU else chunk
+        data[encoded_size(code, start) : encoded_size(code, stop)] = code.encode(chunk, serial)
     return data
 
 

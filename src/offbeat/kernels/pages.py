@@ -2,12 +2,16 @@
 
 The system's allocator would return it to the kernel, or leave holes that no later block fits into. Each visit would
 then fault in its whole state, and the process would grow.
+
+On Linux a forked child, such as a worker of a ``DataLoader``, finds zeros in this memory. Otherwise it would keep the old
+pages of each block that is rewritten, and so a second copy of the state. A script must get only copies of it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import mmap
+import sys
 import weakref
 from collections import defaultdict
 
@@ -18,6 +22,9 @@ SMALL = 1 << 16
 """Bytes up to which memory comes from torch's allocator."""
 SLAB = 1 << 23
 """Bytes that are mapped at once. A page counts only when it is used."""
+
+MADV_HUGEPAGE, MADV_WIPEONFORK = 14, 18
+"""Advice for Linux. Python has no name for the second, and some of its builds have none for the first."""
 
 _free: defaultdict[int, list[tuple[mmap.mmap, int]]] = defaultdict(list)  # by size: slabs and offsets; the hottest last
 
@@ -53,7 +60,8 @@ def trim() -> None:
 
 def _new_slab() -> mmap.mmap:
     slab = mmap.mmap(-1, SLAB, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    if hasattr(mmap, "MADV_HUGEPAGE"):
-        with contextlib.suppress(OSError):  # a kernel without huge pages
-            slab.madvise(mmap.MADV_HUGEPAGE)
+    if sys.platform == "linux":
+        for advice in MADV_HUGEPAGE, MADV_WIPEONFORK:
+            with contextlib.suppress(OSError):  # the kernel lacks it
+                slab.madvise(advice)
     return slab

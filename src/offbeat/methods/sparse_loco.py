@@ -66,10 +66,11 @@ class _Blocks(NamedTuple):
         at, bits = _tables(self, x.device), 2 + self.low
         fields = (positions << 2 | bins) & (1 << bits) - 1
         marks = (positions >> self.low) + (at.ranks + self.keep * bits)
-        words = positions.new_zeros(self.rows, self.row_bytes // 4)  # of 32 bits each
-        words.scatter_add_(1, at.words.expand_as(fields), fields << at.shifts)
+        words = positions.new_zeros(self.rows, self.row_bytes // 4)  # of 32 bits each: some devices add no more
+        first, shifted = at.words.expand_as(fields), fields << at.shifts
+        words.scatter_add_(1, first, shifted & 0xFFFFFFFF)
+        words[:, 1:].scatter_add_(1, first, shifted >> 32)  # a field may end in the next word
         words.scatter_add_(1, marks >> 5, 1 << (marks & 31))
-        words[:, 1:] += words[:, :-1] >> 32  # a field may end in the next word
         packed = words.int().view(torch.uint8)[:, : self.row_bytes - 4 * BINS]
         return torch.cat((values.float().view(torch.uint8), packed), 1).view(-1)
 

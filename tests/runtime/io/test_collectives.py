@@ -28,7 +28,7 @@ from offbeat.runtime.protocol.events import GroupSum
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.ranks import collective_device
-from tests.replica.test_devices import DEVICE, DEVICE_NAME, net
+from tests.replica.test_devices import DEVICE, DEVICE_NAME, has_device, net
 from tests.support import fake_device
 from tests.support.bowl import same
 from tests.support.cases import matrix_except
@@ -204,6 +204,7 @@ def test_the_ranks_of_a_worker_use_a_device_that_their_group_serves(config: str,
 # ---------------------------------------------------------------- on a device
 
 
+@has_device
 @pytest.mark.skipif(
     bool(DEVICE_NAME) and torch.cuda.device_count() < 2, reason="NCCL needs a GPU for each of two workers"
 )
@@ -231,6 +232,7 @@ def test_averages_copy_no_vector_to_the_host(start_run: Callable[..., Run], sums
     assert DEVICE_NAME or copies < 1 < 2 <= by_messages
 
 
+@has_device
 def test_the_setting_for_early_copies_is_accepted_and_said_to_have_no_effect(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
