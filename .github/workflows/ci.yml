@@ -46,8 +46,20 @@ jobs:
         env:
           CASES: ${{ contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && 'matrix or not matrix' || 'not matrix' }}
 
+  newest:
+    name: tests with the newest version of each dependency
+    if: contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name)
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: { python-version: "3.13" }
+      - run: python -m pip install --editable '.[dev]'  # as users do: the Trainers' inner methods may have changed
+      - run: python -m pytest --numprocesses auto --dist loadfile -m "not matrix"
+
   portable:
-    name: core and simulator (${{ matrix.os }})
+    name: other systems (${{ matrix.os }})
     runs-on: ${{ matrix.os }}
     timeout-minutes: 40
     strategy:
@@ -62,6 +74,10 @@ jobs:
       - run: >-
           python -m pytest tests/core/test_core.py tests/simulator/test_simulation.py tests/methods/test_laws.py tests/core/test_topology.py
           tests/simulator/test_cluster.py tests/simulator/test_faults.py tests/simulator/test_network.py tests/project/test_portability.py
+      - if: matrix.os == 'macos-latest'  # real runs
+        run: >-
+          python -m pytest tests/runtime/io/test_tls.py tests/runtime/io/test_strangers.py
+          tests/runtime/host/test_model_file.py::test_a_launched_run_has_both_files
 
   docs:
     runs-on: ubuntu-latest

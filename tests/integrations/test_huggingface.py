@@ -496,3 +496,27 @@ def test_one_worker_trains_like_the_trainer_of_another_library(library: str, tmp
     assert not torch.equal(weights(ours), before)
     assert [line.get("loss") for line in figures(ours)] == [line.get("loss") for line in figures(plain)]
     assert checkpoints(ours).keys() == checkpoints(plain).keys()
+
+
+@pytest.mark.parametrize("method", [ob.methods.LocalSGD(period=2), ob.methods.ASGD()], ids=["peers", "server"])
+@pytest.mark.parametrize("data", [None, Finite()], ids=["short steps", "a stream"])
+def test_the_run_gets_the_loss_that_the_trainer_logs(
+    method: ob.Method, data: Any, serve: Serve, tmp_path: Path
+) -> None:
+    run = serve(RunConfig(method, beat=0.05))
+    worker = trainer(tmp_path, data=data, max_steps=10, gradient_accumulation_steps=3, logging_steps=1)
+    distribute(worker, rendezvous=run.rendezvous(0)).train()
+    run.join()
+    logged = [line["loss"] for line in worker.state.log_history if "loss" in line]
+    assert len(logged) == 10
+    assert [event.loss for event in run.trace()] == pytest.approx(logged, abs=1e-4)
+
+
+@pytest.mark.parametrize("name", ["Trainer._run_epoch", "Trainer._track_num_input_tokens"])
+def test_a_version_that_has_renamed_an_overridden_method_is_refused(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = trainer(tmp_path, kind=OwnStep)
+    monkeypatch.delattr(f"transformers.{name}")
+    with pytest.raises(ValueError, match=f"of transformers {transformers.__version__} has no {name.split('.')[-1]}, "):
+        distribute(worker, ob.methods.LocalSGD())

@@ -38,6 +38,7 @@ from lightning.pytorch.plugins import MixedPrecision  # noqa: E402
 from lightning.pytorch.tuner import Tuner  # noqa: E402
 
 from offbeat.integrations.lightning import OffbeatStrategy  # noqa: E402
+from offbeat.integrations.lightning_loops import attach  # noqa: E402
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning"), pytest.mark.filterwarnings("ignore::FutureWarning")]
 Serve = Callable[..., ServerThread]
@@ -530,3 +531,13 @@ def test_the_strategy_belongs_to_the_package_that_the_script_imports(monkeypatch
     strategy = runpy.run_module("offbeat.integrations.lightning")["OffbeatStrategy"]
     assert issubclass(strategy, other.strategies.Strategy)
     assert not issubclass(strategy, L.pytorch.strategies.Strategy)
+
+
+@pytest.mark.parametrize(
+    "name", ["fit_loop._FitLoop.setup_data", "training_epoch_loop._TrainingEpochLoop._should_check_val_fx"]
+)
+def test_a_version_that_has_renamed_an_overridden_method_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    plain = L.Trainer(logger=False, accelerator="cpu")
+    monkeypatch.delattr(f"lightning.pytorch.loops.{name}")
+    with pytest.raises(ValueError, match=f"of lightning {L.__version__} has no {name.split('.')[-1]}, "):
+        attach(plain)

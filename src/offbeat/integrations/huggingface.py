@@ -14,11 +14,13 @@ import contextlib
 import json
 import sys
 from collections.abc import Iterator
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
+from torch import Tensor
 
 from .._base.json import dumps_note
 from ..core.method import Method
@@ -98,6 +100,7 @@ def distribute(
 class _Distributed:
     """The class that `distribute` puts before that of a trainer."""
 
+    _added = "replica", "_join", "_finish", "_shipped"
     args: Any
     state: Any
     control: Any
@@ -115,6 +118,7 @@ class _Distributed:
     _steps: Steps  # of the present epoch
     _epoch_length: int  # its minibatches, as the trainer counts them
     _step_length: int  # the minibatches of the present step
+    _losses: list[Tensor]  # its parts of that step's loss
     _ending: contextlib.ExitStack
     _result: Result | None
 
@@ -149,6 +153,8 @@ class _Distributed:
             self.create_optimizer()
             self._own_optimizer = self.optimizer
             self.optimizer = self.replica = join(self.model, [self.optimizer], self._replica_options)
+            self._losses = []
+            self.replica.register_step_pre_hook(partial(_add_loss, self._losses))
             if not self.replica.main:
                 extend(self.args, _NotSaving)
         return self.replica
@@ -227,9 +233,12 @@ class _Distributed:
         this: Any = super()
         if inputs is FILLER:
             return torch.zeros((), device=self.args.device)
-        if self.replica is not None and not self.replica.worker.left:
-            self.current_gradient_accumulation_steps = self._step_length
-        return this.training_step(model, inputs, *args, **kwargs)
+        if self.replica is None or self.replica.worker.left:
+            return this.training_step(model, inputs, *args, **kwargs)
+        self.current_gradient_accumulation_steps = self._step_length
+        loss = this.training_step(model, inputs, *args, **kwargs)
+        self._losses.append(loss.detach())
+        return loss
 
     def floating_point_ops(self, inputs: Any) -> Any:
         this: Any = super()
@@ -316,6 +325,7 @@ class _NotSaving:
 class _Handler:
     """Comes before the class of the trainer's handler of callbacks, which do not hear of a `FILLER`."""
 
+    _added = ("fillers",)
     fillers = 0
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
@@ -336,6 +346,7 @@ class _RunFlow(DefaultFlowCallback):
         self.last_step = state.global_step
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        self.trainer._losses.clear()  # also if a scaler has skipped the step
         step = self.trainer.replica.passes.position
         if step >= state.max_steps and self.trainer._steps.has_more():  # one that another worker has returned
             step = state.max_steps - 1
@@ -368,6 +379,13 @@ class _RunFlow(DefaultFlowCallback):
             control = super().on_step_end(args, state, control, **kwargs)
         state.global_step = self.last_step = step
         return control
+
+
+def _add_loss(losses: list[Tensor], replica: Any, args: Any, kwargs: Any) -> Any:
+    """A hook before `Replica.step`, which the trainer calls without a loss. ``losses`` are those of its minibatches,
+    which the trainer has scaled so that they add up."""
+    has_closure = any(argument is not None for argument in (*args[1:], *kwargs.values()))
+    return None if has_closure or not losses else ((replica, torch.stack(losses).sum()), {})
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:

@@ -146,6 +146,7 @@ class _Unread:
 class _FitLoop:
     """Comes before the class of the loop over the epochs."""
 
+    _added = "_is_setting_up", "_loaded", "stand_in", "_follow_run"
     trainer: Any
     epoch_loop: Any
     epoch_progress: Any
@@ -307,6 +308,7 @@ class _Epoch:
 class _EpochLoop:
     """Comes before the class of the loop over the minibatches of an epoch."""
 
+    _added = "_epoch", "count_earlier_steps"
     trainer: Any
     batch_progress: Any
     automatic_optimization: Any

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Generator, Sequence
 from typing import Any, TypeVar, cast
 
@@ -17,10 +18,25 @@ T = TypeVar("T")
 
 
 def extend(instance: T, mixin: type) -> T:
-    """Put the class ``mixin`` before that of ``instance``, unless it is there, as ``fully_shard`` does with a module."""
+    """Put the class ``mixin`` before that of ``instance``, unless it is there, as ``fully_shard`` does with a module.
+
+    Each name in the mixin must override one of that class, unless it is listed in the mixin's ``_added``. Otherwise this
+    raises ``ValueError``: a method that the library has renamed would never be called, and nothing would show it.
+    """
     kind = type(instance)
-    if not issubclass(kind, mixin):
-        instance.__class__ = type(kind.__name__, (mixin, kind), {"__module__": kind.__module__})
+    if issubclass(kind, mixin):
+        return instance
+    own = {"_added", *vars(mixin).get("_added", ())}
+    if missing := [name for name in vars(mixin) if not (name.startswith("__") or name in own or hasattr(kind, name))]:
+        package = [base for base in kind.__mro__ if base.__module__ not in ("builtins", "abc")][-1].__module__.split(
+            "."
+        )[0]
+        version = getattr(sys.modules[package], "__version__", "of this version")
+        raise ValueError(
+            f"{kind.__name__} of {package} {version} has no {', '.join(missing)}, which offbeat overrides: update "
+            f"offbeat, or install the version of {package} that its constraints.txt names"
+        )
+    instance.__class__ = type(kind.__name__, (mixin, kind), {"__module__": kind.__module__})
     return instance
 
 
