@@ -38,10 +38,17 @@ class Method(OldNames, ABC):
     name: ClassVar[str]
     """The name on the command line. It follows from the class name, as ``dana-zero`` from ``DanaZero``, unless the
     class sets it: ``class NAGASGD(Master, name="nag-asgd")``."""
+    in_place: ClassVar[bool] = False
+    """Whether the handlers never use the parameters or the gradient that they have given to the rule's ``step``. A
+    script's optimizer may then overwrite both, which saves a copy of a large model. A subclass with its own ``local``
+    or ``absorb`` does not inherit this, and may declare it again."""
 
     def __init_subclass__(cls, name: str = "", **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         cls.name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "-", cls.__name__).lower()
+        declarer = next(base for base in cls.__mro__ if "in_place" in vars(base))
+        if any(getattr(cls, handler, None) is not getattr(declarer, handler, None) for handler in ("local", "absorb")):
+            cls.in_place = False
 
     def horizon(self, gradients: int, workers: int) -> int:
         """The number of schedule steps in a run. ``gradients`` is the total that ``workers`` workers compute in it."""
@@ -134,6 +141,7 @@ class Averageable(Method):
 class RuleMethod(Averageable):
     """Workers that take steps by a descent `Rule`. Their states have the fields of `Descending`, and may have more."""
 
+    in_place = True
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
     """The descent rule that applies each gradient to the parameters. Its schedules count this worker's steps."""
 

@@ -189,6 +189,10 @@ class OuterMethod(PeriodicMethod):
 
     # the handlers
 
+    @property
+    def in_place(self) -> bool:  # type: ignore[override]
+        return self.inner.in_place
+
     def check(self, n: int) -> None:
         if not isinstance(self.inner, Local):  # which by itself accepts only one worker
             self.inner.check(n)

@@ -35,6 +35,10 @@ class MethodWrapper(KeepsShare, StopsWaiting):
         return self.method.additive
 
     @property
+    def in_place(self) -> bool:  # type: ignore[override]
+        return self.method.in_place
+
+    @property
     def fragments(self) -> int:  # type: ignore[override]
         return self.method.fragments
 
@@ -165,6 +169,10 @@ class StatefulWrapper(MethodWrapper):
     Both are NamedTuples with the wrapped method's state in the field ``state``. The server's state for each worker,
     ``own``, is that of the wrapped method.
     """
+
+    @property
+    def in_place(self) -> bool:  # type: ignore[override]
+        return self.method.in_place
 
     def params(self, w: Any) -> Tensor:
         return self.method.params(w.state)

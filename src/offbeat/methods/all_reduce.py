@@ -34,6 +34,8 @@ class AllReduce(RuleMethod, PeriodicMethod):
     including buffers.
     """
 
+    in_place = True
+
     def init(self, start: Tensor) -> AllReduceState:
         return AllReduceState(start, self.rule.init(start), unused(start))
 

@@ -44,6 +44,7 @@ from .models import Model, one_module
 from .optim.combined import CombinedOptimizer
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
+from .optim.user_rule import IN_MODEL
 from .result import Result
 from .seeds import seed_streams
 
@@ -54,9 +55,8 @@ T = TypeVar("T")
 S = TypeVar("S")
 Loss = Tensor | float
 Closure = Callable[[], Loss]
-IN_PLACE, NOT_FINITE = torch.empty(0), torch.tensor([math.nan])
-"""Passed to the worker as the gradient if the gradient stays in the model (see `UserRule.direct`), and if the optimizer
-has not stepped because it is not finite."""
+NOT_FINITE = torch.tensor([math.nan])
+"""Passed to the worker in place of a gradient that the optimizer has not used, because it is not finite."""
 
 
 class Replica(Optimizer):
@@ -390,7 +390,7 @@ class Replica(Optimizer):
         sync, passes = self._sync, self.passes
         with self._guard.driving():
             sync.begin_step()
-            self.worker.step(IN_PLACE if gradient is None else gradient(), number)
+            self.worker.step(IN_MODEL if gradient is None else gradient(), number)
             self._guard.stepped()
             ended, passes.ended, passes.has_stepped = passes.ended, False, True
             sync.load(keep_gradients=self._keeps_gradients and gradient is None)

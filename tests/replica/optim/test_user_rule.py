@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
@@ -12,6 +12,9 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat.core.rates import with_rule
+from offbeat.core.server import ParameterServer
+from offbeat.core.tree import finite, leaves, rebuild
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.peer_runs import Run, start_run
 
@@ -64,6 +67,67 @@ def test_the_users_optimizer_gets_gradients_unchanged() -> None:
         assert replicated[0].weight.grad is None
         for p, q in zip(replicated.parameters(), plain.parameters(), strict=True):
             assert torch.equal(p, q)
+
+
+@dataclass(frozen=True)
+class HalfSteps(ob.Local):
+    """From its second step on, it reads the parameters from before the step."""
+
+    def local(self, w: Any, g: Tensor) -> Any:
+        rule, x = self.rule.step(w.rule, w.x, g)
+        return w._replace(x=(x + w.x) / 2 if w.rule.step else x, rule=rule)
+
+
+@dataclass(frozen=True)
+class DoubledGradients(ob.Local):
+    def local(self, w: Any, g: Tensor) -> Any:
+        return super().local(w, 2 * g if w.rule.step else g)
+
+
+def steps_of_one(method: ob.Method) -> Tensor:
+    """The weights after six steps of size 1 from 0."""
+    model = nn.Linear(100, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    with ob.Replica(model, method, optimizer=torch.optim.SGD(model.parameters(), 1.0)) as replica:
+        for _ in range(6):
+            model.weight.sum().backward()
+            replica.step()
+    return model.weight.detach()
+
+
+@pytest.mark.parametrize("method", [HalfSteps(), ob.methods.LocalSGD(HalfSteps(), period=4)], ids=["plain", "inner"])
+def test_a_method_may_read_the_parameters_from_before_any_step(method: ob.Method) -> None:
+    assert steps_of_one(method).unique().tolist() == [-3.5]
+
+
+def test_a_method_that_begins_to_change_gradients_later_is_not_ignored() -> None:
+    with pytest.raises(RuntimeError, match="changes the gradient of step 1, which SGD has used already"):
+        steps_of_one(DoubledGradients())
+
+
+@dataclass(frozen=True)
+class Spoiler(ob.SGD):
+    """Ruins the parameters and the gradient from which it has stepped."""
+
+    def step(self, state: Any, x: Tensor, g: Tensor) -> tuple[Any, Tensor]:
+        state, moved = super().step(state, x.clone(), g.clone())
+        x.fill_(torch.nan)
+        g.fill_(torch.nan)
+        return state, moved
+
+
+def test_the_methods_that_declare_in_place_are_those_that_can_step_so() -> None:
+    for method in (cls() for cls in ob.methods.all_methods()):
+        if (spoiled := with_rule(method, Spoiler())) is not None:
+            x = torch.zeros(8)
+            w = spoiled.init(
+                ParameterServer.start(spoiled.for_probe(8), x).join(0) if isinstance(spoiled, ob.ServerMethod) else x
+            )
+            for _ in range(3):
+                w = spoiled.local(rebuild(w, [t.clone() for t in leaves(w)]), torch.ones(8))
+                if isinstance(spoiled, ob.methods.AllReduce):
+                    w = spoiled.absorb(w, spoiled.contribute(w))
+            assert finite(w) == method.in_place, method
 
 
 def test_an_optimizer_that_cannot_take_the_steps_is_refused() -> None:

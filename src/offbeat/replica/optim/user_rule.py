@@ -15,10 +15,9 @@ from torch import Tensor
 
 from ...core.descent import Rule, Tempo, count
 from ...core.method import Method, ServerMethod
-from ...core.periodic import OuterMethod, PeriodicMethod
 from ...core.rates import local_rule, with_rule
 from ...core.server import ParameterServer
-from ...core.tree import finite, leaves, rebuild
+from ...core.tree import leaves
 from ...kernels import heap
 from ...kernels.vector import dense, is_large
 from ...model.layout import local
@@ -26,6 +25,9 @@ from ...model.optimizer import require_parameters
 from ...model.parameters import Parameters
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer
+
+IN_MODEL = torch.empty(0)
+"""Stands for a gradient that stays in the model: see `UserRule.direct`."""
 
 
 class UserRuleState(NamedTuple):
@@ -76,9 +78,9 @@ class UserRule(Rule):
     """The `StepMonitor` of the model, which is to ignore the optimizer's steps here."""
     direct: bool = False
     """Whether the method passes gradients to its rule unchanged and uses them for nothing else. They then stay in the
-    model, as ``backward()`` has made them, and the method gets an empty tensor instead."""
+    model, as ``backward()`` has made them, and the method gets `IN_MODEL` instead."""
     in_place: bool = False
-    """Whether the method uses neither the old parameters nor the gradient after a step, so that both may change."""
+    """See `Method.in_place`."""
     needs_closure: bool = False
     """Whether the optimizer computes the loss itself, as LBFGS does."""
     cache: RuleCache = field(default_factory=RuleCache)
@@ -106,6 +108,12 @@ class UserRule(Rule):
     def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
         cache, flat = self.cache, self.flat
         if self.direct:
+            if g is not IN_MODEL and not g.numel():
+                raise RuntimeError(
+                    f"the method changes the gradient of step {int(state.step)}, which {type(self.optimizer).__name__} "
+                    "has used already, because the method has passed the first one on as it was: let its `local` "
+                    "compute a new gradient in each step, or leave out optimizer="
+                )
             before = flat.held
             moved = flat.read()
             if x is not before and not torch.equal(x, before):  # a visit has changed the state meanwhile
@@ -255,7 +263,7 @@ def with_user_optimizer(
         flat=flat,
         monitor=monitor,
         direct=_passes_gradient(method),
-        in_place=_steps_in_place(method),
+        in_place=method.in_place,
         needs_closure=_needs_closure(optimizer),
     )
     if rule.needs_closure and not rule.direct:
@@ -280,39 +288,12 @@ class _Probe(UserRule):
         return state, x
 
 
-@dataclass(frozen=True, eq=False)
-class _Spoiler(UserRule):
-    """Takes a step into new memory, and then spoils the old parameters and the gradient."""
-
-    def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
-        moved = x - g
-        x.fill_(math.nan)
-        g.fill_(math.nan)
-        return state, moved
-
-
-def _probed(method: Method, rule: UserRule) -> tuple[Method, Any]:
-    """``method`` with ``rule``, and its first state for a model of one number."""
-    probed, x = with_rule(method, rule), torch.zeros(1)
+def _passes_gradient(method: Method) -> bool:
+    """Whether ``local`` passes the gradient to the rule unchanged and does not keep it. Tried on one number, in one step:
+    `UserRule.step` checks the later ones."""
+    probe, x, g = _Probe(), torch.zeros(1), torch.ones(1)
+    probed = with_rule(method, probe)
     assert probed is not None
     start = ParameterServer.start(probed.for_probe(1), x).join(0) if isinstance(probed, ServerMethod) else x
-    return probed, probed.init(start)
-
-
-def _passes_gradient(method: Method) -> bool:
-    """Whether ``local`` passes the gradient to the rule unchanged and does not keep it. Tried on one number."""
-    probe, g = _Probe(), torch.ones(1)
-    probed, w = _probed(method, probe)
-    w = probed.local(w, g)
+    w = probed.local(probed.init(start), g)
     return [given is g for given in probe.gradients] == [True] and not any(t is g for t in leaves(w))
-
-
-def _steps_in_place(method: Method) -> bool:
-    """Whether the state after a step is intact if the rule spoils its arguments. Tried on one number."""
-    while isinstance(method, OuterMethod):
-        method = method.inner
-    probed, w = _probed(method, _Spoiler())
-    w = probed.local(rebuild(w, [t.clone() for t in leaves(w)]), torch.ones(1))
-    if isinstance(probed, PeriodicMethod):
-        w = probed.absorb(w, probed.contribute(w))
-    return finite(w)
