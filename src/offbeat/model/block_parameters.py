@@ -111,12 +111,11 @@ class BlockParameters(Parameters):
 
     @torch.no_grad()
     def put_gradient(self, g: Tensor) -> None:
-        targets = []
-        for p in self.tensors:
-            gradient = p.grad if p.grad is not None and p.grad.layout is torch.strided else torch.empty_like(p)
-            targets.append(local(gradient.detach()))
-            p.grad = gradient if p.requires_grad else None
-        Home(targets.__getitem__, self._sizes, self.dtype).write(Vector.of(g))
+        Home(self._gradient_targets().__getitem__, self._sizes, self.dtype).write(Vector.of(g))
+
+    def spend_gradients(self) -> None:
+        self._recall_gradients()
+        super().spend_gradients()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self._recall_gradients()

@@ -6,7 +6,7 @@ import ctypes
 import math
 import os
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import reduce
 from itertools import starmap
 
@@ -39,6 +39,8 @@ class Parameters:
 
     held: Tensor
     """The vector that was read or written last, ``Tensor[d]``; must not be changed in place."""
+    keeps_gradients = False
+    """Whether the tensors of the gradients stay the same from step to step, and the script clears them."""
 
     def __init__(self, module: nn.Module) -> None:
         self._describe(module)
@@ -135,12 +137,8 @@ class Parameters:
         return _flat([torch.zeros(size, dtype=self.dtype) if g is None else g for g, size in pairs])
 
     def has_finite_gradients(self) -> bool:
-        """Whether the gradients after ``backward()`` are finite. It takes one pass over them, and no copy."""
-        gradients = [local(p.grad.detach()) for p in self.tensors if p.grad is not None]
-        parts = [g if g.layout is torch.strided else g._values() for g in gradients]
-        if math.isfinite(sum(float(torch.stack(norms).sum()) for norms in _norms_by_place(parts))):
-            return True
-        return all(bool(torch.isfinite(part).all()) for part in parts)  # a norm may overflow
+        """Whether the gradients after ``backward()`` are finite."""
+        return has_finite_gradients(self.tensors)
 
     def _dense_gradients(self) -> list[Tensor | None]:
         """This process's part of each gradient; None for a parameter without one."""
@@ -157,24 +155,31 @@ class Parameters:
         """The numbers of ``tensors`` as one vector of this model's kind. It is valid until they change."""
         return torch.cat([t.reshape(-1).to(self.dtype) for t in tensors])
 
-    def scale_gradients(self, scale: Tensor) -> None:
-        """Divide the gradients in place by ``scale``, 0-dim."""
-        for p in self.tensors:
-            if p.grad is not None:
-                g = local(p.grad)
-                g.div_(scale.to(g))
+    def has_gradients(self) -> bool:
+        """Whether any parameter has a gradient."""
+        return any(p.grad is not None for p in self.tensors)
 
     @torch.no_grad()
     def put_gradient(self, g: Tensor) -> None:
         """Set the gradients to ``g`` [d], copied and dense; None for a parameter that was frozen since."""
-        for p, part in zip(self.tensors, self._views(g.clone()), strict=True):
-            if not p.requires_grad:
-                p.grad = None
-            elif self.whole:
-                p.grad = part
-            else:
-                p.grad = torch.zeros_like(p)
-                local(p.grad).copy_(part)
+        torch._foreach_copy_(self._gradient_targets(), self._views(g))
+
+    def _gradient_targets(self) -> list[Tensor]:
+        """This process's part of a dense gradient for each parameter: the present one, or else a new one.
+
+        A new one has the strides of its parameter, because fused optimizers pair elements by their place in memory.
+        """
+        targets = []
+        for p in self.tensors:
+            gradient = p.grad if p.grad is not None and p.grad.layout is torch.strided else torch.empty_like(p)
+            targets.append(local(gradient.detach()))
+            p.grad = gradient if p.requires_grad else None
+        return targets
+
+    def spend_gradients(self) -> None:
+        """Drop the gradients after a step, unless they are to be kept."""
+        if not self.keeps_gradients:
+            self.zero_grad()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Drop the gradients, or set them to 0."""
@@ -203,6 +208,15 @@ class Parameters:
             spans.append((p.data_ptr(), at, size))
             at += size
         return spans
+
+
+def has_finite_gradients(parameters: Iterable[Tensor]) -> bool:
+    """Whether the gradients of ``parameters`` are finite. It takes one pass over them, and no copy."""
+    gradients = [local(p.grad.detach()) for p in parameters if p.grad is not None]
+    parts = [g if g.layout is torch.strided else g._values() for g in gradients]
+    if math.isfinite(sum(float(torch.stack(norms).sum()) for norms in _norms_by_place(parts))):
+        return True
+    return all(bool(torch.isfinite(part).all()) for part in parts)  # a norm may overflow
 
 
 def _norms_by_place(parts: list[Tensor]) -> list[list[Tensor]]:

@@ -5,28 +5,34 @@ from __future__ import annotations
 import contextlib
 import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ..core.method import Method
+from ..model.parameters import has_finite_gradients
 
 
 class StepMonitor:
     """Detects steps of ``torch.optim`` optimizers on any of ``tensors``, except those inside of `ignored`.
 
-    A step without a gradient changes nothing, and is not counted.
+    A step without a gradient changes nothing, and is not counted. Gradients that are not finite are dropped before
+    such a step, because they would ruin the model and the optimizer's state.
     """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._ids = {id(p) for p in tensors}
         self.owner = 0
         """The ``id`` of the replica, which is an optimizer too."""
+        self.has_dropped = False
+        """Whether gradients that were not finite were dropped. The reader resets it."""
+        self.seen: Optimizer | None = None
+        """An optimizer that has stepped since the last `take`."""
         self._ignoring = False
-        self._seen: Optimizer | None = None
         _register(self)
 
     @contextlib.contextmanager
@@ -40,15 +46,33 @@ class StepMonitor:
 
     def take(self) -> Optimizer | None:
         """An optimizer that has stepped since the last call."""
-        seen, self._seen = self._seen, None
+        seen, self.seen = self.seen, None
         return seen
 
-    def stepped(self, optimizer: Optimizer) -> None:
-        """Handle a step of ``optimizer``. Called for each optimizer of the process."""
-        if not self._ignoring and self._seen is None and id(optimizer) != self.owner:
-            params = (p for group in optimizer.param_groups for p in group["params"])
-            if any(id(p) in self._ids and p.grad is not None for p in params):
-                self._seen = optimizer
+    def close(self) -> None:
+        """Leave all later steps alone."""
+        self._ids = set()
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Handle a step of ``optimizer`` that begins. Called for each optimizer of the process, as is `after_step`."""
+        if hasattr(optimizer, "found_inf"):  # a scaler lets a fused optimizer skip the step by itself
+            return
+        if (stepped := self._stepped_by(optimizer)) and not has_finite_gradients(stepped):
+            self.has_dropped = True
+            for p in stepped:
+                p.grad = None
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Handle a step of ``optimizer`` that has ended."""
+        if self.seen is None and self._stepped_by(optimizer):
+            self.seen = optimizer
+
+    def _stepped_by(self, optimizer: Optimizer) -> list[Tensor]:
+        """The tensors that a step of ``optimizer`` changes, unless it is the replica's own."""
+        if self._ignoring or id(optimizer) == self.owner:
+            return []
+        params = (p for group in optimizer.param_groups for p in group["params"])
+        return [p for p in params if id(p) in self._ids and p.grad is not None]
 
 
 _monitors: weakref.WeakSet[StepMonitor] | None = None  # None until the first replica
@@ -60,15 +84,16 @@ def _register(monitor: StepMonitor) -> None:
     with _monitors_lock:
         if _monitors is None:
             _monitors = weakref.WeakSet()
-            register_optimizer_step_post_hook(_after_step)
+            register_optimizer_step_pre_hook(partial(_tell_monitors, StepMonitor.before_step))
+            register_optimizer_step_post_hook(partial(_tell_monitors, StepMonitor.after_step))
         _monitors.add(monitor)
 
 
-def _after_step(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+def _tell_monitors(handle: Callable[[StepMonitor, Optimizer], None], optimizer: Optimizer, *_: Any) -> None:
     with _monitors_lock:
         monitors = tuple(_monitors or ())
     for monitor in monitors:
-        monitor.stepped(optimizer)
+        handle(monitor, optimizer)
 
 
 class ParameterGuard:

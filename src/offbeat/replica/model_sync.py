@@ -57,11 +57,11 @@ class ModelSync:
             with worker.exclusive():
                 self._load_blocks(flat)
                 if not keep_gradients:
-                    flat.zero_grad()
+                    flat.spend_gradients()
         else:
             flat.hold(worker.x)
             if not keep_gradients:
-                flat.zero_grad()
+                flat.spend_gradients()
         if self.binding.rule is not None:
             self.binding.rule.follow(worker.node.state)
         self.shipped, self._joins = False, worker.joins
@@ -90,7 +90,7 @@ class ModelSync:
     def begin_step(self) -> None:
         """Record that the worker takes a step. The script's edits have been passed on."""
         if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
-            self.flat.zero_grad()  # they are used up, and blocks that are made while they exist fragment their heap
+            self.flat.spend_gradients()  # blocks that are made while they exist fragment their heap
         if not self.stepped:
             self.stepped = True
             if isinstance(self.flat, BlockParameters) and self.binding.direct is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -44,7 +45,8 @@ from .models import Model, one_module
 from .optim.combined import CombinedOptimizer
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
-from .optim.user_rule import IN_MODEL
+from .optim.scaling import ScalerReader, unscaling
+from .optim.user_rule import IN_MODEL, UserRule
 from .result import Result
 from .seeds import seed_streams
 
@@ -57,6 +59,15 @@ Loss = Tensor | float
 Closure = Callable[[], Loss]
 NOT_FINITE = torch.tensor([math.nan])
 """Passed to the worker in place of a gradient that the optimizer has not used, because it is not finite."""
+MAX_EMPTY_STEPS = 8
+"""How many steps in a row may find no gradient at all."""
+
+
+class _NotFinite(Exception):
+    """Ends the step of an optimizer before it uses a gradient. ``loss`` is that of its closure."""
+
+    def __init__(self, loss: Loss | None) -> None:
+        self.loss = loss
 
 
 class Replica(Optimizer):
@@ -107,6 +118,8 @@ class Replica(Optimizer):
             - "first": those of the worker with the lowest number.
             - "own": unchanged, and not set to those of the first worker at the start either.
         watchdog: Whether the run raises an alarm, and counts as failed, if this worker's training collapses.
+        keep_gradients: Whether `step` leaves the gradients in the model, as an optimizer does, so that the script must
+            clear them. A CUDA graph needs that: it writes into the tensors of its capture.
 
     Raises:
         ValueError: If the model cannot be flattened, if the run has another model or method, or if
@@ -126,7 +139,7 @@ class Replica(Optimizer):
     """
 
     worker: Driver
-    _step_supports_amp_scaling = True  # GradScaler then always calls `step`, and sets these two before:
+    _step_supports_amp_scaling = True  # GradScaler then always calls `step`. Other scalers set these two before:
     grad_scale: Tensor | None
     found_inf: Tensor
     _keeps_gradients = False  # whether a small model keeps those that its optimizer has used: a Trainer clears them
@@ -146,12 +159,14 @@ class Replica(Optimizer):
         rendezvous: Rendezvous | None = None,
         buffers: Policy = "fresh",
         watchdog: bool = True,
+        keep_gradients: bool = False,
     ) -> None:
         module = one_module(model, ranks=group is not None)
         if buffers not in ("fresh", *RULES, "own"):
             raise ValueError(f'buffers = {buffers!r}: must be "fresh", "average", "first" or "own"')
         rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
         self.model, self.flat = module, parameters_of(module)
+        self.flat.keeps_gradients = keep_gradients
         self.ranks = RankGroup(group, self.flat.whole, self.flat.tensors[0].device)
         if group is None and not self.ranks.whole:
             raise ValueError("the model is sharded: name the process group of its ranks, as in group=dist.group.WORLD")
@@ -212,6 +227,8 @@ class Replica(Optimizer):
         self._rates = RunRates(partial(_groups, self._binding.given, holder), self.passes, not self._binding.optional)
         self._schedulers = Schedulers(self.passes, self._rates)
         self._evaluating = False  # whether `eval` has switched an optimizer
+        self._scaler_reader = ScalerReader()
+        self._empty_steps: int | None = None  # in a row without a gradient; None before the first one with a gradient
         register(self.worker, rendezvous)
         for one in schedulers:
             self.schedule(one)
@@ -284,17 +301,19 @@ class Replica(Optimizer):
         return state
 
     def step(  # type: ignore[override]
-        self, loss: Loss | Closure | None = None, *, closure: Closure | None = None
+        self, loss: Loss | Closure | None = None, *, closure: Closure | None = None, grad_scaler: Any = None
     ) -> Loss | None:
-        """Hand over the gradients of the parameters, and load the next parameters. The gradients are dropped.
+        """Hand over the gradients of the parameters, and load the next parameters. The gradients are dropped,
+        unless the replica was made with ``keep_gradients``.
 
         ``loss`` is shown and recorded, and makes the watchdog surer. A ``closure``, also as the first argument, clears the gradients, computes
         the loss, calls ``backward()`` and returns the loss; the user's optimizer may call it several times, as LBFGS
-        does. Returns the closure's loss.
+        does. Returns the closure's loss. A ``GradScaler`` passes itself as ``grad_scaler``.
 
         Weights that the script has changed since the last step (by loading, clipping, pruning) are accepted by methods
         whose workers step themselves. Raises ``RuntimeError`` if the method cannot accept them, if another optimizer
-        has stepped the parameters, and if the model has new trainable parameters.
+        has stepped the parameters, if the model has new trainable parameters, and if several steps in a row find no
+        gradient.
 
         A gradient that is not finite is skipped and logged with its minibatch. Several in a row raise `Diverged`.
         """
@@ -305,21 +324,20 @@ class Replica(Optimizer):
         self._share_groups()
         if (stepped := self._check()) is not None and not binding.custom:
             raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
-        skip, scale = float(getattr(self, "found_inf", 0.0)) > 0, getattr(self, "grad_scale", None)
+        scale, skip = self._scaler_reader.read(self, binding.all_given, grad_scaler)
+        if closure is None and not (binding.custom or self._keeps_gradients):
+            self._require_gradients()
         self._report_vitals(loss is None and not skip, scale, binding.rule is not None and binding.rule.needs_closure)
         if (rule := binding.direct) is not None:
             if self.worker.request.free and not binding.custom:
                 self._sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
-            if scale is not None and not skip:
-                self.flat.scale_gradients(scale)
-            is_finite = skip or closure is not None or self._may_use_gradients(loss)
-            if is_finite and not skip:
-                with contextlib.ExitStack() as adjusted:
-                    for adjustment in self._adjustments:
-                        adjusted.enter_context(adjustment.applied())
-                    result = rule.take(closure)
-                loss = loss if closure is None else result
-            self._advance(None if is_finite else lambda: NOT_FINITE, loss)
+            try:
+                result = None if skip else self._step_optimizer(rule, closure, scale)
+                gradient = None
+            except _NotFinite as failure:
+                result, gradient = failure.loss, lambda: NOT_FINITE
+            loss = loss if closure is None else result
+            self._advance(gradient, loss)
         else:
             if closure is not None:
                 with torch.enable_grad():
@@ -328,19 +346,50 @@ class Replica(Optimizer):
             self._advance(partial(self._gradient, skip, scale), loss)
         return None if closure is None else loss
 
-    def _may_use_gradients(self, loss: Loss | None) -> bool:
-        """Whether the gradients are finite, so that they cannot ruin the state of the script's optimizer.
+    def _require_gradients(self) -> None:
+        """Raise ``RuntimeError`` if gradients have stopped coming since `step` has dropped them."""
+        if self.flat.has_gradients():
+            self._empty_steps = 0
+        elif self._empty_steps is not None and any(p.requires_grad for p in self.flat.tensors):
+            self._empty_steps += 1
+            if self._empty_steps > MAX_EMPTY_STEPS:
+                raise RuntimeError(
+                    f"{self._empty_steps} steps in a row have found no gradient: call backward() before step(). If the "
+                    "script writes into the same gradients at each step, as a CUDA graph does, make the Replica with "
+                    "keep_gradients=True"
+                )
 
-        Looking waits for an accelerator. So local steps of a named method look only if they read the ``loss`` anyway.
+    def _step_optimizer(self, rule: UserRule, closure: Closure | None, scale: float | None) -> Any:
+        """Let the script's optimizer step, and return what it returns.
+
+        Raises `_NotFinite` before a gradient could ruin its state. Of a closure only the first evaluation is checked:
+        at later ones the optimizer has moved the model, and a line search goes back by itself.
         """
-        if loss is None and not self.flat.tensors[0].is_cpu and not isinstance(self.worker.terms.method, ClockedMethod):
-            return True
-        return not self.ranks.any(not self.flat.has_finite_gradients())
+        evaluations = itertools.count()
 
-    def _gradient(self, skip: bool, scale: Tensor | None) -> Tensor:
+        def require_finite(loss: Loss | None = None) -> None:
+            if self.ranks.any(not self.flat.has_finite_gradients()):
+                raise _NotFinite(loss)
+
+        def checked_closure() -> Loss:
+            assert closure is not None
+            loss = closure()
+            if not next(evaluations):
+                require_finite(loss)
+            return loss
+
+        if closure is None or not self.flat.keeps_gradients:  # else they are those of the step before
+            require_finite()
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(unscaling(self._binding.optimizers, scale))
+            for adjustment in self._adjustments:
+                stack.enter_context(adjustment.applied())
+            return rule.take(None if closure is None else checked_closure)
+
+    def _gradient(self, skip: bool, scale: float | None) -> Tensor:
         """The gradient [d] of the model, divided by ``scale``; 0 if the step is to be skipped."""
         g = self.flat.gradient()
-        return torch.zeros_like(g) if skip else g if scale is None else g / scale.to(g.device, g.dtype)
+        return torch.zeros_like(g) if skip else g if scale is None else g / scale
 
     def count(self, tokens: float | Tensor) -> None:
         """Add ``tokens`` to the size of the next step's minibatch: a number of tokens or examples, at least 0.
@@ -364,16 +413,18 @@ class Replica(Optimizer):
 
         For optimizers that take turns, and for steps that are no ``optimizer.step()``. Make the replica with
         ``optimizer=``: the method uses its rate and state. ``loss`` is as for `step`. Raises ``RuntimeError`` as `step`
-        does, and if the method needs gradients.
+        does, and if the method needs gradients. A step of a ``torch.optim`` optimizer whose gradients are not finite
+        changes nothing, and is handled as in `step`.
         """
         self._check()
         if self._binding.direct is None:
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
         self._rates.before_step()
         self._report_vitals(False, None, own_steps=True)
-        self._advance(None, loss)
+        has_dropped, self._monitor.has_dropped = self._monitor.has_dropped, False
+        self._advance((lambda: NOT_FINITE) if self.ranks.any(has_dropped) else None, loss)
 
-    def _report_vitals(self, with_gradient: bool, scale: Tensor | None, own_steps: bool) -> None:
+    def _report_vitals(self, with_gradient: bool, scale: float | None, own_steps: bool) -> None:
         """Give the worker what the watchdog needs to know of this step."""
         worker, gauge = self.worker, self._gauge
         has_rivals = own_steps and len(self._binding.optimizers) > 1
@@ -381,7 +432,7 @@ class Replica(Optimizer):
             "unknown" if gauge is None or has_rivals else "fixed" if self.passes.has_fixed_data else "moving"
         )
         if gauge is not None and gauge.is_due():
-            gradient = gauge.gradient() / (1.0 if scale is None else float(scale)) if with_gradient else math.nan
+            gradient = gauge.gradient() / (scale or 1.0) if with_gradient else math.nan
             worker.vitals = gauge.weights(), gradient
 
     def _advance(self, gradient: Callable[[], Tensor] | None, loss: Loss | None) -> None:
@@ -416,7 +467,7 @@ class Replica(Optimizer):
                 self._evaluating = mode == "eval"
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Drop the gradients, as any optimizer does. `step` does it too."""
+        """Drop the gradients, as any optimizer does. `step` does it too, without ``keep_gradients``."""
         self.flat.zero_grad(set_to_none)
 
     @overload
@@ -574,6 +625,7 @@ class Replica(Optimizer):
                         "model.pt, which has the server's: save the model in the script"
                     )
         self._guard.leave(done)
+        self._monitor.close()
         for adjustment in self._adjustments:
             adjustment.close()
 

@@ -172,11 +172,16 @@ class OptimizerBinding:
         return None if self.rule is None else self.given
 
     @property
+    def all_given(self) -> tuple[Any, ...]:
+        """The script's optimizers, used or not."""
+        if isinstance(self.given, CombinedOptimizer):
+            return self.given.optimizers
+        return () if self.given is None else (self.given,)
+
+    @property
     def optimizers(self) -> tuple[Any, ...]:
         """Those of the script's optimizers that take steps."""
-        if isinstance(self.optimizer, CombinedOptimizer):
-            return self.optimizer.optimizers
-        return () if self.optimizer is None else (self.optimizer,)
+        return () if self.rule is None else self.all_given
 
     @property
     def custom(self) -> bool:
