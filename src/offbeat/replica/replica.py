@@ -37,11 +37,12 @@ from .data.passes import Passes
 from .data.rates import RunRates
 from .data.schedulers import Schedulers, checked
 from .data.shard import Shard
+from .data.skips import Skips
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard, failed, interrupted
 from .joining import choose_method, membership, refuse_second, register, warn_of_early_copy
 from .model_sync import ModelSync
-from .models import Model, one_module
+from .models import Model, callable_modules, one_module
 from .optim.combined import CombinedOptimizer
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
@@ -217,7 +218,8 @@ class Replica(Optimizer):
             raise
         super().__init__(self.flat.tensors, {"lr": self._binding.lr})
         self._share_groups()
-        self.passes = Passes(self.worker, self.ranks, self._guard, self._sync, not rendezvous.servers)
+        skips = Skips(self.worker, callable_modules(module), self.flat.tensors, monitor)
+        self.passes = Passes(self.worker, self.ranks, self._guard, self._sync, skips, not rendezvous.servers)
         self.worker.max_nonfinite, self.worker.hands_in = MAX_NONFINITE, True
         stepping = self._binding.optimizers if rendezvous.servers or isinstance(method, ClockedMethod) else ()
         self._adjustments = [Adjustment(one, self.passes) for one in stepping]
@@ -325,8 +327,9 @@ class Replica(Optimizer):
         if (stepped := self._check()) is not None and not binding.custom:
             raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
         scale, skip = self._scaler_reader.read(self, binding.all_given, grad_scaler)
-        if closure is None and not (binding.custom or self._keeps_gradients):
-            self._require_gradients()
+        self.passes.skips.before_step(
+            closure is not None or binding.custom or self._keeps_gradients or self._finds_gradients(), binding.custom
+        )
         self._report_vitals(loss is None and not skip, scale, binding.rule is not None and binding.rule.needs_closure)
         if (rule := binding.direct) is not None:
             if self.worker.request.free and not binding.custom:
@@ -346,11 +349,12 @@ class Replica(Optimizer):
             self._advance(partial(self._gradient, skip, scale), loss)
         return None if closure is None else loss
 
-    def _require_gradients(self) -> None:
-        """Raise ``RuntimeError`` if gradients have stopped coming since `step` has dropped them."""
-        if self.flat.has_gradients():
+    def _finds_gradients(self) -> bool:
+        """Whether this step has a gradient, or can have none. Raises ``RuntimeError`` if they have stopped coming."""
+        if self.flat.has_gradients() or not any(p.requires_grad for p in self.flat.tensors):
             self._empty_steps = 0
-        elif self._empty_steps is not None and any(p.requires_grad for p in self.flat.tensors):
+            return True
+        if self._empty_steps is not None:
             self._empty_steps += 1
             if self._empty_steps > MAX_EMPTY_STEPS:
                 raise RuntimeError(
@@ -358,6 +362,7 @@ class Replica(Optimizer):
                     "script writes into the same gradients at each step, as a CUDA graph does, make the Replica with "
                     "keep_gradients=True"
                 )
+        return False
 
     def _step_optimizer(self, rule: UserRule, closure: Closure | None, scale: float | None) -> Any:
         """Let the script's optimizer step, and return what it returns.
@@ -420,6 +425,7 @@ class Replica(Optimizer):
         if self._binding.direct is None:
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
         self._rates.before_step()
+        self.passes.skips.before_step(is_own=True)
         self._report_vitals(False, None, own_steps=True)
         has_dropped, self._monitor.has_dropped = self._monitor.has_dropped, False
         self._advance((lambda: NOT_FINITE) if self.ranks.any(has_dropped) else None, loss)
@@ -503,6 +509,9 @@ class Replica(Optimizer):
 
         With ``accumulate`` each item is a list of that many minibatches for one step; the last one of a pass may have
         fewer. Lengths, ``skip`` and positions then count lists.
+
+        A minibatch that the script skips, without a gradient or a step, goes to the other workers. If all skip it, the
+        run counts it, and says so at its end.
 
         ``break`` ends the pass for this worker only. Each worker gets at least one minibatch of a pass, if there are
         enough. A worker that joins too late for this gets one minibatch of the run's current pass, so that the body of

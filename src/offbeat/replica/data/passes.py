@@ -15,6 +15,7 @@ from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
 from .script_epoch import ScriptEpochs, script_epoch
+from .skips import Skips
 from .sources import Clones
 
 
@@ -42,9 +43,12 @@ class Plan(NamedTuple):
 class Passes:
     """The passes of one replica."""
 
-    def __init__(self, worker: Driver, ranks: RankGroup, guard: ExitGuard, model: ModelSync, alone: bool) -> None:
+    def __init__(
+        self, worker: Driver, ranks: RankGroup, guard: ExitGuard, model: ModelSync, skips: Skips, alone: bool
+    ) -> None:
         """``alone``: the run has no host, and ends with this process."""
         self.worker, self.ranks, self.guard, self.model, self.alone = worker, ranks, guard, model, alone
+        self.skips = skips
         self.clones: Clones = weakref.WeakKeyDictionary()
         self.leased: dict[object, int] = {}
         """Passes over leased data that have not ended, with their numbers; the innermost last."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Any, Generic, TypeVar
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -48,6 +48,7 @@ class Shard(Generic[T]):
         self._data, self._epoch, self._accumulate = data, epoch, accumulate
         self._skip, self._plan = skip, plan or Plan()
         self._source = _source(data, accumulate, self._plan.minibatches, passes)
+        self._is_watched = plan is None  # a Trainer takes a step for each item, unless its scaler skips that
         is_copied = plan is None and isinstance(self._source, DataSource)
         self._state = LoaderState.of(data, passes) if is_copied else None
 
@@ -72,6 +73,9 @@ class Shard(Generic[T]):
         guard.unfinished = True
         model.offer_initial()
         model.show_own()
+        is_watched = self._is_watched and not passes.running  # a pass inside of another one is an evaluation
+        if is_watched:
+            passes.skips.begin_pass()
         passes.running += 1
         passes.number = key[1]
         passes.has_fixed_data = isinstance(source, DataSource) and not isinstance(self._data, range)
@@ -86,7 +90,8 @@ class Shard(Generic[T]):
                     guard.unfinished = True  # the end of a nested pass has reset it
                     if state is not None:
                         state.done = max(state.done, current.done * (self._accumulate or 1))
-                    yield item
+                    with passes.skips.watching(current.opening) if is_watched else nullcontext():
+                        yield item
         finally:
             passes.running -= 1
             if key[0] <= 0:  # not the second or a later pass of an epoch

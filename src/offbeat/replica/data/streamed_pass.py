@@ -24,6 +24,9 @@ STOP_INTERVAL = 1.0
 class StreamedPass:
     """One worker's part of one pass. A worker of G ranks takes G items for each minibatch of its lane."""
 
+    opening: Opening
+    """Known once the first item is read."""
+
     def __init__(self, passes: Passes, source: StreamSource, key: Key, plan: Plan) -> None:
         self.passes, self.source, self.key, self.plan = passes, source, key, plan
         self.first = self.end = passes.first(plan)
@@ -96,5 +99,5 @@ class StreamedPass:
     def _open(self, item: Any) -> Grant:
         """Open the pass, whose first ``item`` must be the same at all workers."""
         passes, order = self.passes, f"{self.source.kind} {digest(item)}"
-        opening = Opening(*self.key, None, order, first=self.first, lanes=passes.worker.terms.workers)
-        return passes.request(LeaseRequest(open=opening))
+        self.opening = Opening(*self.key, None, order, first=self.first, lanes=passes.worker.terms.workers)
+        return passes.request(LeaseRequest(open=self.opening))

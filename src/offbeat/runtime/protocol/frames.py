@@ -26,7 +26,7 @@ from ...model.layout import ParameterEntry
 from ...trace import Load
 from .description import Change, ModelDescription, StateAccount
 from .fields import Count, Endpoint, Members, Short
-from .leases import Grant, Lease, LeaseRequest
+from .leases import Grant, Lease, LeaseRequest, Opening
 from .shared_rates import SharedRates
 
 
@@ -234,6 +234,10 @@ class Progress(Frame, tag=10):
     """Minibatches that were used."""
     failed: list[Lease] = []
     """Minibatches whose gradient was not finite."""
+    skipped: list[Lease] = []
+    """Of a worker that leaves: its last `LeaseRequest.skipped`."""
+    trained: list[Opening] = []
+    """Of a worker that leaves: its last `LeaseRequest.trained`."""
     sent: list[Count] = []
     """Of a peer: bytes of payload that it had sent to other peers between the gradient before and each gradient."""
     overdue: list[Count] = []

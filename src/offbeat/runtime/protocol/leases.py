@@ -5,9 +5,14 @@ reports its length and a digest of its order, and a worker with another length o
 one minibatch, an index into the pass, to one worker. It ends when the minibatch is used or returned, or when its
 gradient is not finite. A minibatch whose gradient is not finite twice is set aside.
 
+A minibatch that a script has *skipped*, so that it has led to no step, is offered to the other workers, and is given up
+when all have skipped it. That holds in passes for training: those with the series and length of one in which a worker
+has taken a step. Other passes are evaluations, whose minibatches count as used. The last `KEPT` of these are opened
+again if that turns out to be wrong, because a worker that skips everything is faster than the first step of another.
+
 A worker that requests minibatches of a pass receives the first of these that exist:
 
-1. Returned and new minibatches of that pass. The last ones are reserved for workers that have had none of it, until the
+1. Offered, returned and new minibatches of that pass. The last ones are reserved for workers that have had none of it, until the
    run is two passes ahead. In the second and later passes of an epoch, they are reserved only for workers that have
    begun such a pass before, because one worker may evaluate alone.
 2. Minibatches of an earlier pass that another worker has completed, such as those returned by a worker that crashed.
@@ -17,7 +22,8 @@ A worker that requests minibatches of a pass receives the first of these that ex
 A *stream* has no indices, so nothing of it is leased. It has a *lane* for each worker: lane i of n has the items i,
 i + n, ... The host only records how far each lane is used, so that a restarted worker goes on there.
 
-Memory: a few numbers for each unfinished pass, one for each pass that is over before an earlier one, and all leases.
+Memory: a few numbers for each unfinished pass, one for each pass that is over before an earlier one, and all leases
+and offers.
 """
 
 from __future__ import annotations
@@ -42,6 +48,8 @@ KEPT = 100
 """An unfinished pass stays open for workers that join late until the run is this many passes ahead."""
 MAX_NOTES, MAX_NOTE = 64, 1 << 18
 """How many notes a run keeps, and the most characters in the name and text of one."""
+STEPLESS = "minibatches without a step"
+"""The note in which a snapshot has `Leases.stepless`."""
 
 
 class Opening(NamedTuple):
@@ -114,6 +122,10 @@ class LeaseRequest(NamedTuple):
     """Its share of the run's steps, up to a factor that all workers have in common; 0: the shares are equal."""
     shared_rates: SharedRates | None = None
     """Learning rates that its script has set, for all workers."""
+    skipped: Sequence[Lease] = ()
+    """Minibatches that its script has begun, and that have led to no step."""
+    trained: Sequence[Opening] = ()
+    """Passes in which its script has taken a step."""
 
 
 class Grant(NamedTuple):
@@ -179,6 +191,11 @@ class Pass:
     lanes: int = 0  # as in `Opening`
     streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `Grant.streamed`
     is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
+    is_training: bool = False  # whether its series and length are those of a pass with a step
+    has_step: bool = False  # whether it has one itself
+    offers: dict[frozenset[int], deque[int]] = field(default_factory=dict)  # by the workers that have skipped them
+    skippers: dict[int, frozenset[int]] = field(default_factory=dict)  # the same for offers that were taken
+    given_up: int = 0  # minibatches that all workers have skipped, or in a stream one
 
     def __post_init__(self) -> None:
         if self.length is not None:
@@ -190,14 +207,19 @@ class Pass:
         return max(0, min(self.end, self.limit) - self.next)
 
     @property
+    def offered(self) -> int:
+        """How many skipped minibatches wait for another worker."""
+        return sum(map(len, self.offers.values()))
+
+    @property
     def settled(self) -> bool:
-        """Whether no minibatch before the `limit` is left, and none is leased."""
+        """Whether no minibatch before the `limit` is left, except offers, and none is leased."""
         return not (self.new or self.returned or self.retries or self.leased)
 
     @property
     def over(self) -> bool:
         """Whether no minibatch is left, and none is leased."""
-        return self.settled and self.next >= self.end
+        return self.settled and self.next >= self.end and not (self.is_training and self.offers)
 
     def advance_lane(self, worker: int, items: int) -> None:
         """Record that a worker needs none of the first ``items`` of this stream any longer."""
@@ -212,7 +234,12 @@ class Pass:
         """Yield up to ``count`` minibatches. The worker's first one may be reserved for another worker. After it, the
         last ``reserved`` ones are left, not counting those that failed."""
         for _ in range(count):
-            if len(self.returned) + self.new > (reserved if worker in self.served else 0):
+            if self.is_training and (skippers := next((s for s in self.offers if worker not in s), None)):
+                index = self.offers[skippers].popleft()
+                self.skippers[index] = skippers
+                if not self.offers[skippers]:
+                    del self.offers[skippers]
+            elif len(self.returned) + self.new > (reserved if worker in self.served else 0):
                 if self.returned:
                     index = heapq.heappop(self.returned)
                 else:
@@ -247,6 +274,9 @@ class Leases:
         self.starved: set[int] = set()  # workers that got nothing for their present loop
         self.notes: dict[str, str] = {}  # see `LeaseRequest.note`
         self.shared_rates: SharedRates | None = None  # see `Grant.shared_rates`
+        self.training: set[tuple[int, int | None]] = set()  # series and length of the passes with a step
+        self.evaluations: dict[Key, Pass] = {}  # passes that are over only because they seem to be evaluations
+        self._stepless = 0  # in passes that are over
 
     # workers
 
@@ -288,6 +318,7 @@ class Leases:
             pass_ = self.passes.get(key)
             if pass_ is None:
                 self.passes[key] = pass_ = Pass(opening.length, opening.order, first=opening.first)
+                pass_.is_training = (series, opening.length) in self.training
                 if opening.length is not None and series >= 0:
                     self.lengths[series] = opening.length
                 if self.numbered is not None and series in (COUNTED, 0):
@@ -396,10 +427,52 @@ class Leases:
                 pass_.retries.append(index)
         return aside
 
+    def offer(self, worker: int, leases: Sequence[Lease], trained: Iterable[Opening] = ()) -> None:
+        """Record that a worker's script has skipped minibatches or items of a stream, and has ``trained`` in passes."""
+        for opening in trained:
+            self._train(opening)
+        for lease in leases:
+            if (stream := self.passes.get(lease.key)) is not None and stream.lanes:
+                stream.advance_lane(worker, lease.minibatch + 1)
+                stream.given_up += 1
+        for pass_, index, key in self._end_leases(worker, leases):
+            if pass_ is None:
+                continue
+            self.used += not pass_.is_training
+            skippers = pass_.skippers.pop(index, frozenset()) | {worker}
+            if len(skippers) < max(self.workers, len(self.held)):
+                pass_.offers.setdefault(skippers, deque()).append(index)
+            else:
+                pass_.given_up += 1
+            self._close(key)
+
+    def _train(self, opening: Opening) -> None:
+        """Record that a worker has taken a step in a pass, so that those with its series and length are for training.
+
+        Outside of epochs, earlier passes stay what they were: a script may evaluate or measure its data first.
+        """
+        series, number = opening.key
+        if (series, opening.length) not in self.training:
+            self.training.add((series, opening.length))
+            for key, pass_ in (self.evaluations | self.passes).items():
+                if (key[0], pass_.length) == (series, opening.length) and (series >= 0 or key[1] >= number):
+                    pass_.drained |= self.evaluations.pop(key, None) is not None
+                    self.passes[key], pass_.is_training, pass_.has_step = pass_, True, key == opening.key
+                    self.used -= 0 if pass_.lanes else pass_.offered + pass_.given_up
+                    self._close(key)
+        if opening.key in self.passes:
+            self.passes[opening.key].has_step = True
+
+    @property
+    def stepless(self) -> int:
+        """How many minibatches of training passes have led to no step: all workers have skipped them, or the others
+        have not come for them so far."""
+        return self._stepless + sum(_stepless(key, pass_) for key, pass_ in self.passes.items())
+
     def is_over(self, key: Key) -> bool:
         """Whether a pass is over."""
         series, number = key
-        return number < self.first.get(series, 0) or number in self.over.get(series, ())
+        return key not in self.passes and (number < self.first.get(series, 0) or number in self.over.get(series, ()))
 
     def epoch(self, worker: int = 0) -> int:
         """The epoch that the run is in. If the epochs are streams, it is the one that the lane of ``worker`` is in."""
@@ -457,6 +530,7 @@ class Leases:
 
     def _answer(self, worker: int, request: LeaseRequest) -> Grant:
         self.give_back(worker, request.returned)
+        self.offer(worker, request.skipped, request.trained)
         try:
             for opening in request.finished:
                 self._register(opening)
@@ -480,7 +554,7 @@ class Leases:
             return Grant(epoch=self.epoch(worker), stopped=self.stopped, complete=self.left <= 0)
         count = min(max(request.minibatches, 0), MAX_GRANT)
         if request.ahead and current is not None and (pass_ := self.passes.get(current.key)) is not None:
-            left = min(pass_.new + len(pass_.returned), self.left)
+            left = min(pass_.new + len(pass_.returned) + pass_.offered, self.left)
             count = math.ceil(min(count, max(1, left * self._share(worker, request.pace))))
         grant = self.take(worker, count, request.served, request.this_pass_only)
         same = current is None or grant.order == current.order
@@ -515,8 +589,13 @@ class Leases:
         return Grant(note=self.notes.get(name, ""))
 
     def state(self) -> dict[str, Any]:
-        """The state for a snapshot. Minibatches that workers hold count as returned."""
+        """The state for a snapshot. Minibatches that workers hold count as returned, and so do offers."""
         held = [lease for leases in self.held.values() for lease in leases]
+        offers = [(key, p.offers.values()) for key, p in self.passes.items() if p.is_training]
+        held += [Lease(*key, index) for key, queues in offers for queue in queues for index in queue]
+        notes = self.notes | ({} if self.shared_rates is None else {NOTE: self.shared_rates.as_note()})
+        if given_up := self._stepless + sum(_stepless(key, p, False) for key, p in self.passes.items()):
+            notes[STEPLESS] = str(given_up)
         passes = [
             {
                 "key": list(key),
@@ -541,7 +620,7 @@ class Leases:
             "skipped": self.skipped,
             "stopped": self.stopped,
             "numbered": self.numbered and tuple(self.numbered),
-            "notes": self.notes | ({} if self.shared_rates is None else {NOTE: self.shared_rates.as_note()}),
+            "notes": notes,
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -551,6 +630,7 @@ class Leases:
         self.numbered = Numbered(*state["numbered"]) if state.get("numbered") else None
         self.notes = dict(state.get("notes", {}))
         self.shared_rates = SharedRates.from_note(self.notes.pop(NOTE)) if NOTE in self.notes else None
+        self._stepless = int(self.notes.pop(STEPLESS, 0))
         self.over = {series: set(numbers) for series, numbers in state["over"].items()}
         for saved in state["passes"]:
             pass_ = self.passes[saved["key"][0], saved["key"][1]] = Pass(saved["length"], saved["order"])
@@ -589,24 +669,42 @@ class Leases:
         """Record that a pass is over, if it is."""
         series, number = key
         if key in self.passes and self.passes[key].over:
-            del self.passes[key]
+            self._remove(key)
             over, first = self.over.setdefault(series, set()), self.first.get(series, 0)
-            over.add(number)
+            if number >= first:  # else it was over before
+                over.add(number)
             while first in over:
                 over.discard(first)
                 first += 1
             self.first[series] = first
 
+    def _remove(self, key: Key) -> None:
+        pass_ = self.passes.pop(key)
+        self._stepless += _stepless(key, pass_)
+        if not pass_.is_training and (pass_.offers or pass_.given_up):
+            self.evaluations[key] = pass_
+            if len(self.evaluations) > KEPT:
+                del self.evaluations[next(iter(self.evaluations))]
+
     def _close_old(self, series: int, newest: int) -> None:
-        """Close unfinished passes that are more than `KEPT` passes behind the ``newest`` and that no worker is at."""
+        """Close unfinished passes that are more than `KEPT` passes behind the ``newest`` and that no worker is at.
+        Offers stay for the workers that have yet to come to them."""
         current = {opening.key for opening in self.current.values()}
+        slowest = min((reached.get(series, -1) for reached in self.reached.values()), default=newest)
         for key, pass_ in list(self.passes.items()):
-            if key[0] == series and key[1] < newest - KEPT and key not in current and not pass_.leased:
-                del self.passes[key]
+            is_needed = key in current or pass_.leased or (pass_.offers and key[1] >= slowest)
+            if key[0] == series and key[1] < newest - KEPT and not is_needed:
+                self._remove(key)
                 self.over.setdefault(series, set()).add(key[1])
         if len(self.over.get(series, ())) > KEPT:
             self.first[series] = first = min(number for other, number in self.passes if other == series)
             self.over[series] = {number for number in self.over[series] if number > first}
+
+
+def _stepless(key: Key, pass_: Pass, with_offers: bool = True) -> int:
+    """A pass's part of `Leases.stepless`. Outside of epochs, one without a step may evaluate on the training data."""
+    counts = pass_.is_training and (pass_.has_step or key[0] >= 0)
+    return pass_.given_up + with_offers * pass_.offered if counts else 0
 
 
 def remedy(leases: Iterable[Lease]) -> str:

@@ -237,7 +237,7 @@ class PeerMachine:
         if report.losses:  # the last report of a peer that leaves is about no gradient
             total.objective, total.shared_rates = report.objective, report.shared_rates
         total.vitals.update({len(total.losses) + k: sizes for k, sizes in report.vitals.items()})
-        for name in ("losses", "compute", "waited", "rates", "sent", "used", "failed"):
+        for name in ("losses", "compute", "waited", "rates", "sent", "used", "failed", "skipped", "trained"):
             getattr(total, name).extend(getattr(report, name))
         total.load = report.load or total.load
         self.lease_request = request._replace(returned=[*self.lease_request.returned, *request.returned])

@@ -64,6 +64,7 @@ class Records:
         if self.config.shard[0]:
             self.leases.used += len(report.used)
         else:
+            self.leases.offer(session.worker, report.skipped, report.trained)
             self.leases.use(session.worker, report.used)
             self.leases.learn_rates(report.shared_rates)
             self.add_failures(session, report.failed)

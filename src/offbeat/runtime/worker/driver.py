@@ -62,6 +62,9 @@ class Driver(ABC):
         self.current_pass: Opening | None = None  # the pass from which minibatches are drawn
         self.leases: dict[Key, deque[Lease]] = {}  # received and not yet drawn, for each open pass
         self.unused: list[Lease] = []  # leases that will not be used; the next request returns them
+        self.skipped: list[Lease] = []  # see `LeaseRequest.skipped`; the next request has them
+        self.trained: list[Opening] = []  # see `LeaseRequest.trained`
+        self.before_leaving: Callable[[], None] = lambda: None  # called if the worker is done
         self.history = PassHistory()
         self.begun_leases: list[Lease] = []  # of minibatches that were begun since the last step
         self.step_leases: list[Lease] = []  # of the minibatches in the last step
@@ -129,6 +132,8 @@ class Driver(ABC):
         with self.lock:
             self.current_pass, queue = opening, self.leases.setdefault(opening.key, deque())
             self.drawn_order, self.may_get_more = opening.order, False
+            if queue and self.skipped and not self.left:  # at once, before the other workers end their loops
+                self.request_leases(LeaseRequest())
             if not queue and not self.left:
                 grant = self.request_leases(
                     LeaseRequest(open=opening, minibatches=1, served=served, this_pass_only=this_pass_only)
@@ -170,6 +175,14 @@ class Driver(ABC):
             if len(self.examples) > 2 * SHOWN:
                 del self.examples[next(iter(self.examples))]
 
+    def withdraw(self, leases: list[Lease]) -> list[Lease]:
+        """Keep minibatches that were begun from counting as used by the next step. Returns those that would have."""
+        if not leases:
+            return []
+        begun, withdrawn = self.begun_leases, set(leases)
+        self.begun_leases = [lease for lease in begun if lease not in withdrawn]
+        return [lease for lease in begun if lease in withdrawn]
+
     def learn_rates(self, rates: SharedRates | None) -> None:
         """Keep learning rates that a script has set, here or at another worker, unless newer ones are known."""
         self.shared_rates = newer(self.shared_rates, rates)
@@ -188,7 +201,7 @@ class Driver(ABC):
         """Forget the leases of the previous incarnation, which the host has taken back, and its report."""
         for queue in self.leases.values():
             queue.clear()
-        self.unused, self.begun_leases, self.report = [], [], Progress()
+        self.unused, self.skipped, self.begun_leases, self.report = [], [], [], Progress()
         self.history.rejoin()
 
     def _pop_unused(self) -> list[Lease]:
@@ -196,8 +209,10 @@ class Driver(ABC):
         return unused
 
     def _full_request(self, request: LeaseRequest) -> LeaseRequest:
-        """``request`` with the unused leases and, once in each incarnation, the finished passes."""
-        return request._replace(returned=self._pop_unused(), finished=self.history.report())
+        """``request`` with all that the host does not know yet about this worker's leases and passes."""
+        skipped, trained, self.skipped, self.trained = self.skipped, self.trained, [], []
+        returned, finished = self._pop_unused(), self.history.report()
+        return request._replace(returned=returned, skipped=skipped, trained=trained, finished=finished)
 
     def _skip_gradient(self, problem: str, step: int) -> None:
         """Log that a gradient is skipped, because it is not finite. Raises `Diverged` after too many in a row."""
@@ -342,6 +357,8 @@ class Driver(ABC):
         with self.lock:
             if not self.left:
                 self.left = True
+                if done:
+                    self.before_leaving()
                 self._leave(done)
 
     @abstractmethod

@@ -140,7 +140,7 @@ class StandalonePeer(Driver):
         return self._step_times.fits(self._round_began + self.method.seconds - now)
 
     def request_leases(self, request: LeaseRequest) -> Grant:
-        return self.table.handle(0, request._replace(returned=self._pop_unused()))
+        return self.table.handle(0, self._full_request(request))
 
     def master(self) -> Tensor:
         x: Tensor = self.method.params(self.node.state)

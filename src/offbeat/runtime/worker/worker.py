@@ -244,7 +244,8 @@ class Worker(Driver):
                     self._hand_in()
                 # unless it is done, other workers get the minibatches that it has begun
                 used = self.report.used + self.begun_leases if done else []
-                self.exchange.leave(done, Progress(used=used, failed=self.report.failed))
+                last = Progress(used=used, failed=self.report.failed, skipped=self.skipped, trained=self.trained)
+                self.exchange.leave(done, last)
                 return
             except LinkLost as lost:
                 # a `MessageRejected` would be counted as a failed step

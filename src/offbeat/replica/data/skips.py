@@ -1,0 +1,214 @@
+"""Finds the minibatches that a script has skipped, as after an error for lack of memory, so that others train them.
+
+A minibatch is *idle* if the script asks for the next one, and neither a step nor the model's gradients show a trace of
+it. That need not be a skip: a script may read ahead, gather several minibatches for one ``backward()``, or evaluate.
+So an idle minibatch is judged by the `Habit` that the script has shown with these data, and in doubt it goes with the
+next step. Whether a pass without any step is an evaluation, only the host knows: see `offbeat.runtime.protocol.leases`.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from ...runtime.protocol.leases import Lease, Opening
+from ...runtime.worker.driver import Driver
+from ..edits import StepMonitor
+
+MAX_IDLE = 64
+"""How many idle minibatches a script may have in hand, unless it has taken more for one step before."""
+
+
+@dataclass
+class Habit:
+    """How a script has used the minibatches of one kind of pass."""
+
+    has_stepped: bool = False
+    is_prompt: bool = False
+    """Whether it has taken a step without an idle minibatch before it. From then on, each idle one is a skip."""
+    gathers: bool = False
+    """Whether its steps have had idle minibatches for so long that a single prompt one is taken for an exception."""
+    reads_ahead: bool = False
+    """Whether it has taken a step for a minibatch that had seemed idle."""
+    was_prompt: bool = False  # its last step
+    most: int = 0  # idle minibatches before one step
+
+
+class Skips:
+    """Follows the minibatches of one replica, from when they are begun to their step."""
+
+    def __init__(
+        self, worker: Driver, modules: Iterable[nn.Module], parameters: Sequence[Tensor], monitor: StepMonitor
+    ) -> None:
+        self.worker, self.modules, self.monitor = worker, list(modules), monitor
+        self.count = 0
+        """Minibatches of training passes that were skipped."""
+        self._gradients = GradientTrace(parameters)
+        self._habits = defaultdict[tuple[int, int | None], Habit](Habit)
+        self._habit = Habit()  # that of the last pass
+        self._pass: Opening | None = None  # of the last minibatch
+        self._first_pass: Opening | None = None  # with a skip
+        self._trained: Opening | None = None  # the last pass with a step
+        self._trains_in_eval_mode = False
+        self._thread = threading.get_ident()  # that has asked for the last minibatch
+        self._reset()
+        worker.before_leaving = self._close
+
+    def _reset(self) -> None:
+        self._joins, self._trained = self.worker.joins, None
+        self._current: Lease | None = None  # in the script's hands, without a step so far
+        self._accumulated: list[Lease] = []  # since the last step, and in the gradients
+        self._idle: list[Lease] = []  # since the last step
+        self._streak = 0  # idle minibatches since the last step, with those that were skipped
+        self._doubtful: list[Lease] = []  # idle before earlier steps, at which the habit was unknown
+
+    def begin_pass(self) -> None:
+        """Judge what is left of the last pass."""
+        self._follow_joins()
+        if not self._habit.has_stepped:
+            self._skip_idle()
+        self._settle_doubts()
+        self._streak = 0
+
+    @contextmanager
+    def watching(self, opening: Opening) -> Iterator[None]:
+        """Inside of ``with``, the script has the minibatch that the worker has begun last, in the pass ``opening``."""
+        self._follow_joins()
+        self._pass, self._habit = opening, self._habits[opening.series, opening.length]
+        self._current, self._thread = next(reversed(self.worker.begun_leases), None), threading.get_ident()
+        try:
+            yield
+        finally:
+            lease, self._current = self._current, None
+        if lease is None or self._joins != self.worker.joins or self._is_evaluating():
+            return
+        if self.monitor.seen is not None:  # the script has stepped by itself, and calls `exchange` later
+            self._accumulated, self._idle, self._streak = [], [], 0
+            return
+        self._notice_dropped()
+        if self._gradients.has_grown():
+            self._accumulated.append(lease)
+        else:
+            self._idle.append(lease)
+            self._streak += 1
+        if self._habit.is_prompt or self._streak > max(MAX_IDLE, 2 * self._habit.most):
+            self._skip_idle()
+
+    def before_step(self, has_gradient: bool = True, is_own: bool = False) -> None:
+        """Record that the script takes a step. Without a gradient, that is no step for its minibatches.
+
+        If the step ``is_own``, the script has taken it already, and may have cleared the gradients.
+        """
+        self._follow_joins()
+        if not is_own:
+            self._notice_dropped()
+        habit, has_minibatch = self._habit, bool(self._current or self._accumulated)
+        if self._current is not None and self._pass != self._trained:
+            assert self._pass is not None
+            self._trained, self._trains_in_eval_mode = self._pass, self._is_in_eval_mode()
+            self.worker.trained.append(self._pass)
+        habit.has_stepped, habit.most = True, max(habit.most, self._streak)
+        if self._thread != threading.get_ident() or (self._doubtful and not (has_minibatch or self._idle)):
+            habit.reads_ahead, habit.is_prompt = True, False
+        elif has_minibatch and not self._idle:
+            habit.is_prompt |= not habit.reads_ahead and (habit.was_prompt or not habit.gathers)
+        habit.was_prompt = has_minibatch and not self._idle
+        if not has_gradient:
+            self._idle += [*self._accumulated, *filter(None, [self._current])]
+        if habit.is_prompt or not has_gradient:
+            self._skip_idle()
+        elif self._current is not None and not (habit.gathers or habit.reads_ahead):
+            self._doubtful += self.worker.withdraw(self._idle)
+            habit.gathers = len(self._doubtful) > MAX_IDLE
+        if habit.gathers or habit.reads_ahead:
+            self._settle_doubts()
+        self._current, self._accumulated, self._idle, self._streak = None, [], [], 0
+        self._gradients.clear()
+
+    def _close(self) -> None:
+        """Judge all that is left, because the script is done."""
+        self._follow_joins()
+        self._idle += self._accumulated
+        self._skip_idle()
+        self._settle_doubts()
+        if self._first_pass is not None and not any(habit.has_stepped for habit in self._habits.values()):
+            self.worker.trained.append(self._first_pass)  # no script only evaluates
+        if self.count:
+            self.worker.log.warning(
+                f"worker {self.worker.terms.worker}: minibatches that led to no step at this worker: {self.count}"
+            )
+
+    def _follow_joins(self) -> None:
+        """Forget the minibatches of an earlier incarnation, which the host has taken back."""
+        if self._joins != self.worker.joins:
+            self._reset()
+
+    def _is_in_eval_mode(self) -> bool:
+        return not all(module.training for module in self.modules)
+
+    def _is_evaluating(self) -> bool:
+        is_switched = not torch.is_grad_enabled() or (self._is_in_eval_mode() and not self._trains_in_eval_mode)
+        return is_switched and self._pass != self._trained
+
+    def _notice_dropped(self) -> None:
+        if self._accumulated and self._gradients.were_dropped():
+            self._streak += len(self._accumulated)
+            self._idle, self._accumulated = self._idle + self._accumulated, []
+
+    def _settle_doubts(self) -> None:
+        doubtful, self._doubtful = self._doubtful, []
+        if self._habit.is_prompt:
+            self._skip(doubtful)
+        else:
+            self.worker.begun_leases += doubtful
+
+    def _skip_idle(self) -> None:
+        idle, self._idle = self._idle, []
+        self._skip(self.worker.withdraw(idle))
+
+    def _skip(self, leases: list[Lease]) -> None:
+        if not leases:
+            return
+        self.worker.skipped += leases
+        self._first_pass = self._first_pass or self._pass
+        if (
+            self._habit.has_stepped
+            and self._pass is not None
+            and (self._pass.series >= 0 or self._pass == self._trained)
+        ):
+            if not self.count and self.worker.terms.workers > 1:
+                others = "" if self._pass.lanes else "; other workers get it, and all further ones that it skips"
+                self.worker.log.warning(f"worker {self.worker.terms.worker} has skipped {leases[0]}{others}")
+            self.count += len(leases)
+
+
+class GradientTrace:
+    """Shows what has happened to the gradients of ``parameters`` between two minibatches, without reading them."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self.parameters = parameters
+        self._seen: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # by index: the gradient and its version
+
+    def clear(self) -> None:
+        self._seen = {}
+
+    def were_dropped(self) -> bool:
+        """Whether none of the gradients at the last `has_grown` is left."""
+        gradients = ((self.parameters[k].grad, seen) for k, (seen, _) in self._seen.items())
+        # autograd adds into new tensors if they are sparse, or have a graph
+        return not any(g is not None and (g is seen() or g.is_sparse or g.requires_grad) for g, seen in gradients)
+
+    def has_grown(self) -> bool:
+        """Whether a gradient is new or was changed since the last call."""
+        gradients = {k: p.grad for k, p in enumerate(self.parameters) if p.grad is not None}
+        before, self._seen = self._seen, {k: (weakref.ref(g), g._version) for k, g in gradients.items()}
+        return any(
+            k not in before or before[k][0]() is not g or before[k][1] != g._version for k, g in gradients.items()
+        )
