@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
+from offbeat.replica.data.script_epoch import ScriptEpochs
 from offbeat.runtime.protocol.leases import MAX_NOTE, Lease, LeaseRequest, Leases, Opening
 from tests.support.loaders import (
     DATASET_SIZE,
@@ -109,6 +110,48 @@ def test_a_script_goes_on_from_its_own_epoch(passes: int, start: int, serve: Ser
     seen += flatten(train(replica, start))
     replica.leave()
     assert sorted(seen) == sorted(5 * passes * ALL)
+
+
+def resumed_at(*processes: list[int], notes: dict[str, str] | None = None) -> list[int]:
+    """The numbers of the passes of the last of some ``processes``. Each is the script's variable at each of its passes."""
+    texts = dict(notes or {})
+
+    def note(name: str, text: str | None) -> str:
+        texts.update({} if text is None else {name: text})
+        return texts.get(name, "")
+
+    for values in processes:
+        epochs, numbers = ScriptEpochs(), [-1]
+        for value in values:
+            numbers.append(epochs.number(value, numbers[-1] + 1, note))
+    return numbers[1:]
+
+
+@pytest.mark.parametrize(
+    ("processes", "expected"),
+    [
+        (([10, 10, 10, 10], [20, 20, 20]), [0, 1, 2]),
+        (([10, 10, 10, 10], [5, 5]), [0, 1]),
+        (([0], [1, 2]), [1, 2]),
+        (([0], [1, 1, 1]), [1, 2, 3]),
+        (([0, 0], [1, 1, 2]), [2, 3, 4]),
+        (([0], [1], [2], [3]), [3]),
+        (([1, 2, 3], [1], [3, 4]), [2, 3]),
+    ],
+    ids=["more epochs", "fewer epochs", "early", "a start", "two passes", "one epoch each", "from 1"],
+)
+def test_a_variable_numbers_the_passes_only_if_it_counts_epochs(processes: Any, expected: list[int]) -> None:
+    assert resumed_at(*processes) == expected
+
+
+@pytest.mark.parametrize("processes", [([0, 0, 0], [2]), ([0, 0], [1, 1, 1, 1]), ([0], [1, 1, 1], [3])])
+def test_a_variable_that_only_says_where_to_begin_is_refused(processes: Any) -> None:
+    with pytest.raises(ValueError, match=r"unclear at which pass .*: replica.shard\(loader, epoch=epoch\)"):
+        resumed_at(*processes)
+
+
+def test_the_note_of_an_earlier_release_is_trusted() -> None:
+    assert resumed_at([3, 3, 4], notes={"epochs of the script": "[0, 0, 2]"}) == [6, 7, 8]
 
 
 @pytest.mark.parametrize("start", [0, 3])

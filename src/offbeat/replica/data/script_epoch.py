@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import math
 from collections.abc import Callable
 from numbers import Integral
 
@@ -16,7 +17,10 @@ from ..._base.json import dumps
 
 NAMES = ("epoch", "current_epoch", "cur_epoch", "epoch_idx", "ep", "e")
 """The variables that are taken for a script's epoch."""
-NOTE = "epochs of the script"
+NOTE, DOUBT = "epochs of the script", "doubt about the epochs of the script"
+"""The second note has the last value of a variable that is not trusted, and the last pass with it."""
+Note = Callable[[str, str | None], str]
+"""See `Passes.note`."""
 
 
 def script_epoch() -> int | None:
@@ -34,30 +38,68 @@ def script_epoch() -> int | None:
 
 
 class ScriptEpochs:
-    """The first pass of the script's epoch e has the number ``origin + e * stride``."""
+    """The first pass of the script's epoch e has the number ``origin + e * stride``.
+
+    A variable with the right name may be something else, such as the number of epochs. It is trusted once the run has
+    seen it rise by one from a pass to the next.
+    """
 
     def __init__(self) -> None:
-        self.text = ""  # of the note
         self.first = self.origin = self.stride = 0  # `first` is the epoch with which the run has begun
         self.last: tuple[int, int] | None = None  # the epoch of the last pass, and the number of its first pass
+        self.is_trusted = False
+        self.must_rise_by = math.inf  # the pass by which the variable must have shown that a doubtful start was right
+        self.texts: dict[str, str] = {}  # of the notes
 
-    def number(self, epoch: int, counted: int, note: Callable[[str, str | None], str]) -> int:
+    def number(self, epoch: int, counted: int, note: Note) -> int:
         """The number of a pass that begins in the script's ``epoch``, and that this process has ``counted`` up to.
 
-        ``note`` is `Passes.note`.
+        Raises ``ValueError`` if the script may have resumed, and nothing shows at which pass.
         """
         if self.last is None:
-            self.text = note(NOTE, None)
-            self.first, self.origin, self.stride = json.loads(self.text) if self.text else (epoch, 0, 1)
-            if epoch != self.first:
-                counted = max(counted, self.origin + epoch * self.stride)
+            counted = max(counted, self._resume(epoch, note))
             self.last = epoch, counted
         last, began = self.last
         if epoch != last:
+            self.is_trusted, self.must_rise_by = epoch == last + 1, math.inf
             self.stride, self.last = counted - began, (epoch, counted)
+        elif counted >= self.must_rise_by:
+            raise ValueError(_unclear(f"has stayed at {epoch} since the script has resumed at pass {began} by it"))
         elif epoch == self.first:
             self.stride = max(self.stride, counted - began + 1)
         self.origin = self.last[1] - epoch * self.stride
-        if (text := dumps([self.first, self.origin, self.stride])) != self.text:
-            self.text = note(NOTE, text)
+        doubt = None if self.is_trusted else [epoch, counted]
+        for name, value in (NOTE, [self.first, self.origin, self.stride]), (DOUBT, doubt):
+            if (text := dumps(value)) != self.texts[name]:
+                self.texts[name] = note(name, text)
         return counted
+
+    def _resume(self, epoch: int, note: Note) -> int:
+        """The number of this process's first pass; 0 if the script begins anew."""
+        self.texts = {name: note(name, None) for name in (NOTE, DOUBT)}
+        self.first, self.origin, self.stride = json.loads(self.texts[NOTE] or f"[{epoch}, 0, 1]")
+        doubt = json.loads(self.texts[DOUBT] or "null")
+        self.is_trusted = bool(self.texts[NOTE]) and doubt is None
+        number = self.origin + epoch * self.stride
+        if epoch == self.first:
+            return 0
+        if doubt is None:
+            return number
+        before, reached = doubt
+        if not 0 < epoch - self.first <= reached + 1:  # the run has had too few passes for so many epochs
+            self.first, self.stride = epoch, 1
+            return 0
+        if epoch not in (before, before + 1):
+            raise ValueError(_unclear(f"was {before} up to pass {reached}, and is {epoch} now"))
+        if (
+            self.stride > 1
+        ):  # after a single pass, it makes no difference whether the variable counts or says where to begin
+            self.must_rise_by = number + self.stride
+        return number
+
+
+def _unclear(seen: str) -> str:
+    return (
+        f"shard: it is unclear at which pass this script resumes: its variable for the epoch {seen}. A script that "
+        "resumes at its own epoch must name it: replica.shard(loader, epoch=epoch)"
+    )
