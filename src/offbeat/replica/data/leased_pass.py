@@ -74,6 +74,8 @@ class LeasedPass:
         passes, worker, whole = self.passes, self.worker, False
         passes.leased[self] = self.opening.number
         try:
+            if passes.is_new(self.source.data) and (sample := passes.ranks.broadcast(self.source.sample())):
+                passes.request(LeaseRequest(open=self.opening, sample=sample))
             if (skip := max(skip, self.plan.start - self.first)) > 0:
                 passes.request(LeaseRequest(open=self.opening, skip=skip))
             for minibatch in self.source.load(self):

@@ -5,6 +5,7 @@ Passes are numbered in the order in which a script begins them, so that all work
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -77,6 +78,7 @@ class Passes:
         self._current: int | None = None  # the epoch of the loop over `epochs`
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
         self._logged = set[str]()
+        self._sampled: dict[int, Callable[[], object]] = {}  # by `id`: references to the data of earlier passes
 
     def epochs(self, epochs: range, on_epoch: Callable[[int], None] | None = None) -> Iterator[int]:
         """See `Replica.epochs`. ``on_epoch`` is called with each epoch, before it begins."""
@@ -130,6 +132,15 @@ class Passes:
             self._epoch, self._in_epoch = index, 0
         self._in_epoch += 1
         return self._in_epoch - 1, index
+
+    def is_new(self, data: object) -> bool:
+        """Whether ``data`` are yet to be compared with those of other workers. They count as compared from now on."""
+        if self.alone or isinstance(data, range) or self._sampled.get(id(data), lambda: None)() is data:
+            return False
+        self._sampled = {key: known for key, known in self._sampled.items() if known() is not None}
+        with contextlib.suppress(TypeError):  # a list has no weak references, and is quick to sample again
+            self._sampled[id(data)] = weakref.ref(data)
+        return True
 
     def first(self, plan: Plan) -> int:
         """The position before a pass that begins now, as far as this worker knows."""

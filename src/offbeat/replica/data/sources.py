@@ -19,8 +19,10 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, Sampler, Subset
 
+from ...runtime.protocol.samples import Sample
 from ...runtime.worker.ranks import RankGroup
 from .orders import GeneratorStates, Order, digest
+from .samples import sample_of
 
 WorkerInit = Callable[[int], None]
 Clones = weakref.WeakKeyDictionary[Any, tuple[Any, "LeasedSampler"]]
@@ -38,6 +40,12 @@ class DataSource(ABC):
     """Minibatches in a pass; None if unknown before its end."""
     owners: list[Any]
     """Objects that may change while an order is listed: see `orders.preserved`."""
+    data: Any
+    """What the indices refer to."""
+
+    def sample(self) -> Sample:
+        """A sample of the `data`."""
+        return sample_of(self.data)
 
     @abstractmethod
     def order(self) -> Iterator[list[Any]]:
@@ -99,6 +107,7 @@ class LoaderSource(DataSource):
     ) -> None:
         """``wrap_init`` is applied to the ``worker_init_fn`` of the loader's copy."""
         self.loader, self.ranks, self.clones, self.wrap_init = loader, ranks, clones, wrap_init
+        self.data = loader.dataset
         self.name, self.batched = type(loader).__name__, loader.batch_sampler is not None
         self.examples_each = 1 if self.batched else ranks.size  # examples that one draw of `sampler` stands for
         samplers: tuple[Any, Any] = loader.sampler, loader.batch_sampler
@@ -124,9 +133,12 @@ class LoaderSource(DataSource):
         return len(indices) * self.examples_each < self.ranks.size
 
     def digest(self, order: Order) -> str:
-        data = self.loader.dataset
+        data = self.data
         about = type(data).__qualname__, len(data) if isinstance(data, Sized) else None, self.batched, _chosen(data)
         return f"{self.kind} {order.digest()} {digest(about)}"
+
+    def sample(self) -> Sample:
+        return sample_of(self.data, self.loader)
 
     def load(self, leased: Iterable[list[Any]]) -> Iterator[Any]:
         clone, sampler = self.clones.get(self.loader) or (None, LeasedSampler(self.sampler))
@@ -183,6 +195,7 @@ class AccumulatedSource(DataSource):
     def __init__(self, source: DataSource, count: int, most: int | None = None) -> None:
         """A pass has at ``most`` so many minibatches of ``source``."""
         self.source, self.count, self.most, self.owners, self.name = source, count, most, source.owners, source.name
+        self.data = source.data
         self.length = None if source.length is None else math.ceil(min(source.length, most or math.inf) / count)
 
     def order(self) -> Iterator[list[Any]]:
@@ -194,6 +207,9 @@ class AccumulatedSource(DataSource):
 
     def digest(self, order: Order) -> str:
         return self.source.digest(order)
+
+    def sample(self) -> Sample:
+        return self.source.sample()
 
     def load(self, leased: Iterable[list[Any]]) -> Iterator[list[Any]]:
         sizes, group = deque[int](), list[Any]()

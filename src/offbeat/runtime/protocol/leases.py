@@ -1,8 +1,8 @@
 """Leases of minibatches: which worker computes which minibatch of which pass over the data. No input or output.
 
 A *pass* is one iteration over a loader's data, identified by a series and a number. The first worker that opens it
-reports its length and a digest of its order, and a worker with another length or order is refused. A *lease* assigns
-one minibatch, an index into the pass, to one worker. It ends when the minibatch is used or returned, or when its
+reports its length and a digest of its order, and a worker with another length or order is refused. So is one whose
+`Sample` of the data differs. A *lease* assigns one minibatch, an index into the pass, to one worker. It ends when the minibatch is used or returned, or when its
 gradient is not finite. A minibatch whose gradient is not finite twice is set aside.
 
 A minibatch that a script has *skipped*, so that it has led to no step, is offered to the other workers, and is given up
@@ -36,6 +36,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from .fields import Count
+from .samples import Sample, differences
 from .shared_rates import NOTE, SharedRates, newer
 
 Key = tuple[int, int]
@@ -126,6 +127,8 @@ class LeaseRequest(NamedTuple):
     """Minibatches that its script has begun, and that have led to no step."""
     trained: Sequence[Opening] = ()
     """Passes in which its script has taken a step."""
+    sample: Sample = ()
+    """Of the data of the pass that it opens, if it has had no pass over them before."""
 
 
 class Grant(NamedTuple):
@@ -276,6 +279,10 @@ class Leases:
         self.shared_rates: SharedRates | None = None  # see `Grant.shared_rates`
         self.training: set[tuple[int, int | None]] = set()  # series and length of the passes with a step
         self.evaluations: dict[Key, Pass] = {}  # passes that are over only because they seem to be evaluations
+        self.samples: dict[
+            Key, tuple[int, Opening, Sample]
+        ] = {}  # of the last `KEPT` passes with one, by its first worker
+        self.sampled: set[tuple[int, int]] = set()  # workers, each with a series of which it has sent a sample
         self._stepless = 0  # in passes that are over
 
     # workers
@@ -339,6 +346,40 @@ class Leases:
                 self._close(key)  # an empty one
             pass_.limit, pass_.is_restored = math.inf if opening.limit is None else opening.limit, False
         return warning
+
+    def _compare(self, worker: int, opening: Opening, sample: Sample) -> str:
+        """Compare a worker's data with those that the run has seen. Returns a warning, or an empty text.
+
+        Raises ``ValueError`` if it is certain that they differ: in all parts, from another worker's in the same pass.
+        """
+        alike = [
+            seen
+            for seen in self.samples.values()
+            if (seen[1].series, seen[1].length) == (opening.series, opening.length)
+        ]
+        is_new = (
+            len(alike) == 1 and opening.series >= 0 and (worker, opening.series) not in self.sampled
+        )  # it joins in a later epoch
+        self.sampled.add((worker, opening.series))
+        first = self.samples.get(opening.key, alike[0] if is_new else None)
+        if first is None:
+            self.samples[opening.key] = worker, opening, sample
+            if len(self.samples) > KEPT:
+                del self.samples[next(iter(self.samples))]
+            return ""
+        other, theirs, known = first
+        if not any(differing := differences(sample, known)):
+            return ""
+        where = "before it restarted" if other == worker else f"at worker {other}"
+        text = (
+            f"shard: the data of pass {opening.number} differ: the same indices give other examples at this worker than "
+            f"{where}, so some are used twice and others never. All workers need the same data in the same order: sort "
+            "the names of files, and set a seed before data are drawn or split. If each worker has its own data, iterate "
+            "over them without shard"
+        )
+        if all(differing) and other != worker and theirs.key == opening.key:
+            raise ValueError(text)
+        return text
 
     def end(self, key: Key, length: int) -> None:
         """Shorten a pass to ``length`` minibatches, because a worker has reached its end."""
@@ -538,6 +579,8 @@ class Leases:
                     pass_.drained = True
                     pass_.served.add(worker)
             warning = "" if request.open is None else self.open(worker, request.open)
+            if request.open is not None and request.sample:
+                warning = self._compare(worker, request.open, request.sample) or warning
         except ValueError as error:
             return Grant(refused=str(error))
         current = self.current.get(worker)

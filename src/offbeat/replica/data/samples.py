@@ -1,0 +1,117 @@
+"""Reads a sample of a data set, which the run compares among its workers: see `offbeat.runtime.protocol.samples`."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from numbers import Number
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from ...runtime.protocol.samples import Column, Sample
+from .orders import GeneratorStates
+
+EXAMPLES, PARTS, ELEMENTS = 16, 8, 16
+"""The most examples in a sample, parts of an example, and elements in the second number of a tensor."""
+ROUNDING = 0.02
+"""The share of their size by which machines may differ in floats and pixels, such as by their decoders of JPEG."""
+NOISE = 4.0
+"""The tolerance, as a multiple of the largest difference between two readings of an example."""
+MAX_OWNERS = 256
+"""How many objects inside of a data set are searched for random generators."""
+
+
+class Summary(NamedTuple):
+    """One part of an example."""
+
+    numbers: tuple[float, float]
+    rounding: float = 0.0  # by which they may differ among machines
+    is_hash: bool = False  # whether their distance means nothing
+
+
+def sample_of(data: Any, loader: DataLoader[Any] | None = None) -> Sample:
+    """A sample of the map-style ``data``; empty if they cannot be read by number. No random generator changes.
+
+    If ``loader`` reads in other processes, so does this: a data set may open its files at the first example, and forked
+    processes must not inherit them.
+    """
+    options: dict[str, Any] = {}
+    if loader is not None and loader.num_workers:
+        names = "worker_init_fn", "multiprocessing_context", "timeout"
+        options = {"num_workers": 1} | {name: getattr(loader, name) for name in names}
+    try:
+        indices = sorted({(2 * k + 1) * len(data) // (2 * EXAMPLES) for k in range(EXAMPLES)})
+        with GeneratorStates(0, _owners(data))():
+            rows = list(DataLoader(data, batch_size=None, sampler=2 * indices, collate_fn=_summaries, **options))
+    except Exception:  # the script's own loop shows the error, if it concerns that at all
+        return []
+    columns = []
+    for part, summaries in enumerate(zip(*rows, strict=False)):
+        for k in range(2):
+            numbers = [summary.numbers[k] for summary in summaries]
+            first, second = numbers[: len(indices)], numbers[len(indices) :]
+            noise = max(abs(a - b) for a, b in zip(first, second, strict=True))
+            tolerance = NOISE * noise + max(summary.rounding for summary in summaries)
+            columns.append(Column(part, -1.0 if noise and summaries[0].is_hash else tolerance, first))
+    return columns
+
+
+def _summaries(example: Any) -> list[Summary]:
+    return [_summary(part) for part in islice(_parts(example), PARTS)]
+
+
+def _parts(example: Any) -> Iterator[Tensor | bytes]:
+    """The tensors and texts of an example. Objects of other classes are left out."""
+    numpy = sys.modules.get("numpy")
+    if isinstance(example, Tensor):
+        if example.layout is torch.strided and not (example.is_meta or example.is_complex() or example.is_nested):
+            yield example
+    elif isinstance(example, str | PurePath):  # each machine has its own folder
+        yield str(example).replace("\\", "/").rpartition("/")[2].encode(errors="replace")
+    elif isinstance(example, bytes):
+        yield example
+    elif isinstance(example, int | float):
+        yield torch.tensor(example, dtype=torch.float64) if isinstance(example, float) else repr(example).encode()
+    elif isinstance(example, Mapping):
+        for key in sorted(example, key=str):
+            yield from _parts(example[key])
+    elif numpy and hasattr(example, "__array_interface__"):  # also an image of PIL
+        if (array := numpy.array(example)).dtype.kind in "biuf":
+            yield torch.as_tensor(array.astype(array.dtype.newbyteorder("="), order="C"))
+    elif isinstance(example, list | tuple):
+        if len(example) > PARTS and all(isinstance(item, Number) for item in example):
+            yield torch.tensor(example)
+        else:
+            for item in example:
+                yield from _parts(item)
+
+
+def _summary(part: Tensor | bytes) -> Summary:
+    """The mean of a tensor, and that of a few of its elements, which differs more among large ones."""
+    if isinstance(part, bytes):
+        return Summary((float(zlib.crc32(part)), 0.0), is_hash=True)
+    x = part.detach().cpu().flatten().double().nan_to_num(0.0, 0.0, 0.0)
+    if not len(x):
+        return Summary((0.0, 0.0))
+    few = x[:: max(1, len(x) // ELEMENTS) | 1][: min(ELEMENTS, (len(x) + 1) // 2)]
+    is_rounded = part.is_floating_point() or (part.dtype is torch.uint8 and part.dim() > 1)
+    return Summary((float(x.mean()), float(few.mean())), float(x.abs().mean()) * (ROUNDING if is_rounded else 1e-12))
+
+
+def _owners(data: Any) -> list[Any]:
+    """``data`` and the objects inside of it, such as transforms, the outermost first."""
+    found, seen = [data], {id(data)}
+    for owner in found:
+        for value in getattr(owner, "__dict__", {}).values():
+            for one in value[:PARTS] if type(value) in (list, tuple) else (value,):
+                is_object = hasattr(one, "__dict__") and not isinstance(one, type | Tensor | type(sys))
+                if is_object and id(one) not in seen and len(found) < MAX_OWNERS:
+                    found.append(one)
+                    seen.add(id(one))
+    return found

@@ -1,0 +1,156 @@
+"""Workers whose data differ are noticed by a sample of the content, and random augmentation raises no alarm."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset
+
+from offbeat.replica.data.samples import sample_of
+from offbeat.runtime.protocol.samples import differences
+from tests.support.loaders import Serve, leave_run, make_replicas, run_config, train_step
+
+SIZE = 200
+IMAGES = torch.randn(SIZE, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+DIFFER = "the same indices give other examples at this worker than at worker 0"
+
+
+class Files(Dataset[Any]):
+    """A folder whose files the ``machine`` lists in an order of its own. ``read`` makes an example from its number."""
+
+    def __init__(self, read: Callable[[int], Any], machine: int = 0) -> None:
+        self.read, self.numbers = read, random.Random(machine).sample(range(SIZE), SIZE)
+
+    def __len__(self) -> int:
+        return SIZE
+
+    def __getitem__(self, k: int) -> Any:
+        return self.read(self.numbers[k])
+
+
+def flipped(k: int, chance: float = 0.5) -> Tensor:
+    """By a generator that no seed reaches."""
+    return -IMAGES[k].flip(2) if random.SystemRandom().random() < chance else IMAGES[k]
+
+
+def as_array(k: int) -> Any:
+    pytest.importorskip("numpy")
+    return IMAGES[k].mul(40).add(128).byte().numpy()[::-1]
+
+
+READERS: dict[str, Callable[[int], Any]] = {
+    "number": int,
+    "image": IMAGES.__getitem__,
+    "array": as_array,
+    "text": lambda k: f"sentence {k}",
+    "tokens": lambda k: {"input_ids": list(range(k, 2 * k + 9)), "other": object()},
+    "noisy": lambda k: IMAGES[k] + 0.01 * torch.randn(3, 32, 32),
+    "flipped, with a label": lambda k: (flipped(k), k % 2),
+    "with a constant": lambda k: (IMAGES[k], torch.ones(3)),
+}
+
+
+@pytest.mark.parametrize("read", READERS.values(), ids=READERS)
+def test_another_order_of_the_files_shows_in_all_parts(read: Callable[[int], Any]) -> None:
+    ours = sample_of(Files(read))
+    assert set(differences(ours, sample_of(Files(read, machine=1)))) == {True}
+    assert set(differences(ours, sample_of(Files(read)))) == {False}
+
+
+@pytest.mark.parametrize("chance", [0.02, 0.1, 0.5, 0.98])
+def test_augmentation_is_no_difference(chance: float) -> None:
+    def sample(seed: int) -> Any:
+        draws = random.Random(seed)
+        return sample_of(Files(lambda k: -IMAGES[k, 0, 0] if draws.random() < chance else IMAGES[k, 0, 0]))
+
+    samples = [sample(seed) for seed in range(25)]
+    assert not any(any(differences(a, b)) for a in samples for b in samples)
+
+
+def test_rounding_and_folders_are_no_difference() -> None:
+    ours = sample_of(Files(lambda k: (IMAGES[k], f"/home/a/{k}.jpg")))
+    theirs = sample_of(Files(lambda k: (IMAGES[k].bfloat16().float(), f"D:\\data\\{k}.jpg")))
+    assert differences(ours, theirs) == [False, False]
+
+
+class Noise:
+    def __init__(self) -> None:
+        self.generator = torch.Generator()
+
+    def __call__(self, k: int) -> Tensor:
+        return torch.rand(1, generator=self.generator) + torch.rand(1) + random.random()
+
+
+def test_no_random_generator_changes() -> None:
+    data = Files(noise := Noise())
+
+    def states() -> Any:
+        return noise.generator.get_state().tolist(), torch.get_rng_state().tolist(), random.getstate()
+
+    before = states()
+    assert sample_of(data)
+    assert states() == before
+
+
+def test_a_loader_with_processes_is_not_read_in_this_one() -> None:
+    data = Files(lambda k: torch.tensor(os.getpid()))
+    assert os.getpid() in sample_of(data, DataLoader(data))[0].numbers
+    assert os.getpid() not in sample_of(data, DataLoader(data, num_workers=1))[0].numbers
+
+
+def test_data_that_cannot_be_read_by_number_have_no_sample() -> None:
+    assert sample_of(Files({"a": 1}.__getitem__)) == []
+
+
+@pytest.mark.parametrize("accumulate", [None, 2])
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_worker_with_other_data_is_refused(accumulate: int | None, is_late: bool, serve: Serve) -> None:
+    """If it ``is_late``, the pass is over."""
+    run = serve(run_config())
+    a, b = make_replicas(run)
+    ours, theirs = (DataLoader(Files(int, machine), 50, shuffle=True) for machine in range(2))
+    for _ in range(3 if is_late else 1):
+        for _ in a.shard(ours, accumulate=accumulate):
+            train_step(a, torch.ones(1))
+    with pytest.raises(ValueError, match=f"{DIFFER}.* sort the names of files"):
+        next(iter(b.shard(theirs, accumulate=accumulate)))
+    leave_run(run, a, b)
+
+
+@pytest.mark.parametrize("doubt", ["a part agrees", "another epoch"])
+def test_a_worker_whose_data_may_differ_on_purpose_is_warned(doubt: str, serve: Serve, caplog: Any) -> None:
+    run = serve(run_config())
+    replicas = make_replicas(run)
+    for k, replica in enumerate(replicas):
+        data = Files(int, k) if doubt == "another epoch" else Files(lambda n, k=k: (n, IMAGES[n] + k))
+        for _ in replica.shard(DataLoader(data, 50), epoch=k * (doubt == "another epoch")):
+            train_step(replica, torch.ones(1))
+    assert caplog.text.count(DIFFER) == 1
+    leave_run(run, *replicas)
+
+
+def test_a_data_set_is_sampled_once(serve: Serve) -> None:
+    run, read = serve(run_config(workers=1)), list[int]()
+    (replica,), data = make_replicas(run, 1), Files(lambda k: read.append(k) or k)
+    for _ in replica.epochs(3):
+        for _ in replica.shard(DataLoader(data, 50)):
+            train_step(replica, torch.ones(1))
+    assert len(read) == 3 * SIZE + 2 * 16
+    leave_run(run, replica)
+
+
+def test_data_that_are_made_anew_in_each_epoch_may_change(serve: Serve, caplog: Any) -> None:
+    run = serve(run_config())
+    replicas = make_replicas(run)
+    for epoch in range(3):
+        for replica in replicas[:: (-1) ** epoch]:
+            for _ in replica.shard(DataLoader(Files(int, epoch), 50), epoch=epoch):
+                train_step(replica, torch.ones(1))
+    assert "differ" not in caplog.text
+    leave_run(run, *replicas)
