@@ -240,6 +240,46 @@ def test_whether_a_worker_is_done_at_the_end_of_a_with_statement(
     assert done_after_leaving(run) == done
 
 
+def ends_after_an_epoch(run: ServerThread, end: Callable[[ob.Replica], None] = lambda replica: None) -> list[int]:
+    """Run a script that leaves its loop over three epochs after one, by ``raise SystemExit(1)`` or by ``break``."""
+    model, replica = worker(run)
+    epochs = []
+    for epoch in replica.epochs(3):
+        passes(False)(model, replica)
+        epochs.append(epoch)
+        break
+    end(replica)
+    replica._guard._exit()
+    wait_until(lambda: not run.machine.sessions, "its end")
+    _process.done.clear()  # as in a new process
+    return epochs
+
+
+EACH_HOST = pytest.mark.parametrize(
+    "method", [ob.methods.AsyncLocalSGD(), ob.methods.LocalSGD()], ids=["server", "peers"]
+)
+
+
+@EACH_HOST
+def test_the_run_waits_for_a_script_that_ends_with_epochs_left(serve: Serve, method: ob.Method) -> None:
+    run = serve(RunConfig(method, linger=10_000.0))
+    for epoch in range(3):
+        assert not run.server.over()
+        assert ends_after_an_epoch(run) == [epoch]
+    run.join()
+    assert len(run.trace()) == 9
+
+
+@EACH_HOST
+@pytest.mark.parametrize("end", [None, ob.Replica.leave, ob.Replica.stop], ids=["linger", "leave", "stop"])
+def test_a_run_ends_after_a_break(serve: Serve, method: ob.Method, end: Any) -> None:
+    run = serve(RunConfig(method, linger=10_000.0 if end else 0.0, beat=0.05))
+    ends_after_an_epoch(run, end or (lambda replica: None))
+    run.join()
+    assert run.succeeded
+    assert len(run.trace()) == 3
+
+
 def test_a_worker_that_joins_after_the_last_epoch_is_done(serve: Serve) -> None:
     """It takes no step. The run ends with it, and does not wait for it to come again."""
     run = serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, linger=10_000.0))
@@ -629,3 +669,26 @@ def test_a_failing_script_does_not_wait_for_its_loader(processes: Processes, ser
     process = start(processes, LOADS + "            raise RuntimeError('boom')\n", run, OFFBEAT_GRACE="10000")
     assert processes.wait(process) == 1
     assert done_after_leaving(run) == 0
+
+
+ENDS_EARLY = """
+import sys, torch
+import offbeat as ob
+
+model = torch.nn.Linear(2, 1)
+replica = ob.Replica(model, ob.methods.ASGD(lr=0.01))
+for epoch in replica.epochs(3):
+    for x in replica.shard([torch.ones(2)] * 4):
+        model(x).sum().backward()
+        replica.step()
+    if epoch == 0:
+        raise SystemExit(int(sys.argv[1]))
+"""
+
+
+@pytest.mark.parametrize(("status", "steps"), [(1, 12), pytest.param(0, 4, marks=pytest.mark.matrix)])
+def test_the_launcher_judges_a_status_that_python_hides(status: int, steps: int, processes: Processes) -> None:
+    (processes.folder / "script.py").write_text(ENDS_EARLY)
+    launch = processes.offbeat("launch", "--workers", "1", "--out", "run", "script.py", str(status))
+    assert processes.wait(launch) == 0, processes.output(launch)
+    assert len(ob.Trace.read(processes.folder / "run" / "trace.jsonl")) == steps

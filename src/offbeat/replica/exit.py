@@ -9,6 +9,10 @@ An `ExitGuard` is registered with the process before the worker joins, until it 
   the process at once.
 - *The replica is garbage-collected.* A thread makes the worker leave, because leaving can take long, and the
   collector can run anywhere.
+
+Python does not show the status of ``raise SystemExit(1)`` to anything that runs at exit, so it looks like a ``break``. A
+worker whose script ends so, with epochs left, hands in its work, but the run stays open for its restart. A launcher
+decides by the exit status. Without one, the run ends after its `RunConfig.linger`.
 """
 
 from __future__ import annotations
@@ -82,6 +86,8 @@ class ExitGuard:
         self.steps = 0
         self.unfinished: bool | None = None
         """Whether a pass over the data is running or was interrupted; None before the first one."""
+        self.epochs_left = 0
+        """How many epochs of a loop over `Replica.epochs` have not begun."""
         self.forked = False
         """Whether this is a copy in a child process."""
         self._left: Any = None  # a byte in shared memory for the loader's processes
@@ -149,8 +155,8 @@ class ExitGuard:
         finally:
             self.forget()
 
-    def end(self, error: BaseException | None = None) -> None:
-        """Leave the run as the script has ended, by ``error`` or by itself."""
+    def end(self, error: BaseException | None = None, is_certain: bool = True) -> None:
+        """Leave the run as the script has ended: by ``error``, or by itself if that ``is_certain``."""
         if self.driver is None or self.forked:
             return
         with self.driver.lock:
@@ -158,6 +164,12 @@ class ExitGuard:
                 undone = self._script_end(error).undone
                 if undone:
                     self.log.warning(f"worker {self.driver.terms.worker} leaves, and is not done: {undone}")
+                elif self.epochs_left and not is_certain:
+                    self.driver.may_return = True
+                    self.log.warning(
+                        f"worker {self.driver.terms.worker} leaves with {self.epochs_left} epochs left, so the run waits "
+                        "in case it is started again: call replica.leave() if the script is meant to end there"
+                    )
                 self.leave(done=not undone)
 
     def forget(self) -> None:
@@ -179,7 +191,8 @@ class ExitGuard:
         return ScriptEnd(self.steps, self.unfinished, status, error, self.terminating())
 
     def _exit(self) -> None:
-        self.end(sys.exc_info()[1])  # set in a child of multiprocessing that ends by an exception
+        error = sys.exc_info()[1]  # set in a child of multiprocessing that ends by an exception
+        self.end(error, is_certain=error is not None or _process.status is not None or not self._membership)
 
     def _collected(self, owner: object) -> None:
         if self.driver is not None and not self.driver.left and not self.forked:

@@ -544,6 +544,7 @@ class Replica(Optimizer):
     def stop(self) -> None:
         """End the run for all workers, as for early stopping: all loops over `shard` and `epochs` end."""
         self.passes.request(LeaseRequest(stop=True))
+        self._guard.epochs_left = 0
 
     @contextlib.contextmanager
     def shipped(self) -> Iterator[None]:
@@ -610,7 +611,8 @@ class Replica(Optimizer):
         So if its model holds the shipped parameters, as after a pass, it gets the final ones, as by `finish`.
 
         A script that ends without this call leaves by itself. It counts as done if it ended without an error, and its
-        last pass of `shard` was not interrupted; without any pass, if it has taken a step.
+        last pass of `shard` was not interrupted; without any pass, if it has taken a step. If it ends before the last
+        of its `epochs`, the run stays open for a restart, unless the launcher sees the exit status 0.
         """
         if done and self._lacks_steps_of_peers() and self.ranks.size == 1 and not self.flat.touched():
             self.finish()

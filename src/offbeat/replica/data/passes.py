@@ -92,10 +92,12 @@ class Passes:
                 self.guard.unfinished = False
         try:
             for self._current in range(first, epochs.stop):
+                self.guard.epochs_left = epochs.stop - 1 - self._current
                 if on_epoch is not None:
                     on_epoch(self._current)
                 yield self._current
                 if self._complete():
+                    self.guard.epochs_left = 0
                     return
         finally:
             self._current = None

@@ -238,6 +238,8 @@ class Progress(Frame, tag=10):
     """Of a worker that leaves: its last `LeaseRequest.skipped`."""
     trained: list[Opening] = []
     """Of a worker that leaves: its last `LeaseRequest.trained`."""
+    may_return: bool = False
+    """Of a worker that leaves as done: whether its script has epochs left, and may have failed unseen."""
     sent: list[Count] = []
     """Of a peer: bytes of payload that it had sent to other peers between the gradient before and each gradient."""
     overdue: list[Count] = []

@@ -216,7 +216,7 @@ class HostMachine(ABC, Generic[S]):
     def trained(self) -> bool:
         """Whether some training loops have ended, and no minibatch is left."""
         # without gradients, the run may have begun anew after a crash of its host
-        return bool(self.finished and self.gradients) and self.leases.settled
+        return bool((self.finished or self.leases.may_return) and self.gradients) and self.leases.settled
 
     def idle(self) -> float:
         """Seconds since the last worker left; 0 while a worker is joined."""
@@ -501,8 +501,11 @@ class HostMachine(ABC, Generic[S]):
         """Record that a worker's training loop has ended.
 
         A worker that joins a resumed run only to report this does not count while minibatches are left: it may have
-        used them after the snapshot, or there was none, and another process must repeat them.
+        used them after the snapshot, or there was none, and another process must repeat them. Nor does one that may
+        return.
         """
+        if session.worker in self.leases.may_return and not self.leases.stopped:
+            return
         if not self.resumed or session.moments or (self.gradients and self.leases.settled):
             self.finished.add(session.worker)
             if (number := self.leases.reached.get(session.worker, {}).get(COUNTED)) is not None:

@@ -274,6 +274,7 @@ class Leases:
         self.current: dict[int, Opening] = {}  # the pass from which each worker takes minibatches
         self.reached: dict[int, dict[int, int]] = {}  # by worker and series: the last pass that it has opened
         self.paces: dict[int, float] = {}  # the last `LeaseRequest.pace` of each worker
+        self.may_return: set[int] = set()  # workers that have left with epochs left: see `Progress.may_return`
         self.starved: set[int] = set()  # workers that got nothing for their present loop
         self.notes: dict[str, str] = {}  # see `LeaseRequest.note`
         self.shared_rates: SharedRates | None = None  # see `Grant.shared_rates`
@@ -291,6 +292,7 @@ class Leases:
         """Add a worker. The leases of its previous incarnation are returned."""
         self.leave(worker)
         self.held[worker], self.reached[worker] = {}, {}
+        self.may_return.discard(worker)
 
     def leave(self, worker: int) -> int:
         """Remove a worker. Returns how many minibatches it held, which other workers can lease now."""

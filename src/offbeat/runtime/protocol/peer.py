@@ -239,7 +239,7 @@ class PeerMachine:
         total.vitals.update({len(total.losses) + k: sizes for k, sizes in report.vitals.items()})
         for name in ("losses", "compute", "waited", "rates", "sent", "used", "failed", "skipped", "trained"):
             getattr(total, name).extend(getattr(report, name))
-        total.load = report.load or total.load
+        total.load, total.may_return = report.load or total.load, report.may_return
         self.lease_request = request._replace(returned=[*self.lease_request.returned, *request.returned])
 
     def replace_request(self, request: Gradient | Begin) -> None:

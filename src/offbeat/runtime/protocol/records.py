@@ -61,6 +61,8 @@ class Records:
         has sent after the ``count`` gradients of the report."""
         if rest := sum(report.sent[count:]):
             self.trace(Traffic(self._clock(), session.worker, "messages", rest, 0))
+        if report.may_return:
+            self.leases.may_return.add(session.worker)
         if self.config.shard[0]:
             self.leases.used += len(report.used)
         else:

@@ -268,10 +268,10 @@ class ServerMachine(HostMachine[WorkerSession]):
             case f.Model():
                 self._on_loaded_weights(session, self.model_form.unpack(payload, self._vector_device))
             case f.Leaving(done):
+                self.records.add_leases(session, session.take_report())
                 if done:
                     self._on_loop_end(session)
                     self._send(session, f.MayLeave())
-                self.records.add_leases(session, session.take_report())
                 self._end_session(session, True)
 
     def _on_loaded_weights(self, session: WorkerSession, x: Tensor) -> None:

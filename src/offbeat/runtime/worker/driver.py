@@ -64,6 +64,7 @@ class Driver(ABC):
         self.unused: list[Lease] = []  # leases that will not be used; the next request returns them
         self.skipped: list[Lease] = []  # see `LeaseRequest.skipped`; the next request has them
         self.trained: list[Opening] = []  # see `LeaseRequest.trained`
+        self.may_return = False  # see `Progress.may_return`
         self.before_leaving: Callable[[], None] = lambda: None  # called if the worker is done
         self.history = PassHistory()
         self.begun_leases: list[Lease] = []  # of minibatches that were begun since the last step

@@ -354,7 +354,7 @@ class Peer(Driver):
         """Give the machine the last report, and send the tensors that the script has changed."""
         if done:  # else other workers get the minibatches that this one has begun
             self.report.used += self.begun_leases
-        self.report.skipped, self.report.trained = self.skipped, self.trained
+        self.report.skipped, self.report.trained, self.report.may_return = self.skipped, self.trained, self.may_return
         self.begun_leases, self.skipped, self.trained = [], [], []
         with self.network.locked():
             for entry, data in self.applicant.changes(done):
