@@ -41,8 +41,6 @@ class SGP(RoundGossipMethod):
     is above 1, and the rest is new. If weights were only divided, each crash and return would leave less weight to the
     living peers, and so larger steps, because a step moves z_i by 1 / w_i of its length. If no peer is left, newcomers
     continue from the last one's z_i, also with weight 1.
-    On real processes, dead peers stay in the graph of `SlowMo` until its next average. A peer that they cut off from all
-    senders loses weight meanwhile, so a long period may then diverge.
     In a simulated network that loses messages, their weight is lost: steps grow, and training diverges in the end. Real
     connections acknowledge messages and lose none.
     """

@@ -437,21 +437,29 @@ def test_a_visited_peer_may_keep_the_message(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("cls", [ob.methods.SGP, ob.methods.OSGP])
+@pytest.mark.parametrize("period", [None, 100], ids=["alone", "in SlowMo"])
 def test_a_peer_that_dead_ones_cut_off_keeps_enough_weight(
-    cls: type[ob.Method], monkeypatch: pytest.MonkeyPatch
+    cls: type[Any], period: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of four peers, only 2 and 3 send to peer 0. Its steps are divided by its weight."""
     monkeypatch.setattr(coordinator, "SECONDS_AHEAD", 1e9)
-    world, weights = founded(cls(), 4), []
+    world, weights = founded(cls() if period is None else ob.SlowMo(cls(), period=period), 4), []
     world.run_until(lambda: world.peers[2].steps >= 20)
     world.kill(2)
     world.kill(3)
     first = world.peers[0]
-    world.run_until(lambda: weights.append(float(first.machine.node.state.weight)) or first.steps >= 120)
-    assert min(weights) >= 1 / 64
+
+    def is_over() -> bool:
+        state = first.machine.node.state
+        weights.append(float(getattr(state, "inner", state).weight))
+        return first.steps >= 120
+
+    world.run_until(is_over)
+    assert min(weights) >= 1 / 16
+    finish(world, 0)
 
 
-@pytest.mark.parametrize("cls", [ob.methods.DPSGD, ob.methods.SGP, ob.methods.ADPSGD, ob.methods.GoSGD])
+@pytest.mark.parametrize("cls", [ob.methods.DPSGD, ob.methods.ADPSGD, ob.methods.GoSGD])
 def test_peers_proceed_for_some_rounds_without_asking_the_coordinator(
     cls: type[ob.Method], monkeypatch: pytest.MonkeyPatch
 ) -> None:

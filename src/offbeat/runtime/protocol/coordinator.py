@@ -26,7 +26,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ...core.gossip import AveragingGossipMethod, RoundGossipMethod
+from ...core.gossip import AveragingGossipMethod
+from ...core.loops import messages
 from ...core.membership import Membership, RoundMembership, membership
 from ...core.method import Method
 from ...core.periodic import PeriodicMethod, round_clock
@@ -49,9 +50,6 @@ MAX_ROUNDS_AHEAD = 10_000
 SECONDS_AHEAD, MAX_ROUNDS = 0.05, 100
 """A peer that requests no minibatches gets several blocks of rounds at once if they fit into `SECONDS_AHEAD` seconds
 and have at most `MAX_ROUNDS` rounds."""
-MAX_PUSH_SUM_ROUNDS = 8
-"""The same limit for peers that send shares of a weight. Until they ask again, dead peers stay in their graph. One that
-is cut off by them loses weight in each round, and its steps grow."""
 
 
 @dataclass(eq=False, repr=False)
@@ -148,6 +146,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         self._one_model = _averages_all(method)
         self.averages, self.clock = Averages(self.membership), round_clock(method)
         self.has_rounds = isinstance(self.membership, RoundMembership)
+        is_gossip = self.has_rounds and messages(method) == "gossip"
+        self._asks_each_round = is_gossip and not isinstance(method, AveragingGossipMethod)
 
     def content(self) -> Callable[[], dict[str, Any]]:
         x = self.x()
@@ -399,7 +399,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             self._assign_donor(newcomers, member)
         elif is_new:
             self._send_peer_list()
-        if send_model := peer.worker in self._wanted:
+        if send_model := peer.worker in self._wanted and (not self._one_model or self._follows_average(step)):
             self._asked[peer.worker] = self.now
             self._wanted = set() if self._one_model else self._wanted - {peer.worker}
         members = self.membership.members_of(peer.end - 1)  # from now on no newcomer can begin within this block
@@ -412,17 +412,22 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         """The round at which a peer that begins round ``step`` must ask again.
 
         The peer gets one block, and more if these fit into ``seconds_ahead`` at its present pace and have the same
-        members.
+        members. With push-sum, and with gossip between averages, it gets one round, so that dead peers leave the graph
+        at once. A peer that they cut off from all senders would lose weight in each round, and its steps would grow.
         """
+        if self._asks_each_round:
+            return step + 1
         (last_time, last_step), peer.last_begin = peer.last_begin, (self.now, step)
         rounds = int(seconds_ahead * (step - last_step) / (self.now - last_time)) if self.now > last_time else 0
-        method = self.admission.method
-        is_push_sum = isinstance(method, RoundGossipMethod) and not isinstance(method, AveragingGossipMethod)
-        most = MAX_PUSH_SUM_ROUNDS if is_push_sum else MAX_ROUNDS
-        limit, end = self.membership.unchanged_until(step, min(rounds, most)), step
+        limit, end = self.membership.unchanged_until(step, min(rounds, MAX_ROUNDS)), step
         while end == step or end + self._block_length(end) <= limit:
             end += self._block_length(end)
         return end
+
+    def _follows_average(self, step: int) -> bool:
+        """Whether round ``step`` is the first after an average."""
+        method = self.admission.method
+        return isinstance(method, PeriodicMethod) and method.boundary(step) == step
 
     def _block_length(self, step: int) -> int:
         """The number of rounds in the block that begins with ``step``."""

@@ -348,7 +348,7 @@ class PeerMachine:
             yield
         self.request = yield from self._run_to_gradient(self._start_loop())
         while True:
-            if self.request.free and self.node.step >= self.next_begin:
+            if self.node.step >= self.next_begin:
                 self._begin_due, self.begin_round_count = True, self.begin_round_count + 1
             self.state, self._step_began = PeerState.COMPUTING, self.now
             if isinstance(self.request, Begin):
