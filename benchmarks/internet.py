@@ -15,7 +15,9 @@ A run's time is from its first step until the host has the last message with ste
 on 2,048 other tokens. One learner alone runs a plain loop with 96 and with 256 minibatches, each time through the whole
 schedule. That gives its time for each final loss, with the logarithm of the time interpolated. The speed-up is that time
 for the run's loss, over the run's time. Nothing is extrapolated: a loss below both counts as the better one, and a loss
-above both as a speed-up of 0. Each case runs once.
+above both as a speed-up of 0. Each case runs once. The speed of a shared machine changes between runs, so a second figure
+gives the learner alone the time that the first learner's steps have taken in the run itself. That figure leaves out what
+the host takes from the learners' cores.
 
 A learner computes while it takes a gradient or the optimizer's step. The share is of the run's whole time, also for the
 one that is killed. Code, round and gain are those of all messages. This benchmark needs root, `ip`, `tc`, transformers,
@@ -35,7 +37,7 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -171,8 +173,9 @@ def rows() -> list[Row]:
     curve, found = tuple((result.seconds, result.loss) for result in lone.values()), []
     for name, case in CASES.items():
         if result := kept(name):
-            found += speed_ups(case, result, curve, lone.get(MINIBATCHES)) + ending(result, case.title)
-            found += course(result, ob.Trace.read(KEPT / name / "trace.jsonl"), case.title)
+            trace = ob.Trace.read(KEPT / name / "trace.jsonl")
+            found += speed_ups(case, result, curve, lone.get(MINIBATCHES)) + at_own_pace(case, result, lone, trace)
+            found += ending(result, case.title) + course(result, trace, case.title)
     return found + [row for n, result in lone.items() for row in ending(result, f"{ALONE}, {n} minibatches")]
 
 
@@ -183,6 +186,15 @@ def speed_ups(case: Case, result: Result, curve: Curve, whole: Result | None) ->
         speed_up("speed-up at the same loss", curve, ((result.seconds, result.loss),), case.title, case.aim),
         Row("speed-up for the same minibatches", "x", (whole.seconds / result.seconds,), case.title),
     ]
+
+
+def at_own_pace(case: Case, result: Result, lone: dict[int, Result], trace: ob.Trace) -> list[Row]:
+    if MINIBATCHES not in lone:
+        return []
+    step = result.computed[0] / int((trace.column("worker") == 0).sum())
+    curve, point = tuple((n * step, alone.loss) for n, alone in lone.items()), (result.seconds, result.loss)
+    row = speed_up("the same, with this run's time for a step", curve, (point,), case.title, case.aim)
+    return [replace(row, note=f"a step took {step:.2f} s, and {lone[MINIBATCHES].seconds / MINIBATCHES:.2f} s alone")]
 
 
 def ending(result: Result, group: str) -> list[Row]:
