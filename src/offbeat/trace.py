@@ -143,7 +143,9 @@ class Notice(NamedTuple):
 
     seconds: float
     gradients: int
-    what: str  # alarm (training goes wrong), failed (it has ended so), choice (it goes on with another method)
+    what: str
+    """``choice``: what the run expects, or how it goes on. ``rise``: the loss has risen, perhaps on purpose. ``alarm``:
+    training goes wrong. At the end, ``failed``: it has ended so; ``incomplete``: one of its checks does not hold."""
     text: str
 
 
@@ -251,6 +253,11 @@ class Trace(Sequence[Event]):
         """Why the run has failed although it is complete and finite; empty if it has not."""
         last = self.notices[-1:]
         return last[0].text if last and last[0].what == "failed" and last[0].gradients >= len(self) else ""
+
+    @property
+    def shortfalls(self) -> list[str]:
+        """What is incomplete in a run that has ended, such as minibatches that have led to no step."""
+        return [each.text for each in self.notices if each.what == "incomplete" and each.gradients >= len(self)]
 
     @property
     def loads(self) -> list[Load]:

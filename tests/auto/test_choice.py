@@ -1,6 +1,7 @@
 """The automatic mode in the simulator: what it says, and what it does after an alarm."""
 
 import re
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
@@ -94,3 +95,39 @@ def test_a_run_that_diverges_at_every_gain_gives_up():
     with pytest.raises(ob.Diverged, match="not finite") as failure:
         ob.simulate(ob.Automatic(ob.SGD(1e100)), PROBLEM, ob.Cluster(4), gradients=2000)
     assert sum("training has diverged" in notice.text for notice in failure.value.trace.notices) == 4
+
+
+@dataclass(frozen=True)
+class Switch(ob.Problem):
+    """A bowl whose centre jumps after so many steps of a worker, and whose loss then has a higher floor."""
+
+    centre: float
+    at: int = 300
+
+    def x0(self):
+        return torch.full((8,), 2.0, dtype=torch.float64)
+
+    def grad(self, x, worker, step):
+        centre, floor = (1.0, 0.01) if step < self.at else (self.centre, 5.0)
+        return x - centre, float((x - centre).square().mean()) + floor
+
+    def evaluate(self, x):
+        return {"x": float(x.mean())}
+
+
+def test_a_loss_that_rises_on_purpose_is_a_notice_and_the_training_stays():
+    run = ob.simulate(ob.Automatic(ob.SGD(0.05)), Switch(1.05), ob.Cluster(2), gradients=1500)
+    assert [notice.what for notice in run.trace.notices if notice.what != "choice"] == ["rise", "rise"]
+    assert not any("goes back" in notice.text for notice in run.trace.notices)
+    assert (run.trace.verdict, run.figures["x"]) == ("", pytest.approx(1.05))
+
+
+def test_going_back_is_undone_if_the_earlier_model_is_no_better():
+    """The weights jump to the new centre, as they would in a collapse."""
+    run = ob.simulate(ob.Automatic(ob.SGD(0.05)), Switch(4.0), ob.Cluster(2), gradients=1500)
+    back, undone = (notice for notice in run.trace.notices if "\nthe run " in notice.text)
+    assert "goes back to its last good model" in back.text
+    assert "has not helped" in undone.text
+    assert max(event.loss for event in list(run.trace)[undone.gradients :]) < 5.01
+    assert run.trace[-1].extra["gain"] >= 1
+    assert not run.trace.verdict

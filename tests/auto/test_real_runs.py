@@ -302,7 +302,7 @@ def ruin_after_a_good_snapshot(run, is_ruinous=lambda: True):
         elif is_ruinous():
             ruined.append(True)
             for p in replica.model.parameters():
-                p.grad = torch.full_like(p, 0.3)
+                p.grad = torch.full_like(p, 20.0)
 
     return before_step, ruined
 
@@ -321,21 +321,71 @@ def test_a_run_that_collapses_says_so_and_keeps_its_best_model(serve, method):
     assert snapshot.path_of(run.folder / "snapshots", run.machine.records.kept.best).exists()
 
 
-def test_without_the_watchdog_the_same_run_says_nothing(serve):
-    def uphill(replica):
-        for p in replica.model.parameters() if replica.passes.minibatches > 100 else ():
-            p.grad = torch.full_like(p, 0.3)
+def uphill(replica):
+    for p in replica.model.parameters() if replica.passes.minibatches > 100 else ():
+        p.grad = torch.full_like(p, 20.0)
 
+
+@pytest.mark.parametrize("method", [ob.GapAware(), ob.LocalSGD(period=2)], ids=lambda method: method.name)
+def test_without_the_watchdog_the_same_run_says_nothing(serve, method):
     for watchdog in True, False:
-        run = serve(RunConfig(ob.GapAware(), beat=0.05), folder=str(watchdog))
+        run = serve(RunConfig(method, beat=0.05), folder=str(watchdog))
         together(run, lambda worker, run=run, on=watchdog: train(make(run, worker, watchdog=on), 4, uphill), 1)
         assert bool(run.trace().verdict) == watchdog
 
 
-def test_a_collapse_is_found_without_a_loss(serve):
-    run = serve(RunConfig(ob.ASGD(), beat=0.05))
+@pytest.mark.parametrize("method", [ob.ASGD(), ob.AllReduce(), ob.LocalSGD()], ids=lambda method: method.name)
+def test_a_collapse_is_found_without_a_loss(serve, method):
+    run = serve(RunConfig(method, beat=0.05))
     together(run, lambda worker: train(make(run, worker, lr=0.75), 2, passes_loss=False), 1)
     assert "training has collapsed" in run.trace().verdict
+
+
+@pytest.mark.parametrize("method", [ob.ASGD(), ob.LocalSGD(period=2)], ids=lambda method: method.name)
+def test_a_loss_that_rises_on_purpose_fails_no_run(serve, method):
+    run = serve(RunConfig(method, beat=0.05))
+    replica = make(run, 0, lr=0.01)
+    for epoch in replica.epochs(12):
+        for x, y in replica.shard(DATA):
+            loss = (replica.model(x) - y).square().mean() + 20 * (epoch >= 4)
+            loss.backward()
+            replica.step(loss)
+    replica.leave()
+    run.join()
+    assert [notice.what for notice in run.trace().notices] == ["rise", "rise"]
+    assert not run.server.verdict
+
+
+def test_going_back_is_undone_if_the_script_has_changed_its_loss(serve):
+    run = serve(RunConfig(beat=0.05, every=0.05))
+    replica, is_switched = make(run, 0, lr=0.02), False
+    for _ in replica.epochs(1000):
+        for x, y in replica.shard(DATA):
+            wait_until(lambda: run.machine.change is None, "the host to change the model")
+            is_switched |= run.machine.records.kept.standing < 1e-4
+            error = (replica.model(x) - (1 + 2 * is_switched) * y).square().mean()
+            error.backward()
+            replica.step(error + 100 * is_switched)
+            time.sleep(0.001)  # snapshots and rounds go by the clock
+        if run.machine.records.pilot.was_mistaken:
+            break
+    replica.stop()
+    replica.leave()
+    run.join()
+    trace = run.trace()
+    back, undone = trace.notices
+    assert ("goes back" in back.text, "has not helped" in undone.text) == (True, True)
+    assert all(trace[k].loss < 100.01 for k in range(undone.gradients, len(trace)))
+    assert run.machine.admission.method.scale == 1
+    torch.testing.assert_close(
+        torch.load(run.folder / "model.pt")["weight"][0], torch.tensor([3.0, -6.0, 1.5, 9.0]), atol=0.01, rtol=0
+    )
+
+
+def test_an_automatic_run_without_a_saved_model_raises_the_alarm_and_does_not_go_back(serve):
+    run = serve(RunConfig(beat=0.05, every=1000.0))
+    together(run, lambda worker: train(make(run, worker, lr=0.5), 4, before_step=uphill), 1)
+    assert [notice.what for notice in run.trace().notices] == ["alarm", "failed"]
 
 
 def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_rate(serve):

@@ -34,12 +34,18 @@ def jolt(k):
     return 1.0 if k < 2000 else 3.0
 
 
-@pytest.mark.parametrize(("objective", "weights"), [("fixed", lambda k: 1.0), ("moving", jolt)])
-def test_a_collapse_raises_one_alarm_and_fails_the_run(objective, weights):
-    (alarm,), verdict = watch(collapsing, weights, objective)
+@pytest.mark.parametrize("objective", ["fixed", "moving"])
+def test_a_collapse_raises_one_alarm_and_fails_the_run(objective):
+    (alarm,), verdict = watch(collapsing, jolt, objective)
     assert 2000 + 32 * (PATIENCE - 1) <= alarm <= 2000 + 32 * (PATIENCE + 1)
     assert verdict.what == "collapse"
     assert verdict.evidence.startswith("the loss is 2.")
+
+
+@pytest.mark.parametrize("weights", [lambda k: 1.0, lambda k: 1 + 2 * (k > 3000)], ids=["calm", "a later spurt"])
+def test_a_loss_that_rises_by_itself_is_only_a_rise(weights):
+    noticed, verdict = watch(collapsing, weights)
+    assert (len(noticed), verdict.what) == (1, "rise")
 
 
 def test_without_a_loss_repeated_jolts_are_an_oscillation_until_they_are_long_past():
@@ -61,7 +67,7 @@ def test_weights_that_explode_fail_a_run_of_which_nothing_else_is_known():
 
 
 def test_losses_whose_sum_overflows_fail_the_run():
-    assert watch(lambda k: falling(k) if k < 2000 else 5e307)[1] is not None
+    assert watch(lambda k: falling(k) if k < 2000 else 5e307, jolt)[1].what == "collapse"
 
 
 def test_an_oscillation_is_named():
@@ -70,7 +76,7 @@ def test_an_oscillation_is_named():
 
 
 def test_a_run_that_collapses_in_its_last_steps_fails_without_an_alarm():
-    alarms, verdict = watch(collapsing, steps=range(2100))
+    alarms, verdict = watch(collapsing, jolt, steps=range(2100))
     assert (alarms, verdict.what) == ([], "collapse")
 
 
@@ -128,7 +134,7 @@ def test_default_rates_train_32_workers_without_an_alarm(method):
 def test_a_simulated_failure_is_told_with_its_cause_and_keeps_the_best_model(method, cause, caplog, tmp_path):
     run = ob.simulate(method, DIGITS, ob.Cluster(32), gradients=2400, batched=32)
     assert run.figures["accuracy"] < 0.6
-    assert [notice.what for notice in run.trace.notices] == ["alarm", "failed"]
+    assert [notice.what for notice in run.trace.notices if notice.what != "rise"] == ["alarm", "failed"]
     assert f"Likely cause: {cause}" in run.trace.verdict
     assert f"the run has failed: {run.trace.verdict}" in caplog.text
     assert run.summary()["failed"] == 1

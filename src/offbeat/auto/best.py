@@ -29,6 +29,11 @@ class BestModel(Generic[T]):
         if self.candidate is None or self.due == watchdog.gradients + watchdog.window:
             self.candidate, self.due = model, watchdog.gradients + watchdog.window
 
+    def forget(self, standing: bool) -> None:
+        """Drop the candidate, because the run goes on from another model. Drop the ``standing`` of the best one too, if
+        the loss has changed its meaning."""
+        self.candidate, self.standing = None, math.inf if standing else self.standing
+
     def judge(self, watchdog: Watchdog) -> None:
         """Judge the candidate if it is due. Call it after each gradient."""
         if self.candidate is not None and watchdog.is_between_windows and watchdog.gradients >= self.due:

@@ -14,6 +14,7 @@ from .watchdog import Finding
 
 HAPPENED = {
     "collapse": "training has collapsed",
+    "explosion": "training has collapsed",
     "oscillation": "training oscillates",
     "short": "the run was too short for its workers",
 }
@@ -24,6 +25,9 @@ NOTABLE_LAG = 2.0
 def diagnosis(finding: Finding, method: Method) -> str:
     """One message on a ``finding`` in a run of ``method``."""
     cause, cure = _cause(finding, method)
+    if finding.what == "rise":
+        on_purpose = "That is as it should be if the script has changed its loss, its data or its learning rate"
+        return f"{finding.evidence}. {on_purpose}. Otherwise the likely cause is {cause}. Cure: {cure}"
     return f"{happened(finding)}. Likely cause: {cause}. Cure: {cure}"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -11,17 +12,31 @@ from ..methods.added_moves import AddedMoves
 from ..trace import Event, Notice
 from .diagnosis import diagnosis, happened
 from .outlook import Outlook
-from .watchdog import Finding, Objective, Vitals, Watchdog
+from .watchdog import RISE, UNKNOWN, Finding, Objective, Vitals, Watchdog
 
 RETREATS, SHORT_PATIENCE = 4, 4
 """How often an automatic run goes back to a good model, and after how many bad windows of the watchdog."""
 
 
 class Change(NamedTuple):
-    """The method with which a run is to go on from its `BestModel`."""
+    """The method with which a run is to go on from its `BestModel`, or if it ``is_undo``, from where it went back."""
 
     method: Method
-    text: str  # for the user
+    reason: str
+    trial: Trial | None = None
+    is_undo: bool = False
+
+
+class Trial(NamedTuple):
+    """What shows whether going back has helped. It has not if the good model has a high loss too: then the script has
+    changed its loss or its data, and the optimizer is not at fault."""
+
+    method: Method  # before the run went back
+    troubled: float  # the loss then
+    good: float  # the loss that the good model had
+
+    def has_failed(self, loss: float) -> bool:
+        return loss > max(self.troubled / RISE, RISE * self.good)
 
 
 class Pilot:
@@ -36,51 +51,79 @@ class Pilot:
         self.watchdog = Watchdog(workers, SHORT_PATIENCE) if self.may_go_back else Watchdog(workers)
         self.outlook = Outlook(workers)
         self.change: Change | None = None
-        self.retreats = 0
+        self.trial: Trial | None = None  # while it is open, an engine keeps the model from which the run went back
+        self.retreats, self.was_mistaken = 0, False
 
-    def observe(self, event: Event, vitals: Vitals, objective: Objective = "fixed") -> Notice | None:
-        """Take note of a gradient. Returns the alarm, if it goes off now and no `change` answers it."""
-        finding = self.watchdog.observe(vitals, objective)
-        if finding is None or self.retreat(happened(finding)):
+    def observe(self, event: Event, vitals: Vitals, objective: Objective, standing: float | None) -> Notice | None:
+        """Take note of a gradient. Returns the watchdog's notice, if there is one and no `change` answers it.
+
+        ``standing`` is `BestModel.standing`; None if no model is saved yet.
+        """
+        finding, watchdog = self.watchdog.observe(vitals, objective), self.watchdog
+        if self.change is not None:
             return None
+        if self.trial is not None and watchdog.is_between_windows:
+            if self.trial.has_failed(loss := watchdog.loss()):
+                reason = f"going back has not helped: the earlier model now has the loss {loss:.3g} too"
+                self.change = Change(self.trial.method, reason, is_undo=True)
+                return None
+            self.trial = None
+        if finding is None:
+            return None
+        if standing is not None and self._blames_optimizer(finding):
+            good = standing if standing < UNKNOWN else watchdog.first_loss
+            if self.retreat(happened(finding), Trial(self.method, watchdog.loss(SHORT_PATIENCE), good)):
+                return None
         return self._notice(event.seconds, "alarm", finding)
+
+    def _blames_optimizer(self, finding: Finding) -> bool:
+        """Whether a finding justifies going back. A jolt does only if a loss can show whether that helps, and as long
+        as no jolt has been mistaken."""
+        is_checkable = not (math.isnan(self.watchdog.loss()) or self.was_mistaken)
+        return finding.what == "explosion" or (finding.what in ("collapse", "oscillation") and is_checkable)
 
     def forecast(self, event: Event, total: int | None, in_pass: int | None = None) -> Notice | None:
         """What the run's machines are worth, if that is to be said after this gradient: see `Outlook.observe`."""
         text = isinstance(self.method, AddedMoves) and self.outlook.observe(event, total, in_pass)
         return Notice(event.seconds, self.watchdog.gradients, "choice", text) if text else None
 
-    def retreat(self, reason: str) -> bool:
+    def retreat(self, reason: str, trial: Trial | None = None) -> bool:
         """Decide to go back to a good model for this ``reason``, if the run may. Returns whether it does."""
         if not self.may_go_back or self.retreats >= RETREATS:
             return False
         assert isinstance(self.method, AddedMoves)
-        scale = self.method.scale / 4
-        text = f"{reason}\nthe run goes back to its last good model, with {scale:g} times the learning rate"
-        self.change = Change(replace(self.method, scale=scale), text)
+        self.change = Change(replace(self.method, scale=self.method.scale / 4), reason, trial)
         return True
 
     def changed(self, seconds: float) -> Notice:
         """Record that the `change` is carried out. Returns what to tell the user."""
         change, self.change = self.change, None
         assert change is not None
-        self.method, self.retreats = change.method, self.retreats + 1
-        self.watchdog.go_back()
-        return Notice(seconds, self.watchdog.gradients, "choice", change.text)
+        assert isinstance(change.method, AddedMoves)
+        self.method, self.trial = change.method, change.trial
+        if change.is_undo:
+            self.was_mistaken, action = True, "returns to the model and the learning rate that it had before"
+            self.watchdog.begin_anew()
+        else:
+            self.retreats += 1
+            action = f"goes back to its last good model, with {change.method.scale:g} times the learning rate"
+            self.watchdog.go_back()
+        return Notice(seconds, self.watchdog.gradients, "choice", f"{change.reason}\nthe run {action}")
 
     def verdict(self, seconds: float) -> Notice | None:
-        """Why a run that ends now has failed; None if it has not."""
+        """Why a run that ends now has failed, or that it ends with a loss that has risen; else None."""
         finding = self.watchdog.verdict()
         return finding and self._notice(seconds, "failed", finding)
 
     def state(self) -> dict[str, Any]:
         """What a resumed run needs to `restore`."""
-        return {"retreats": self.retreats, "watchdog": self.watchdog.state()}
+        return {"retreats": self.retreats, "was_mistaken": self.was_mistaken, "watchdog": self.watchdog.state()}
 
     def restore(self, state: Mapping[str, Any], gradients: int) -> None:
         """Continue from a `state`, which may be empty, after so many ``gradients``."""
-        self.retreats = state.get("retreats", 0)
+        self.retreats, self.was_mistaken = state.get("retreats", 0), state.get("was_mistaken", False)
         self.watchdog.restore(state.get("watchdog", {}), gradients)
 
     def _notice(self, seconds: float, what: str, finding: Finding) -> Notice:
+        what = "rise" if finding.what == "rise" else what
         return Notice(seconds, self.watchdog.gradients, what, diagnosis(finding, self.method))

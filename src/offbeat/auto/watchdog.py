@@ -4,7 +4,8 @@ It looks at means over windows of gradients: of the loss, or of the gradients' s
 weights' size. A *jolt* is a rise of the first while the weights grow by several percent in each step. What counts as
 trouble depends on what a healthy run may show, and the alarm comes only if the trouble lasts.
 
-- A loss over fixed data should fall: any lasting rise counts, and any jolt from which it does not recover.
+- A loss over fixed data should fall: any jolt from which it does not recover counts. A lasting rise without a jolt is
+  only reported, because the script may have changed its loss or its data.
 - Another loss may rise from the start, while small weights grow. A jolt counts if the weights were calm before.
 - Gradients may grow at any time, as when a net leaves a plateau. Only repeated jolts count.
 - Weights that explode always count.
@@ -37,6 +38,8 @@ CALM = 3
 """Weights are calm after so many windows without fast growth."""
 JOLTS, MEMORY = 3, 50
 """So many separate jolts are an oscillation, until so many windows have passed without one."""
+UNKNOWN = 1e20
+"""A `Watchdog.standing` from here on is no loss."""
 LEARNT = 0.2
 """The share of its first value below which a loss proves that all earlier trouble is over."""
 
@@ -53,7 +56,7 @@ class Vitals(NamedTuple):
 class Finding(NamedTuple):
     """What has gone wrong."""
 
-    what: Literal["collapse", "oscillation", "short"]
+    what: Literal["collapse", "explosion", "oscillation", "rise", "short"]
     evidence: str  # the numbers that show it, as a clause
     lag: float  # the mean in the last window
 
@@ -73,6 +76,7 @@ class _Course:
     best_at: int = 0  # gradients until then
     noise: float = 0.0  # the standard error of the best window
     bad: int = 0  # windows in a row with trouble
+    high_for: int = 0  # windows in a row in which a loss that should fall has lost half of its progress
     is_jolted: bool = False  # whether it has yet to recover from a jolt
     calm: int = 0  # the most windows in a row without fast growth, up to `CALM`
     jolts: int = 0
@@ -94,10 +98,11 @@ class Watchdog:
         self.workers, self.patience, self.window = workers, patience, max(WINDOW, ROUNDS * workers)
         self.gradients = 0
         self._course, self._window = _Course(), list[Vitals]()
-        self._is_alarmed = False
+        self._is_alarmed = self._has_risen = False
 
     def observe(self, vitals: Vitals, objective: Objective = "fixed") -> Finding | None:
-        """Take note of a gradient. Returns a finding if the alarm goes off now; it does so once while trouble lasts."""
+        """Take note of a gradient. Returns a finding if there is a new one: once while trouble lasts, and of all rises
+        only the first."""
         self.gradients += 1
         self._window.append(vitals)
         if len(self._window) < self.window:
@@ -106,12 +111,25 @@ class Watchdog:
         self._close_window()
         was_alarmed, finding = self._is_alarmed, self._trouble(self.patience)
         self._is_alarmed = finding is not None
+        if finding is None and not self._has_risen:
+            finding = self._rise(PATIENCE)
+            self._has_risen = finding is not None
         return None if was_alarmed else finding
 
     @property
     def is_between_windows(self) -> bool:
         """Whether the last gradient has completed a window."""
         return not self._window
+
+    def loss(self, windows: int = 1) -> float:
+        """The mean loss of the last ``windows``; nan if it is unknown, or says nothing."""
+        course = self._course
+        is_telling = course.has_loss and course.objective != "unknown" and not course.is_signed
+        return _mean(course.values[-windows:]) if is_telling else math.nan
+
+    @property
+    def first_loss(self) -> float:
+        return self._course.first
 
     @property
     def standing(self) -> float:
@@ -120,18 +138,22 @@ class Watchdog:
         That is the loss if it should fall. Otherwise it is above any loss, and the latest model without trouble wins.
         """
         course = self._course
-        if course.bad or not course.since_jolt:
+        if course.bad or course.high_for or not course.since_jolt:
             return math.inf
-        return course.values[-1] if course.should_fall else 1e30 / (1 + self.gradients)
+        return course.values[-1] if course.should_fall else UNKNOWN * (1 + 1 / (1 + self.gradients))
 
     def verdict(self) -> Finding | None:
         """What is wrong with a run that ends now; None if nothing is."""
-        return self._trouble(2) or self._too_short()
+        return self._trouble(2) or self._too_short() or self._rise(2)
 
     def go_back(self) -> None:
         """Forget the trouble, because the run has returned to a good model. That may be older than the best window."""
         first = self._course.first
         self._course, self._window, self._is_alarmed = _Course(first=first, best=first), [], False
+
+    def begin_anew(self) -> None:
+        """Forget the whole course, because the loss has changed its meaning."""
+        self._course, self._window, self._is_alarmed = _Course(), [], False
 
     def state(self) -> dict[str, Any]:
         """What a resumed run needs to `restore`."""
@@ -162,14 +184,14 @@ class Watchdog:
         course.values = [*course.values[1 - PATIENCE :], value]
         first, best = course.first, course.best
         is_growing = self._growth() > JOLT
-        is_jolt = is_growing and value > RISE * (best if course.should_fall else min([first, *course.values][-4:]))
+        is_jolt = is_growing and value > RISE * min([first, *course.values][-4:])
         course.jolts = (course.jolts if course.since_jolt < MEMORY else 0) + (is_jolt and course.since_jolt > 0)
         course.since_jolt = 0 if is_jolt else course.since_jolt + 1
         if is_jolt and (course.should_fall or (course.has_loss and course.calm == CALM)):
             course.is_jolted, course.low = True, best if math.isnan(course.low) else course.low
         if course.calm < CALM:
             course.calm = 0 if is_growing else course.calm + 1
-        self._check_weights(is_jolt or course.bad > 0)
+        self._check_weights(is_jolt or course.bad + course.high_for > 0)
         self._count_swing(value)
         if course.has_loss and value < LEARNT * first:  # small gradients may be those of dead units
             course.swings, course.jolts, course.low, course.high = 0, 0, math.nan, math.nan
@@ -177,7 +199,8 @@ class Watchdog:
         if value <= min(0.8 * first, best + (first - best) / 4):
             course.is_jolted = False
         has_lost = course.should_fall and value > max(RISE * best, (first + best) / 2, best + 5 * course.noise)
-        course.bad = course.bad + 1 if course.is_jolted or course.explosion or has_lost else 0
+        course.bad = course.bad + 1 if course.is_jolted or course.explosion else 0
+        course.high_for = course.high_for + 1 if has_lost else 0
         if value < best:
             course.best, course.best_at, course.noise = value, self.gradients, _standard_error(values)
 
@@ -209,15 +232,24 @@ class Watchdog:
         course = self._course
         name = "loss" if course.has_loss else "size of the gradients"
         if course.bad >= patience and course.explosion:
-            return Finding("collapse", f"the weights have grown {course.explosion:.3g}-fold in a few steps", course.lag)
+            return Finding(
+                "explosion", f"the weights have grown {course.explosion:.3g}-fold in a few steps", course.lag
+            )
         if course.swings >= SWINGS:
             return Finding("oscillation", f"the loss has fallen and doubled again {course.swings} times", course.lag)
         if course.jolts >= JOLTS and not course.should_fall:
             return Finding("oscillation", f"the weights and the {name} have jumped {course.jolts} times", course.lag)
         if course.bad >= patience:
-            earlier = f"{course.best:.3g} at gradient {course.best_at:,}"
-            return Finding("collapse", f"the {name} is {course.values[-1]:.3g}, and was {earlier}", course.lag)
+            return Finding("collapse", f"{self._setback(name)}; it rose while the weights jumped", course.lag)
         return None
+
+    def _rise(self, patience: int) -> Finding | None:
+        course = self._course
+        return Finding("rise", self._setback("loss"), course.lag) if course.high_for >= patience else None
+
+    def _setback(self, name: str) -> str:
+        course = self._course
+        return f"the {name} is {course.values[-1]:.3g}, and was {course.best:.3g} at gradient {course.best_at:,}"
 
     def _too_short(self) -> Finding | None:
         steps, course = self.gradients / self.workers, self._course

@@ -180,8 +180,7 @@ class LaunchCommand(Command):
         trace = _read_trace(folder)
         self._show_results(trace, folder, argv, model=True)
         _show_model(folder)
-        if trace.verdict:
-            err.print(f"offbeat: the run has failed: {shown(trace.verdict)}")
+        if _show_verdict(trace):
             return FAILED
         return PARTLY if failed else 0
 
@@ -248,8 +247,7 @@ class LaunchCommand(Command):
             _show_model(folder)
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
-        if trace.verdict:
-            err.print(f"offbeat: the run has failed: {shown(trace.verdict)}")
+        if _show_verdict(trace):
             return FAILED
         if end.failed and end.ending is Ending.OVER:
             err.print(
@@ -318,6 +316,15 @@ def _checked(script: Sequence[str]) -> Sequence[str]:
     return script
 
 
+def _show_verdict(trace: Trace) -> bool:
+    """Say what is wrong with a run that has ended. Returns whether it has failed."""
+    for text in trace.shortfalls:
+        err.print(f"offbeat: the run is incomplete: {shown(text)}")
+    if trace.verdict:
+        err.print(f"offbeat: the run has failed: {shown(trace.verdict)}")
+    return bool(trace.verdict)
+
+
 def _show_model(folder: Path) -> None:
     """Print where the model is, and the call that loads it if it is one of transformers or PEFT."""
     out.print(f"model: {shown(folder / MODEL)}", soft_wrap=True)
@@ -345,6 +352,7 @@ def _write_results(
         "command": command_line(argv),
         "failure": failure,
         "message": trace.verdict,
+        "incomplete": trace.shortfalls,
         "figures": figures,
         "waiting": waiting,
         "optimizer": trace.header.get("optimizer", ""),

@@ -42,6 +42,8 @@ class Method(OldNames, ABC):
     """Whether the handlers never use the parameters or the gradient that they have given to the rule's ``step``. A
     script's optimizer may then overwrite both, which saves a copy of a large model. A subclass with its own ``local``
     or ``absorb`` does not inherit this, and may declare it again."""
+    has_one_model: ClassVar[bool] = False
+    """Whether all workers take each gradient at the same parameters, which they never exchange. A real run checks that."""
 
     def __init_subclass__(cls, name: str = "", **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)

@@ -34,7 +34,7 @@ class AllReduce(RuleMethod, PeriodicMethod):
     including buffers.
     """
 
-    in_place = True
+    in_place = has_one_model = True
 
     def init(self, start: Tensor) -> AllReduceState:
         return AllReduceState(start, self.rule.init(start), unused(start))

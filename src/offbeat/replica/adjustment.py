@@ -17,6 +17,7 @@ from torch import optim
 from ..core.clocked import ClockedMethod
 from ..core.descent import Tempo
 from .data.passes import Passes
+from .data.rates import Group
 
 MIN_AGE, MAX_STEPS = 10, 100
 """The warm-up has as many steps as each worker has taken so far: none below the first number, at most the second."""
@@ -31,9 +32,8 @@ class Adjustment:
     def __init__(self, optimizer: Any, passes: Passes) -> None:
         self.optimizer, self.passes = optimizer, passes
         self.warm_up, self.taken = 0, 0  # steps
-        self._own: list[
-            tuple[dict[str, Any], dict[str, Any]]
-        ] = []  # groups, with the script's values of what is changed
+        self._joins = 0  # those of the worker at its last step
+        self._own: list[tuple[Group, Group]] = []  # groups, with the script's values of what is changed
         self._depth = 0  # the step of a subclass calls that of its base
         self._hooks = []
         if hasattr(optimizer, "_optimizer_step_pre_hooks"):
@@ -77,9 +77,10 @@ class Adjustment:
         """That of the step which begins now."""
         worker, optimizer = self.passes.worker, self.optimizer
         is_adaptive = "eps" in getattr(optimizer, "defaults", ())
-        if not self.taken and is_adaptive and not self.passes.alone and not any(optimizer.state.values()):
+        has_joined, self._joins = self._joins != worker.joins, worker.joins  # a run that goes back empties the state
+        if has_joined and is_adaptive and not self.passes.alone and not any(optimizer.state.values()):
             age = max(worker.terms.step, self.passes.position // max(1, worker.terms.workers))
-            self.warm_up = min(age, MAX_STEPS) if age >= MIN_AGE else 0
+            self.warm_up, self.taken = min(age, MAX_STEPS) if age >= MIN_AGE else 0, 0
             if self.warm_up:
                 worker.log.info(f"{type(optimizer).__name__} has no state yet: it warms up for {self.warm_up} steps")
         self.taken += 1
@@ -87,7 +88,7 @@ class Adjustment:
         tempo = method.tempo(worker.node.state) if isinstance(method, ClockedMethod) else Tempo()
         return tempo._replace(rate=tempo.rate * self.taken / self.warm_up) if self.taken < self.warm_up else tempo
 
-    def _settings(self, group: dict[str, Any], tempo: Tempo) -> dict[str, Any]:
+    def _settings(self, group: Group, tempo: Tempo) -> Group:
         """The entries of a group that differ at this ``tempo``."""
         if group.get("lr") is None:
             return {}

@@ -67,7 +67,7 @@ class Recorder:
     def _observe(self, pilot: Pilot, event: Event, x: Tensor) -> None:
         """Show the pilot a gradient that was taken at ``x`` [d]."""
         weights = math.nan if len(self.trace) % vitals.EVERY else vitals.size_of(x)
-        if alarm := pilot.observe(event, Vitals(event.loss, event.lag, weights)):
+        if alarm := pilot.observe(event, Vitals(event.loss, event.lag, weights), "fixed", self.kept.standing):
             self.trace.note(alarm)
         if outlook := pilot.forecast(event, self.trace.header["gradients"]):
             self.trace.note(outlook)

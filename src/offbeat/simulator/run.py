@@ -32,7 +32,8 @@ class Run:
     figures: dict[str, float]
     """The problem's evaluation of ``x``."""
     best: Tensor | None = None
-    """If the run has failed (`Trace.verdict`), the model [d] with the best training loss before that; else None."""
+    """If the run has failed (`Trace.verdict`) or its loss has risen, the model [d] with the best training loss before
+    that; else None."""
     speedup: Speedup | None = None
     """How many times faster it has reached its final loss than its fastest machine alone; None unless `simulate` was
     asked for that."""

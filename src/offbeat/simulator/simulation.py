@@ -246,6 +246,7 @@ class Simulation:
         if self.automatic is not None:
             method = self.automatic.adding()
             header["messages"] = messages(method)
+        self.abandoned = self.x0  # the model from which the run went back last
         self.pilot = Pilot(method, cluster.workers, self.automatic is not None)
         fitted = self._prepare(method, self.x0)
         pilot = None if constant and self.automatic is None else self.pilot
@@ -350,7 +351,7 @@ class Simulation:
                 self.trace.note(Traffic(seconds, number, "messages", size, 0.0))
 
     def _change_method(self) -> None:
-        """Carry out the pilot's change, as a host does: all workers begin anew, at the best model."""
+        """Carry out the pilot's change, as a host does: all workers begin anew, at another model."""
         change, pilot = self.pilot.change, self.pilot
         if change is None or self.automatic is None or len(self.trace) >= self.gradients:
             return
@@ -359,10 +360,10 @@ class Simulation:
             self._end_loop(worker)
             if worker.node.id not in present:
                 self.trace.note(Incident(self.clock.now, worker.node.id, "left"))
-        self.granted, self.recorder.kept.candidate = len(self.trace), None
-        self._prepare(
-            self.automatic.running(change.method, self.granted, self.cluster.workers), self.recorder.kept.best
-        )
+        self.granted, x = len(self.trace), self.abandoned if change.is_undo else self.recorder.kept.best
+        self.abandoned = self.population.x()
+        self.recorder.kept.forget(change.is_undo)
+        self._prepare(self.automatic.running(change.method, self.granted, self.cluster.workers), x)
         self.recorder.population, nodes = self.population, [Node(number, self.method) for number in present]
         self.population.begin(nodes)
         for node in nodes:

@@ -30,7 +30,7 @@ from offbeat.names import read as read_name
 from offbeat.runtime.host.host import machine_kind
 from offbeat.runtime.io.actor import Actor
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import Log, Record, Save, Store
+from offbeat.runtime.protocol.events import Record, Save, Store
 from offbeat.runtime.protocol.leases import COUNTED, Lease, Opening
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker import driver as driver_module
@@ -169,8 +169,9 @@ class Host(Actor):
             self.on_failure()
 
     def close(self) -> int:
-        """End the run. Returns the number of minibatches that the log then reports as unused."""
-        text = " ".join(effect.text for effect in self.machine.disconnect_all() if isinstance(effect, Log))
+        """End the run. Returns the number of minibatches that its checks then report as unused."""
+        self.machine.disconnect_all()
+        text = " ".join(shortfall.text for shortfall in self.machine.records.checks.shortfalls())
         return sum(map(int, re.findall(r"never used: (\d+)", text)))
 
     def _save_regularly(self) -> None:

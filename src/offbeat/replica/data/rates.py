@@ -28,6 +28,8 @@ MAX_OWED = 32
 """How many changes of other workers a worker remembers, in case its script repeats them."""
 MAX_MERGED = 8
 """How many equal changes may arrive as one, and still cancel as many of the script."""
+NEAR_END = 0.2
+"""A schedule whose rate still changes in each step is unfinished above this share of its peak."""
 NOT_GIVEN = (
     "a scheduler changes the learning rate within a pass, and counts only the steps of this worker, so with several "
     "workers its schedule ends unfinished: give it to the replica, as in Replica(model, optimizer=optimizer, "
@@ -50,6 +52,7 @@ class RunRates:
         self._has_begun = self._is_loaded = False
         self._stepped_in: int | None = None  # the number of the pass of the last step
         self._sent_in: int | None = None  # that of the last change that was sent at once
+        self._peak = 0.0  # the highest rate of a scheduler that was not given
         self._minibatch_in = 0  # that of the present minibatch, which is later if the script lags behind the run
 
     def add_scheduler(self, groups: Sequence[Group]) -> None:
@@ -91,6 +94,10 @@ class RunRates:
             is_comparable = is_within and passes.running and len(before) == len(self._seen) > 0
             if self.reports and is_comparable and any(before[k] != self._seen[k] for k in unknown):
                 passes.warn_once("scheduler", NOT_GIVEN)
+                self._peak = max(self._peak, *(before[k] for k in unknown))
+                worker.is_schedule_unfinished = any(self._seen[k] > NEAR_END * self._peak for k in unknown)
+            elif is_comparable:
+                worker.is_schedule_unfinished = False
             return
         self._notice()
         run, is_changed, self._is_changed = worker.shared_rates, self._is_changed, False

@@ -30,7 +30,7 @@ from ...core.periodic import PeriodicMethod
 from ...core.problem import Problem, widened
 from ...kernels import pages
 from ...kernels.vector import dense
-from ...trace import Evaluation, Incident, count
+from ...trace import Evaluation, Incident, Notice, count
 from ..io.actor import Actor
 from ..io.network import ProcessNetwork
 from ..meter import Meter
@@ -104,6 +104,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.is_written = False  # whether `close` has written the last snapshot and the model
         self.ending = ""  # what the host does after the end of the run, as text for users
         self.verdict = ""  # why the run has failed although it is complete: see `Trace.verdict`
+        self._abandoned: Tensor | None = None  # the model [d] before the run went back, while that may be undone
         self.threads: list[threading.Thread] = []
         self.listener = self.network.listen(host, port, self, log.warning)
         self.port = self.listener.port
@@ -237,15 +238,21 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.attention.set()
 
     def _go_back_if_due(self) -> None:
-        """Carry out the pilot's change, from the model of the best snapshot, or without one from the present model."""
+        """Carry out the pilot's change: to the model of the best snapshot, or back to the one that this has replaced."""
         with self.lock:
-            if self.machine.change is None:
+            change, pilot = self.machine.change, self.machine.records.pilot
+            if pilot is None or change is None:
+                self._abandoned = self._abandoned if pilot and pilot.trial else None
                 return
-        best = self._best_model()
+        best = None if change.is_undo else self._best_model()
+        x = self._abandoned if change.is_undo else best and best[0]
         with self.network.locked():
             old = self.machine
-            if old.change is not None:
-                x = old.x() if best is None else best[0]
+            if x is None:
+                pilot.change = None
+                self.log.warning(f"{change.reason}; the run cannot go back, because its best snapshot is damaged")
+            elif old.change is not None:
+                self._abandoned = None if change.is_undo else old.x()
                 self.config, old.now = replace(self.config, method=old.running_method(old.change)), self.network.now()
                 self.perform(old.hand_over())
                 self.machine = self._new_machine(self.config)
@@ -422,21 +429,34 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             time.sleep(min(1.0, patience / 10))
 
     def _judge(self) -> None:
-        """Record the watchdog's verdict on a complete run. If it has failed, write the best model too."""
+        """Record what is wrong with a run that has ended: checks that do not hold, and the watchdog's verdict."""
         machine, pilot = self.machine, self.machine.records.pilot
-        if pilot is None or (verdict := pilot.verdict(self.seconds)) is None:
-            return
-        self.verdict = verdict.text
-        if self.config.shard[1] == 1 and (best := self._best_model()) is not None and best[1] < machine.gradients:
-            try:
-                content = model_content(best[0], machine.admission, machine.model_state, self.folder)
-                snapshot.write_whole(self.folder / BEST_MODEL, content)
-                self.verdict += f". {BEST_MODEL} has the best snapshot's model, after {best[1]:,} gradients"
-            except OSError as error:
-                self.verdict += f". The best model could not be written ({error}), and is in the snapshots"
-        self.log.error(f"the run has failed: {self.verdict}")
+        shortfalls = [] if self.config.shard[0] else machine.records.checks.shortfalls()
+        findings = [("failed" if each.is_failure else "incomplete", each.text) for each in shortfalls]
+        if pilot is not None and (verdict := pilot.verdict(self.seconds)) is not None:
+            findings.append((verdict.what, verdict.text + self._write_best_model()))
+        self.verdict = "\n".join(text for what, text in findings if what == "failed")
+        findings = [(what, text) for what, text in findings if what != "failed"]
+        for what, text in findings:
+            self.log.warning(f"the run is incomplete: {text}" if what == "incomplete" else text)
+        if self.verdict:
+            self.log.error(f"the run has failed: {self.verdict}")
+            findings.append(("failed", self.verdict))
         with self.archive.writing:
-            self.archive.trace.add(verdict._replace(text=self.verdict))
+            for what, text in findings:
+                self.archive.trace.add(Notice(self.seconds, machine.gradients, what, text))
+
+    def _write_best_model(self) -> str:
+        """Write the model of the best snapshot, if that is an earlier one. Returns a sentence to append, or nothing."""
+        machine = self.machine
+        if self.config.shard[1] > 1 or (best := self._best_model()) is None or best[1] >= machine.gradients:
+            return ""
+        try:
+            content = model_content(best[0], machine.admission, machine.model_state, self.folder)
+            snapshot.write_whole(self.folder / BEST_MODEL, content)
+        except OSError as error:
+            return f". The best model could not be written ({error}), and is in the snapshots"
+        return f". {BEST_MODEL} has the best snapshot's model, after {best[1]:,} gradients"
 
     def _evaluate_last(self, evaluator: Evaluator, watch: Callable[[], None]) -> None:
         """Evaluate the final model and wait for the result, unless the host was asked to stop."""

@@ -17,6 +17,7 @@ These fields have the same meaning in all frames:
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Annotated, Any, Literal, Union
 
 import msgspec
@@ -211,6 +212,10 @@ class AskModel(Frame, tag=9):
     """As in `Hello`. The answer is then like a first reply, and leads on from this version if it can."""
 
 
+BY_GRADIENT, LATEST = Meta(extra={"merge": "by gradient"}), Meta(extra={"merge": "latest"})
+"""Mark a field of `Progress` that has indices of gradients, and a list that a later one replaces."""
+
+
 class Progress(Frame, tag=10):
     """Worker to host, before a `Push` and other frames: what the worker has done since its last report."""
 
@@ -224,9 +229,9 @@ class Progress(Frame, tag=10):
     """The learning rate that the script had set for each gradient; None: it had set none."""
     scheduled: bool = False
     """Whether a scheduler has derived ``rates`` from the method's own, so that they follow the workers as that does."""
-    settings: list[list[float]] = []
+    settings: Annotated[list[list[float]], LATEST] = []
     """The `core.groups.Settings` of each group of the script's optimizer, if the server steps by them."""
-    vitals: dict[Count, tuple[float, float]] = {}
+    vitals: Annotated[dict[Count, tuple[float, float]], BY_GRADIENT] = {}
     """For some gradients, by index: the size of the weights and that of the gradient. See `auto.watchdog.Vitals`."""
     objective: Literal["fixed", "moving", "unknown"] = "fixed"
     """What the losses mean: see `auto.watchdog.Objective`."""
@@ -242,7 +247,7 @@ class Progress(Frame, tag=10):
     """Of a worker that leaves as done: whether its script has epochs left, and may have failed unseen."""
     sent: list[Count] = []
     """Of a peer: bytes of payload that it had sent to other peers between the gradient before and each gradient."""
-    overdue: list[Count] = []
+    overdue: Annotated[list[Count], BY_GRADIENT] = []
     """The gradients, by index, after which the worker continued without a reply that was due."""
     load: Load | None = None
     """Processor times of the worker's process and machine; None: not measured."""
@@ -252,6 +257,32 @@ class Progress(Frame, tag=10):
     """Whether the `Push` that follows is one of the `core.protocol.last_messages`."""
     shared_rates: SharedRates | None = None
     """The newest learning rates that a script has set, as far as the worker knows."""
+    is_schedule_unfinished: bool = False
+    """Whether a scheduler that counts only this worker's steps is still far from its end."""
+    marks: list[tuple[Count, Annotated[list[float], Meta(max_length=1024)]]] = []
+    """Of a peer whose model is that of all peers: some rounds, each with a sample of the parameters at its beginning."""
+
+    def extend(self, later: Progress) -> None:
+        """Add a ``later`` report. Lists grow. Another field takes the later value, unless that says nothing: it is None,
+        or the default in a report without gradients."""
+        first = len(self.losses)
+        for name, marks, default in _progress_fields():
+            value, new = getattr(self, name), getattr(later, name)
+            if BY_GRADIENT in marks and isinstance(new, dict):
+                value.update({first + k: item for k, item in new.items()})
+            elif BY_GRADIENT in marks:
+                value.extend(first + k for k in new)
+            elif isinstance(new, list) and LATEST not in marks:
+                value.extend(new)
+            elif new is not None and (later.losses or new != default):
+                setattr(self, name, new)
+
+
+@cache
+def _progress_fields() -> list[tuple[str, tuple[Any, ...], Any]]:
+    """The name, the annotations and the default of each field of `Progress`."""
+    fields, empty = msgspec.structs.fields(Progress), Progress()
+    return [(each.name, getattr(each.type, "__metadata__", ()), getattr(empty, each.name)) for each in fields]
 
 
 class Push(Frame, tag=11):

@@ -595,8 +595,6 @@ class HostMachine(ABC, Generic[S]):
         for session in list(self.links.values()):
             if session.state != State.STAYING:
                 self._end_session(session, False)
-        if self.over:
-            self.records.log_unused()
         return self._effects
 
     # going back to an earlier model
@@ -617,7 +615,7 @@ class HostMachine(ABC, Generic[S]):
         self._effects = []
         for session in list(self.links.values()):
             if session.state != State.STAYING:
-                self._send_refusal(session.link, "the run goes back to an earlier model", "lost")
+                self._send_refusal(session.link, "the run goes on from another model", "lost")
         for session in list(self.links.values()):
             if session.state != State.STAYING:
                 self._end_session(session, True)
@@ -634,10 +632,12 @@ class HostMachine(ABC, Generic[S]):
         self.transfers.model_state, self.resumed, self._first_steps = old.model_state, old.resumed, old._first_steps
         self._begin_run(x)
         self._continue_from(content)
-        self.records.pilot, self.records.notices = old.records.pilot, old.records.notices
-        self.records.kept.candidate = None  # the next gradients say nothing about it
-        assert self.records.pilot is not None
-        self.records.announce(self.records.pilot.changed(self.seconds))
+        records, pilot, change = self.records, old.records.pilot, old.change
+        assert pilot is not None
+        assert change is not None
+        records.pilot, records.notices = pilot, old.records.notices
+        records.kept.forget(change.is_undo)
+        records.announce(pilot.changed(self.seconds))
         self._emit(Save())
         return self._effects
 

@@ -232,14 +232,9 @@ class PeerMachine:
         """
         if self._next_report is None:
             return
-        (report, request), self._next_report, total = self._next_report, None, self.report
+        (report, request), self._next_report = self._next_report, None
         report.sent, self.delivery.sent = [self.delivery.sent], 0
-        if report.losses:  # the last report of a peer that leaves is about no gradient
-            total.objective, total.shared_rates = report.objective, report.shared_rates
-        total.vitals.update({len(total.losses) + k: sizes for k, sizes in report.vitals.items()})
-        for name in ("losses", "compute", "waited", "rates", "sent", "used", "failed", "skipped", "trained"):
-            getattr(total, name).extend(getattr(report, name))
-        total.load, total.may_return = report.load or total.load, report.may_return
+        self.report.extend(report)
         self.lease_request = request._replace(returned=[*self.lease_request.returned, *request.returned])
 
     def replace_request(self, request: Gradient | Begin) -> None:

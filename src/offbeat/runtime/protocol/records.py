@@ -14,6 +14,7 @@ from ...auto.watchdog import Vitals
 from ...trace import Event as Gradient
 from ...trace import Incident, Load, Note, Notice, Traffic
 from . import frames as f
+from .checks import Checks
 from .config import RunConfig
 from .events import WARNING, Effect, Log, Record
 from .leases import Grant, Lease, LeaseRequest, Leases, remedy
@@ -40,6 +41,7 @@ class Records:
         self.pilot: Pilot | None = None  # once the run has begun
         self.kept = BestModel(0)  # by the number of its snapshot; 0: none
         self.notices: list[str] = []  # the texts of those of this process
+        self.checks = Checks(leases)
         self._duplicates = DuplicateDetector()
 
     def grant_leases(self, session: Session, request: LeaseRequest) -> Grant:
@@ -96,6 +98,8 @@ class Records:
         )
         sent, overdue = report.sent + [0] * count, set(report.overdue)
         self._find_duplicates(session.worker, step, losses, first)
+        if warning := self.checks.observe(session.worker, report):
+            self.announce(Notice(now, sum(self.steps.values()), "alarm", warning))
         for k in range(count):
             figures = extra if k == count - 1 else {}
             if math.isfinite(rates[k]):
@@ -109,7 +113,9 @@ class Records:
             self.trace(entry)
             if self.pilot is not None:
                 vitals = Vitals(losses[k], session.lag, *report.vitals.get(k, ()))
-                if alarm := self.pilot.observe(entry, vitals, report.objective):
+                if alarm := self.pilot.observe(
+                    entry, vitals, report.objective, self.kept.standing if self.kept.best else None
+                ):
                     self.announce(alarm)
                 if outlook := self.pilot.forecast(entry, self.leases.expected, self.leases.pass_length):
                     self.announce(outlook)
@@ -141,14 +147,6 @@ class Records:
             self.warn(
                 f"{session.name} is alive, but its script has not taken a step for {quiet:.0f} s (usually "
                 f"{usual:.2g} s): it evaluates or saves something, or it hangs"
-            )
-
-    def log_unused(self) -> None:
-        """At the end of the run, warn of minibatches that should have been used."""
-        if unused := self.leases.unused:
-            self.warn(
-                f"minibatches that were never used: {unused}. They were assigned to workers that were lost or "
-                "left, and the others had ended their loops"
             )
 
     def _find_duplicates(self, worker: int, step: int, losses: list[float], first: Tensor | None) -> None:

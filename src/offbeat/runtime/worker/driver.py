@@ -78,6 +78,7 @@ class Driver(ABC):
         self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
         self.vitals: tuple[float, float] | None = None  # of the next gradient, if measured: see `Progress.vitals`
         self.objective: Objective = "fixed"
+        self.is_schedule_unfinished = False  # see `Progress.is_schedule_unfinished`
         self.max_nonfinite = 0  # how many gradients in a row may be skipped because they are not finite
         self.hands_in = False  # see `ServerMethod.hands_in`; the run of a task ends as its simulation does
         self.nonfinite = 0  # how many gradients in a row were not finite
@@ -299,7 +300,7 @@ class Driver(ABC):
         report.waited.append(self._waited)
         report.rates.append(self.rate)
         report.scheduled, report.settings, report.shared_rates = self.scheduled, self.settings, self.shared_rates
-        report.objective = self.objective
+        report.objective, report.is_schedule_unfinished = self.objective, self.is_schedule_unfinished
         if self.vitals is not None:
             report.vitals[len(report.losses) - 1], self.vitals = self.vitals, None
         self._waited, self._phase_start = 0.0, now

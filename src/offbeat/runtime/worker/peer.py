@@ -16,7 +16,7 @@ from ...core.gossip import PairGossipMethod
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
 from ...errors import Diverged, LinkLost
-from ...kernels.vector import Vector
+from ...kernels.vector import Vector, sample
 from ...trace import Trace
 from ..io.network import TLS, Listener, ProcessNetwork
 from ..protocol import frames as f
@@ -35,6 +35,8 @@ from .routes import Router
 SWITCH = 3e-4
 """Python's thread switch interval, in seconds, while other peers visit this one. A thread answers them during the
 script's own computation, and the default of 5 ms takes as long as a gradient."""
+MARK_EVERY, MARK_SIZE = 16, 64
+"""The rounds between two `Progress.marks`, and the parameters in one."""
 
 
 class Peer(Driver):
@@ -221,6 +223,8 @@ class Peer(Driver):
 
     def step(self, g: Tensor, loss: float) -> None:
         self._end_gradient(loss)
+        if self.machine.method.has_one_model and not self.node.step % MARK_EVERY:
+            self.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
         self.block_minibatches += len(self.begun_leases)
         self.step_leases, self.begun_leases = self.begun_leases, []
         g = self._finite_or_zero(g)

@@ -1,0 +1,84 @@
+"""What a host checks of its run: all minibatches have led to steps, peers have one model, and schedules have ended.
+
+The other checks are made at once, where they apply: `samples` compares the workers' data, and `model_state` follows the
+tensors that are not trained.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from typing import NamedTuple
+
+from .frames import Progress
+from .leases import Leases
+
+UNUSED = 0.01
+"""A run has failed if more than this share of its minibatches were never used."""
+APART = 0.1
+"""Models differ if their distance is this share of the way that they have come. Processors of different kinds round
+differently, so equal steps need not give equal bits."""
+KEPT = 16
+"""Marks that wait for those of other peers."""
+
+
+class Shortfall(NamedTuple):
+    """A check that does not hold."""
+
+    text: str
+    is_failure: bool  # else the script may have meant it
+
+
+class Checks:
+    """Of one run, whose minibatches are in ``leases``."""
+
+    def __init__(self, leases: Leases) -> None:
+        self.leases = leases
+        self._unfinished: dict[int, bool] = {}  # the last `Progress.is_schedule_unfinished` of each worker
+        self._marks: OrderedDict[int, tuple[int, list[float]]] = OrderedDict()  # by round: the first peer, and its mark
+        self._origin: list[float] | None = None  # the first mark
+        self._parted = ""
+
+    def observe(self, worker: int, report: Progress) -> str:
+        """Take note of a report about gradients. Returns a warning if it is the first to show that models differ."""
+        self._unfinished[worker] = report.is_schedule_unfinished
+        for round, mark in report.marks if not self._parted else ():
+            other, theirs = self._marks.setdefault(round, (worker, mark))
+            self._origin = self._origin or mark
+            if len(self._marks) > KEPT:
+                self._marks.popitem(last=False)
+            if other != worker and _differ(mark, theirs, self._origin):
+                self._parted = (
+                    f"workers {min(worker, other)} and {max(worker, other)} have different models in round {round}, "
+                    "because their optimizers take different steps with the same gradients; the result is a mean of "
+                    "these models. Give all workers the same optimizer, settings and state, or name no method"
+                )
+                return self._parted
+        return ""
+
+    def shortfalls(self) -> list[Shortfall]:
+        """The checks that do not hold for a run that ends now."""
+        leases, found = self.leases, [Shortfall(self._parted, True)] if self._parted else []
+        if unused := leases.unused:
+            text = (
+                f"minibatches that were never used: {unused}. They were assigned to workers that were lost or left, "
+                "and the others had ended their loops. Resume the run to use them"
+            )
+            found.append(Shortfall(text, unused > max(1, UNUSED * leases.used)))
+        if stepless := leases.stepless:
+            total = leases.used + stepless
+            text = f"{stepless:,} of {total:,} minibatches have led to no step, because the script has skipped them"
+            found.append(Shortfall(text, False))
+        if len(self._unfinished) > 1 and any(self._unfinished.values()) and not leases.stopped:
+            text = (
+                "the schedule of the learning rate has not reached its end, because it has counted the steps of one "
+                "worker only: give the scheduler to the replica, as in Replica(model, optimizer=..., scheduler=...)"
+            )
+            found.append(Shortfall(text, False))
+        return found
+
+
+def _differ(mark: list[float], other: list[float], origin: list[float]) -> bool:
+    if not len(mark) == len(other) == len(origin):
+        return True
+    return math.dist(mark, other) > APART * math.dist(mark, origin) + 1e-5 * math.hypot(*mark)
