@@ -38,9 +38,9 @@ from offbeat.runtime.host.weights import Weights
 from offbeat.runtime.protocol.admission import Admission, Refusal
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.conversions import Conversion, View
-from offbeat.runtime.protocol.description import ModelDescription
+from offbeat.runtime.protocol.description import ModelDescription, StateEntry
 from offbeat.runtime.protocol.frames import Hello
-from offbeat.runtime.protocol.model_state import ModelState
+from offbeat.runtime.protocol.model_state import Changed, ModelState
 from offbeat.runtime.worker.describe import module_hello
 from offbeat.runtime.worker.frozen import FrozenState
 from tests.support.runs import Processes, make_logger
@@ -430,6 +430,20 @@ def test_the_shares_of_three_servers_make_up_the_files(tmp_path: Path, method: o
     unite_files(tmp_path, 3, make_logger())
     assert_equal(torch.load(tmp_path / "model.pt", weights_only=True), model.state_dict())
     assert_loads(tmp_path, model)
+
+
+def test_the_first_of_several_servers_has_what_the_script_has_changed(tmp_path: Path) -> None:
+    x, state = trained(model := small()), state_of(model)
+    model[3].bias.data = model[3].bias.data + 1
+    entry = StateEntry("3.bias", (5,), "torch.float32", False)
+    state.offer(Changed.of(entry, ["3.bias"], model[3].bias.data.view(torch.uint8)))
+    for k in range(2):
+        admission = admitted(hello_of(model, (k, 2), whole=True))
+        (folder := tmp_path / f"shard-{k}").mkdir()
+        share = admission.model_fragments().share(x, k, 2)
+        write_model(folder, share, admission, ModelState() if k else state, make_logger())
+    unite_files(tmp_path, 2, make_logger())
+    assert_equal(torch.load(tmp_path / "model.pt", weights_only=True), model.state_dict())
 
 
 def test_the_rows_of_two_ranks_make_up_the_files(tmp_path: Path) -> None:

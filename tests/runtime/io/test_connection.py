@@ -241,6 +241,21 @@ def test_a_network_error_ends_the_connection(number: int, make_endpoint: Callabl
     assert a.closed[0].reason.endswith(f"is disconnected ({os.strerror(number)})")
 
 
+def test_an_error_of_the_owner_is_not_blamed_on_the_other_end(make_endpoint: Callable[..., Endpoint]) -> None:
+    """Such as a file that a host may not write, which raises the same class as a wrong token."""
+    a, b = connected_pair(make_endpoint, False)
+
+    def fail(event: Event) -> None:
+        a.on_event = lambda event: None
+        raise PermissionError("of a file")
+
+    a.on_event = fail
+    b.links[0].send(f.Heartbeat())
+    serve_until(b, condition=lambda: not b.links[0].pending)
+    with pytest.raises(PermissionError, match="of a file"):
+        a.network.wait(lambda: bool(a.closed))
+
+
 def test_a_part_of_a_frame_is_reported_before_the_rest_arrives(
     make_endpoint: Callable[..., Endpoint], monkeypatch: pytest.MonkeyPatch
 ) -> None:

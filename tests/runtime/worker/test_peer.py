@@ -18,6 +18,7 @@ from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
+from offbeat.runtime.protocol.frames import Corrupt
 from offbeat.runtime.protocol.server import ServerMachine
 from tests.support.cases import matrix_except, matrix_pairs
 from tests.support.gate import Gate
@@ -148,7 +149,7 @@ def test_a_peer_gives_up_after_several_incarnations_without_progress(
     """Otherwise it would connect forever to a coordinator that answers no request."""
 
     def fail(*args: Any) -> None:
-        raise RuntimeError("a fault of the coordinator")
+        raise Corrupt("refused by this test")
 
     monkeypatch.setattr("offbeat.runtime.worker.driver.MAX_FAILURES", 3)
     monkeypatch.setattr(CoordinatorMachine, "_on_begin_round", fail)

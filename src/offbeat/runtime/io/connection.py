@@ -269,7 +269,7 @@ class Connection:
         """Call ``read``, and end the connection if the other end has broken the protocol."""
         try:
             read()
-        except (Corrupt, PermissionError, OtherVersion) as error:
+        except Corrupt as error:
             self._refuse(error)
 
     def _read(self) -> None:
