@@ -53,6 +53,7 @@ class ModelSync:
     def load(self, keep_gradients: bool = False) -> None:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
         worker, flat = self.worker, self.flat
+        is_new = worker.x is not flat.held or not self.stepped
         if isinstance(flat, BlockParameters):
             with worker.exclusive():
                 self._load_blocks(flat)
@@ -64,7 +65,14 @@ class ModelSync:
                 flat.spend_gradients()
         if self.binding.rule is not None:
             self.binding.rule.follow(worker.node.state)
+            if is_new:
+                self.move_masters()
         self.shipped, self._joins = False, worker.joins
+
+    def move_masters(self) -> None:
+        """Give the model's weights to the optimizers that keep master weights."""
+        for masters in self.binding.masters:
+            masters.follow()
 
     def _load_blocks(self, flat: BlockParameters) -> None:
         """Write the parameters and compute the rest of the state, both block by block."""
@@ -89,6 +97,8 @@ class ModelSync:
 
     def begin_step(self) -> None:
         """Record that the worker takes a step. The script's edits have been passed on."""
+        for masters in self.binding.masters if self.binding.direct is not None or self.stepped else ():
+            masters.after_step()
         if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
             self.flat.spend_gradients()  # blocks that are made while they exist fragment their heap
         if not self.stepped:

@@ -326,6 +326,8 @@ class Replica(Optimizer):
         self._share_groups()
         if (stepped := self._check()) is not None and not binding.custom:
             raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
+        if not self._sync.stepped:  # the script may have loaded the optimizer from a checkpoint
+            self._sync.move_masters()
         scale, skip = self._scaler_reader.read(self, binding.all_given, grad_scaler)
         self.passes.skips.before_step(
             closure is not None or binding.custom or self._keeps_gradients or self._finds_gradients(), binding.custom

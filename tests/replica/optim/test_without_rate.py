@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 import offbeat as ob
 from offbeat.replica.optim.optimizer import OptionalOptimizer
 from tests.support.loaders import run_config
+from tests.support.optimizers import WithoutRate
 from tests.support.runs import ServerThread
 
 
@@ -48,3 +50,17 @@ def test_a_server_that_needs_its_rate_refuses_it() -> None:
     model, optimizer = adafactor()
     with pytest.raises(ValueError, match=r"Adafactor, which has lr = None: give it a number"):
         ob.Replica(model, ob.methods.ASGD(), optimizer=OptionalOptimizer(optimizer))
+
+
+@pytest.mark.parametrize("group", [{"lr": None}, {}], ids=["None", "no key"])
+@pytest.mark.parametrize(
+    "method", [None, ob.methods.LocalSGD(), ob.methods.AllReduce(), ob.methods.AsyncLocalSGD(period=99)]
+)
+@pytest.mark.parametrize("is_launched", [False, True], ids=["alone", "launched"])
+def test_a_group_needs_no_rate(group: Any, method: Any, is_launched: bool, serve: Callable[..., ServerThread]) -> None:
+    model = torch.nn.Linear(4, 2)
+    plain, rendezvous = copy.deepcopy(model), serve(run_config(None, workers=1)).rendezvous(0) if is_launched else None
+    with ob.Replica(
+        model, method, optimizer=WithoutRate(model.parameters(), **group), rendezvous=rendezvous
+    ) as replica:
+        assert train(model, replica) == train(plain, WithoutRate(plain.parameters(), **group))

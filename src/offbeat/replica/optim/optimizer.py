@@ -21,6 +21,7 @@ from ...model.parameters import Parameters
 from ...runtime.worker.driver import Driver
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer
+from .masters import MasterWeights, may_have_masters
 from .user_rule import UserRule, has_rates, takes_rule, with_user_optimizer
 
 
@@ -85,6 +86,8 @@ class OptimizerBinding:
         self.lr = math.nan
         """The rate that the script has set, or else that of the method at its first step; nan if it has none."""
         self._is_automatic, self._text = is_automatic, ""  # the ``repr`` of the last method
+        self.masters = [MasterWeights(one) for one in self.all_given if may_have_masters(one)]
+        """Made before the worker joins, when they still equal the model."""
         self._dial: Dial | None = None  # None: the method has no rate, or a schedule
 
     def as_text(self) -> str:

@@ -1,0 +1,152 @@
+"""Optimizers that keep master weights: a copy of the parameters that they step, and then write over the model's.
+
+Their next step would undo whatever the method has written into the model, such as an average. So the masters must move
+with the model. They are found by their values. An optimizer that hides them is found out by its steps, and refused.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...model.layout import local
+
+Place = tuple[object, ...]
+"""The keys that lead to one tensor for each parameter, such as ``("state", "exp_avg")``."""
+SEARCHES = (1, 2, 8, 32)
+"""The steps after which masters are looked for. A scaler may skip the first ones."""
+DEPTH = 5
+"""The most keys in a `Place`."""
+NAMED = re.compile(r"master(_?(param|weight|copy)s?)?$")
+"""Keys that count as masters' before any step: after a checkpoint is loaded, their values may differ from the model's."""
+TRIALS, EVIDENCE = 64, 3
+"""How many changes by the method are watched, and how many in a row must be undone."""
+TENSORS, ELEMENTS = 4, 256
+"""The size of the sample by which they are watched."""
+
+
+def may_have_masters(optimizer: Any) -> bool:
+    """Whether ``optimizer`` may keep master weights. Those of torch do not."""
+    return type(optimizer).__module__.split(".")[:2] != ["torch", "optim"]
+
+
+class MasterWeights:
+    """The master weights of one optimizer, if it has any."""
+
+    def __init__(self, optimizer: Any) -> None:
+        self.optimizer = optimizer
+        self._places = {place for place, is_equal in self._compare().items() if is_equal}
+        self._refuted = set[Place]()
+        self._steps = self._trials = self._undone = 0
+        self._stepped: Tensor | None = self._sample()  # the sample after the last step; None once the trials are over
+        self._length = 0.0  # of that step, in the sample
+        self._written: Tensor | None = None  # the sample after the method has changed the model since
+
+    @torch.no_grad()
+    def follow(self) -> None:
+        """Move the masters to the model, which the method has changed. What its dtype has rounded off them stays."""
+        for place, p, master in self._candidates():
+            if place in self._places or (not self._steps and NAMED.search(str(place[-1]))):
+                weights = p.reshape(master.shape).to(master.device)
+                if master.dtype == p.dtype:
+                    master.copy_(weights)
+                else:
+                    master.add_(weights.to(master.dtype) - master.to(p.dtype))
+        if self._stepped is not None:
+            self._written = self._sample()
+
+    def after_step(self) -> None:
+        """Look for masters. Raises ``RuntimeError`` if the steps keep undoing what the method has written."""
+        self._steps += 1
+        if self._steps in SEARCHES:
+            compared = self._compare()
+            self._refuted.update(place for place, is_equal in compared.items() if not is_equal)
+            self._places = (self._places | compared.keys()) - self._refuted
+        before, written, self._written = self._stepped, self._written, None
+        if before is None or self._trials >= TRIALS:
+            self._stepped = None
+            return
+        self._stepped = self._sample()
+        back = float((self._stepped - before).norm())
+        change = 0.0 if written is None else float((written - before).norm())
+        if not change:
+            self._length = back
+            return
+        self._trials += 1
+        if 0 < 2 * self._length < change:  # else a step of its own may go so far
+            self._undone = self._undone + 1 if 2 * back < change else 0
+        if self._undone >= EVIDENCE or (self._steps == 1 and 10 * back < change):  # it has left the model of the run
+            raise RuntimeError(
+                f"{type(self.optimizer).__name__} undoes what the run puts into the model: its step writes weights of "
+                "its own over the model's, so this worker would learn nothing from the others. Keep master weights in "
+                "optimizer.state[p]"
+            )
+
+    def _compare(self) -> dict[Place, bool]:
+        """Whether each place has the model's weights. Zeros show nothing."""
+        equal: dict[Place, bool] = {}
+        for place, p, other in self._candidates():
+            if equal.get(place, True) and p.any():
+                equal[place] = torch.equal(other.reshape(p.shape).to(p.device, p.dtype), p)
+        return equal
+
+    def _sample(self) -> Tensor:
+        parameters = self._groups()[0]
+        chosen = parameters[:: max(1, len(parameters) // TENSORS)][:TENSORS]
+        parts = [_beginning(local(p.detach())) for p in chosen]
+        return torch.cat([part.to("cpu", torch.float32) for part in parts])
+
+    def _groups(self) -> list[list[Tensor]]:
+        """The lists of parameters that a list of masters may belong to; the first has all."""
+        groups = [list(group["params"]) for group in self.optimizer.param_groups]
+        everything = [p for group in groups for p in group]
+        trained = [p for p in everything if p.requires_grad]
+        return [everything, trained, [p for p in trained if p.element_size() < 4], *groups]
+
+    def _candidates(self) -> Iterator[tuple[Place, Tensor, Tensor]]:
+        """This process's part of each parameter, with each tensor of its size that the optimizer has for it."""
+        attributes = {"state": self.optimizer.state} | getattr(self.optimizer, "__dict__", {})
+        for place, parameter, tensor in _paired(attributes, (), self._groups()):
+            p, other = local(parameter.detach()), local(tensor.detach())
+            is_like = other.is_floating_point() and other.layout is torch.strided and other.numel() == p.numel() > 0
+            if is_like and type(other) is Tensor and other.data_ptr() != p.data_ptr():
+                yield place, p, other
+
+
+def _paired(value: Any, place: Place, groups: list[list[Tensor]]) -> Iterator[tuple[Place, Tensor, Tensor]]:
+    """The tensors inside of ``value`` that belong to a parameter: by their key, their order, or as its part of a vector."""
+    if len(place) > DEPTH:
+        return
+    if isinstance(value, Tensor):
+        for group in groups:
+            if value.dim() == 1 and len(value) == sum(sizes := [p.numel() for p in group]):
+                yield from ((place, p, part) for p, part in zip(group, value.split(sizes), strict=True))
+                return
+    elif isinstance(value, Mapping) and all(isinstance(key, Tensor) for key in value):
+        ours = set(groups[0])
+        for p in filter(ours.__contains__, value):
+            entries = value[p].items() if isinstance(value[p], Mapping) else [(None, value[p])]
+            for name, tensor in entries:
+                if isinstance(tensor, Tensor):
+                    yield place if name is None else (*place, name), p, tensor
+    elif isinstance(value, Mapping | list | tuple):
+        items = dict(value.items() if isinstance(value, Mapping) else enumerate(value))
+        sizes = [item.numel() if isinstance(item, Tensor) else None for item in items.values()]
+        if group := next((group for group in groups if sizes == [p.numel() for p in group]), None):
+            yield from ((place, p, tensor) for p, tensor in zip(group, items.values(), strict=True))
+        else:
+            for key, item in items.items():
+                yield from _paired(item, (*place, key), groups)
+    elif hasattr(value, "param_groups"):  # an inner optimizer, which steps the masters
+        yield from _paired(value.param_groups, place, groups)
+
+
+def _beginning(t: Tensor) -> Tensor:
+    """The first `ELEMENTS` elements, without a copy of the rest."""
+    while t.dim() > 1 and t.numel() > ELEMENTS:
+        t = t[0]
+    return t.reshape(-1)[:ELEMENTS]

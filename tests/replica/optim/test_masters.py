@@ -1,0 +1,99 @@
+"""An optimizer with master weights of its own does not undo what the method writes into the model."""
+
+from __future__ import annotations
+
+import copy
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import offbeat as ob
+from tests.support.cases import matrix_pairs
+from tests.support.loaders import Serve, run_config
+from tests.support.optimizers import HiddenMasters, MastersInList, MastersInOptimizer, MastersInState, MastersInVector
+from tests.support.small import random_inputs, vector
+
+pytestmark = pytest.mark.usefixtures("each_size")
+KINDS = MastersInState, MastersInList, MastersInOptimizer, MastersInVector
+METHODS = ob.methods.LocalSGD(period=3), ob.methods.DPSGD(), ob.methods.AllReduce()
+
+
+def trained(run: Any, kind: Any, steps: int = 9) -> list[Tensor]:
+    """The models of two workers with different data."""
+
+    def train(worker: int, model: nn.Module) -> Tensor:
+        optimizer = kind(model.parameters(), 0.01)
+        with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker)) as replica:
+            for step in range(steps):
+                (model(random_inputs(step)) - 4 * worker).square().mean().backward()
+                replica.step()
+            return vector(model)
+
+    torch.manual_seed(0)
+    model = nn.Linear(3, 4).double()
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(train, range(2), [model, copy.deepcopy(model)]))
+
+
+@pytest.mark.parametrize(("kind", "method"), matrix_pairs(KINDS, METHODS))
+def test_it_equals_the_optimizer_without_masters(kind: Any, method: ob.Method, serve: Serve) -> None:
+    ours, plain = (trained(serve(run_config(method), folder=one.__name__), one) for one in (kind, torch.optim.SGD))
+    torch.testing.assert_close(ours, plain, rtol=0, atol=1e-9)
+
+
+class NamedMasters(MastersInState):
+    key = "master_param"
+
+
+@pytest.mark.parametrize("kind", [MastersInList, MastersInOptimizer, MastersInVector, NamedMasters])
+@pytest.mark.parametrize("method", [None, ob.methods.AllReduce()], ids=["auto", "all-reduce"])
+def test_a_restarted_worker_goes_on_from_the_runs_model(kind: Any, method: Any, serve: Serve) -> None:
+    """Its masters are those of the first model, or of an old checkpoint."""
+    run, checkpoint = serve(run_config(None, workers=1)), None
+    for expected in -3.0, -7.0:
+        model = nn.Linear(16, 1, bias=False)
+        nn.init.ones_(model.weight)
+        optimizer = kind(model.parameters(), 1.0)
+        replica = ob.Replica(model, method, optimizer=optimizer, rendezvous=run.rendezvous(0))
+        if checkpoint is not None:
+            replica.load_state_dict(checkpoint)
+        for _ in replica.steps(4) if checkpoint is None else range(4):
+            model.weight.sum().backward()
+            replica.step()
+            checkpoint = checkpoint or copy.deepcopy(replica.state_dict())
+        assert model.weight.unique().tolist() == [expected]
+        replica.leave(done=False)
+
+
+def test_masters_keep_what_bfloat16_rounds_off() -> None:
+    """No single step changes the model, and the method writes it after each."""
+    model = nn.Linear(16, 1, bias=False).bfloat16()
+    nn.init.ones_(model.weight)
+    with ob.Replica(
+        model, ob.methods.DiLoCo(period=1), optimizer=MastersInState(model.parameters(), 2**-11)
+    ) as replica:
+        for _ in range(8):
+            model.weight.sum().backward()
+            replica.step()
+    assert model.weight.max() < 1
+
+
+def test_an_optimizer_that_hides_its_masters_is_refused(serve: Serve) -> None:
+    with pytest.raises(
+        RuntimeError, match=r"HiddenMasters undoes what the run puts into the model"
+    ):
+        trained(serve(run_config(ob.methods.LocalSGD(period=8))), HiddenMasters, steps=40)
+
+
+def test_hidden_masters_do_not_replace_the_model_of_a_run(serve: Serve) -> None:
+    run, models = serve(run_config(ob.methods.AsyncLocalSGD(period=1), workers=1)), [nn.Linear(16, 1) for _ in range(2)]
+    ob.Replica(models[0], rendezvous=run.rendezvous(0)).leave(done=False)
+    replica = ob.Replica(models[1], optimizer=HiddenMasters(models[1].parameters(), 1e-3), rendezvous=run.rendezvous(0))
+    models[1].weight.sum().backward()
+    with pytest.raises(RuntimeError, match="HiddenMasters undoes"):
+        replica.step()
+    replica.leave(done=False)
+    assert torch.equal(run.x()[:], vector(models[0]))
