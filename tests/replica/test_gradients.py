@@ -230,3 +230,30 @@ def test_a_broken_sample_does_not_reach_the_scripts_optimizer(
 
     assert torch.equal(trained(False), trained(True))
     assert caplog.text.count("this gradient is skipped") == 1
+
+
+# a step after its pass
+
+
+@pytest.mark.parametrize("step", [by_step, by_itself])
+def test_a_step_after_the_end_of_its_pass_is_not_lost(step: Any) -> None:
+    """The model then holds the server's weights, which lack the steps since the last push."""
+    model = nn.Linear(16, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    with ob.Replica(model, ob.methods.AsyncLocalSGD(period=4, outer_lr=1.0), optimizer=optimizer) as replica:
+        for _ in range(2):
+            for _ in replica.steps(1):
+                step(replica, optimizer, lambda: model.weight.sum().backward())
+            step(replica, optimizer, lambda: model.weight.sum().backward())
+        assert model.weight.unique().tolist() == [-4.0]
+
+
+def test_a_server_says_that_it_does_not_use_a_loaded_state(caplog: pytest.LogCaptureFixture) -> None:
+    model = net()
+    optimizer = torch.optim.Adam(model.parameters())
+    model(X[0]).sum().backward()
+    optimizer.step()
+    with ob.Replica(model, SERVER, optimizer=optimizer) as replica:
+        replica.step()
+    assert "the state of Adam, such as its momentum, is not used" in caplog.text

@@ -46,6 +46,8 @@ class ModelSync:
         """Whether the model holds the shipped parameters."""
         self.stepped = False
         """Whether the worker has taken a step."""
+        self.steps_itself = binding.custom
+        """Whether the script may step the model while that holds the shipped parameters."""
         self._joins = 0  # the worker's `joins` when its parameters were last written into the model
         self.load()
         pages.trim()
@@ -136,9 +138,10 @@ class ModelSync:
         if not isinstance(self.flat, BlockParameters):
             self.flat.write(x)
         elif x is not self.flat.held:
-            with self.worker.exclusive():
-                x = self.flat.alias(x)
-                self.flat.move_in(x)
+            with self.worker.exclusive():  # a step of the script's own is measured against a copy
+                (self.flat.write if self.steps_itself else self.flat.move_in)(self.flat.alias(x))
+        if self.steps_itself:
+            self.move_masters()
         self.shipped = True
         self.buffers.apply(self.worker.terms.worker, moved)
 

@@ -328,13 +328,20 @@ class Replica(Optimizer):
             raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
         if not self._sync.stepped:  # the script may have loaded the optimizer from a checkpoint
             self._sync.move_masters()
+            if binding.served is not None and not self.worker.terms.step and any(binding.given.state.values()):
+                WORKER.warning(
+                    f"the state of {type(binding.given).__name__}, such as its momentum, is not used: the server of "
+                    f"{method.name} takes the steps, and has its own. To go on from it, take a method whose workers step"
+                )
         scale, skip = self._scaler_reader.read(self, binding.all_given, grad_scaler)
         self.passes.skips.before_step(
             closure is not None or binding.custom or self._keeps_gradients or self._finds_gradients(), binding.custom
         )
         self._report_vitals(loss is None and not skip, scale, binding.rule is not None and binding.rule.needs_closure)
         if (rule := binding.direct) is not None:
-            if self.worker.request.free and not binding.custom:
+            if self._sync.shipped and not binding.custom:  # the step follows its pass
+                self._sync.show_own()
+            elif self.worker.request.free and not binding.custom:
                 self._sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
             try:
                 result = None if skip else self._step_optimizer(rule, closure, scale)
@@ -428,6 +435,7 @@ class Replica(Optimizer):
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
         self._rates.before_step()
         self.passes.skips.before_step(is_own=True)
+        self._sync.steps_itself = True
         self._report_vitals(False, None, own_steps=True)
         has_dropped, self._monitor.has_dropped = self._monitor.has_dropped, False
         self._advance((lambda: NOT_FINITE) if self.ranks.any(has_dropped) else None, loss)

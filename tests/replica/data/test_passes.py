@@ -333,8 +333,15 @@ def test_generator_states_continue_where_they_stopped() -> None:
 
 @pytest.mark.parametrize(
     "method",
-    [SGD, ob.methods.DanaZero(lr=1e-4), ob.methods.EASGD(lr=1e-4, period=2), None],
-    ids=["asgd", "dana", "easgd", "peer"],
+    [
+        SGD,
+        ob.methods.DanaZero(lr=1e-4),
+        ob.methods.EASGD(lr=1e-4, period=2),
+        None,
+        ob.methods.LocalSGD(ob.Local(ob.SGD(1e-4)), period=100),
+        ob.Automatic(ob.SGD(1e-4)),
+    ],
+    ids=["asgd", "dana", "easgd", "peer", "long blocks", "auto"],
 )
 @pytest.mark.parametrize("launched", [True, False], ids=["run", "alone"])
 def test_one_broken_sample_does_not_end_a_run(

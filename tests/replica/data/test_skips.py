@@ -220,3 +220,12 @@ def test_offers_wait_for_a_worker_that_is_many_passes_behind() -> None:
         grant = leases.handle(1, LeaseRequest(open=Opening(0, number, 3, "loader a"), minibatches=3))
         leases.use(1, grant.leases)
     assert (leases.used, leases.stepless, leases.passes) == (6 * KEPT, 0, {})
+
+
+def test_a_skip_is_seen_although_the_gradients_of_the_last_step_are_kept(caplog: Any) -> None:
+    with ob.Replica(nn.Linear(1, 1), SGD, keep_gradients=True) as replica:
+        for x in replica.shard(DATA):
+            if x != 9:
+                loss(replica, x).backward()
+                replica.step()
+    assert caplog.messages == ["worker 0: minibatches that led to no step at this worker: 1"]

@@ -82,9 +82,7 @@ def test_masters_keep_what_bfloat16_rounds_off() -> None:
 
 
 def test_an_optimizer_that_hides_its_masters_is_refused(serve: Serve) -> None:
-    with pytest.raises(
-        RuntimeError, match=r"HiddenMasters undoes what the run puts into the model"
-    ):
+    with pytest.raises(RuntimeError, match=r"HiddenMasters undoes what the run puts into the model"):
         trained(serve(run_config(ob.methods.LocalSGD(period=8))), HiddenMasters, steps=40)
 
 
@@ -92,7 +90,7 @@ def test_hidden_masters_do_not_replace_the_model_of_a_run(serve: Serve) -> None:
     run, models = serve(run_config(ob.methods.AsyncLocalSGD(period=1), workers=1)), [nn.Linear(16, 1) for _ in range(2)]
     ob.Replica(models[0], rendezvous=run.rendezvous(0)).leave(done=False)
     replica = ob.Replica(models[1], optimizer=HiddenMasters(models[1].parameters(), 1e-3), rendezvous=run.rendezvous(0))
-    models[1].weight.sum().backward()
+    models[1](torch.ones(16)).sum().backward()
     with pytest.raises(RuntimeError, match="HiddenMasters undoes"):
         replica.step()
     replica.leave(done=False)

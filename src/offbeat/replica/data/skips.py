@@ -13,7 +13,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor, nn
@@ -32,13 +32,15 @@ class Habit:
 
     has_stepped: bool = False
     is_prompt: bool = False
-    """Whether it has taken a step without an idle minibatch before it. From then on, each idle one is a skip."""
+    """Whether it has taken a step without an idle minibatch, or has accumulated a gradient before it asked for the next
+    one. From then on, each idle one is a skip."""
     gathers: bool = False
     """Whether its steps have had idle minibatches for so long that a single prompt one is taken for an exception."""
     reads_ahead: bool = False
     """Whether it has taken a step for a minibatch that had seemed idle."""
     was_prompt: bool = False  # its last step
     most: int = 0  # idle minibatches before one step
+    doubtful: list[Lease] = field(default_factory=list)  # idle before earlier steps, at which the habit was unknown
 
 
 class Skips:
@@ -67,14 +69,16 @@ class Skips:
         self._accumulated: list[Lease] = []  # since the last step, and in the gradients
         self._idle: list[Lease] = []  # since the last step
         self._streak = 0  # idle minibatches since the last step, with those that were skipped
-        self._doubtful: list[Lease] = []  # idle before earlier steps, at which the habit was unknown
+        for habit in self._habits.values():
+            habit.doubtful = []
 
     def begin_pass(self) -> None:
         """Judge what is left of the last pass."""
         self._follow_joins()
         if not self._habit.has_stepped:
             self._skip_idle()
-        self._settle_doubts()
+        elif self._habit.is_prompt:  # no step has followed the pass, as it would if the script read ahead
+            self._settle_doubts()
         self._streak = 0
 
     @contextmanager
@@ -83,6 +87,8 @@ class Skips:
         self._follow_joins()
         self._pass, self._habit = opening, self._habits[opening.series, opening.length]
         self._current, self._thread = next(reversed(self.worker.begun_leases), None), threading.get_ident()
+        if not self._accumulated:  # a script may keep the gradients of its last step
+            self._gradients.has_grown()
         try:
             yield
         finally:
@@ -115,9 +121,9 @@ class Skips:
             self._trained, self._trains_in_eval_mode = self._pass, self._is_in_eval_mode()
             self.worker.trained.append(self._pass)
         habit.has_stepped, habit.most = True, max(habit.most, self._streak)
-        if self._thread != threading.get_ident() or (self._doubtful and not (has_minibatch or self._idle)):
+        if self._thread != threading.get_ident() or (habit.doubtful and not (has_minibatch or self._idle)):
             habit.reads_ahead, habit.is_prompt = True, False
-        elif has_minibatch and not self._idle:
+        elif has_minibatch and (self._accumulated or not self._idle):
             habit.is_prompt |= not habit.reads_ahead and (habit.was_prompt or not habit.gathers)
         habit.was_prompt = has_minibatch and not self._idle
         if not has_gradient:
@@ -125,19 +131,19 @@ class Skips:
         if habit.is_prompt or not has_gradient:
             self._skip_idle()
         elif self._current is not None and not (habit.gathers or habit.reads_ahead):
-            self._doubtful += self.worker.withdraw(self._idle)
-            habit.gathers = len(self._doubtful) > MAX_IDLE
+            habit.doubtful += self.worker.withdraw(self._idle)
+            habit.gathers = len(habit.doubtful) > MAX_IDLE
         if habit.gathers or habit.reads_ahead:
             self._settle_doubts()
         self._current, self._accumulated, self._idle, self._streak = None, [], [], 0
-        self._gradients.clear()
 
     def _close(self) -> None:
         """Judge all that is left, because the script is done."""
         self._follow_joins()
         self._idle += self._accumulated
         self._skip_idle()
-        self._settle_doubts()
+        for self._habit in self._habits.values():
+            self._settle_doubts()
         if self._first_pass is not None and not any(habit.has_stepped for habit in self._habits.values()):
             self.worker.trained.append(self._first_pass)  # no script only evaluates
         if self.count:
@@ -163,7 +169,7 @@ class Skips:
             self._idle, self._accumulated = self._idle + self._accumulated, []
 
     def _settle_doubts(self) -> None:
-        doubtful, self._doubtful = self._doubtful, []
+        doubtful, self._habit.doubtful = self._habit.doubtful, []
         if self._habit.is_prompt:
             self._skip(doubtful)
         else:
@@ -195,9 +201,6 @@ class GradientTrace:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self.parameters = parameters
         self._seen: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # by index: the gradient and its version
-
-    def clear(self) -> None:
-        self._seen = {}
 
     def were_dropped(self) -> bool:
         """Whether none of the gradients at the last `has_grown` is left."""

@@ -238,7 +238,7 @@ class Progress(Frame, tag=10):
     used: list[Lease] = []
     """Minibatches that were used."""
     failed: list[Lease] = []
-    """Minibatches whose gradient was not finite."""
+    """Of a worker that leaves: its last `LeaseRequest.failed`."""
     skipped: list[Lease] = []
     """Of a worker that leaves: its last `LeaseRequest.skipped`."""
     trained: list[Opening] = []

@@ -125,6 +125,8 @@ class LeaseRequest(NamedTuple):
     """Learning rates that its script has set, for all workers."""
     skipped: Sequence[Lease] = ()
     """Minibatches that its script has begun, and that have led to no step."""
+    failed: Sequence[Lease] = ()
+    """Minibatches whose gradient was not finite. A report might come only after their pass, too late for a retry."""
     trained: Sequence[Opening] = ()
     """Passes in which its script has taken a step."""
     sample: Sample = ()

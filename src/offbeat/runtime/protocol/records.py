@@ -51,6 +51,7 @@ class Records:
         """
         if self.config.shard[0]:
             return Grant()
+        self.add_failures(session, request.failed)
         grant = self.leases.handle(session.worker, request)
         if grant.refused:
             self.log_refusal(f"{session.name}: {grant.refused}")
@@ -73,7 +74,7 @@ class Records:
             self.leases.learn_rates(report.shared_rates)
             self.add_failures(session, report.failed)
 
-    def add_failures(self, session: Session, leases: list[Lease]) -> None:
+    def add_failures(self, session: Session, leases: Sequence[Lease]) -> None:
         """Record minibatches whose gradient was not finite. After its second failure a minibatch is set aside."""
         if aside := self.leases.fail(session.worker, leases):
             self.trace(Incident(self._clock(), session.worker, "set aside", len(aside)))

@@ -63,6 +63,7 @@ class Driver(ABC):
         self.leases: dict[Key, deque[Lease]] = {}  # received and not yet drawn, for each open pass
         self.unused: list[Lease] = []  # leases that will not be used; the next request returns them
         self.skipped: list[Lease] = []  # see `LeaseRequest.skipped`; the next request has them
+        self.failed: list[Lease] = []  # see `LeaseRequest.failed`
         self.trained: list[Opening] = []  # see `LeaseRequest.trained`
         self.may_return = False  # see `Progress.may_return`
         self.before_leaving: Callable[[], None] = lambda: None  # called if the worker is done
@@ -203,7 +204,7 @@ class Driver(ABC):
         """Forget the leases of the previous incarnation, which the host has taken back, and its report."""
         for queue in self.leases.values():
             queue.clear()
-        self.unused, self.skipped, self.begun_leases, self.report = [], [], [], Progress()
+        self.unused, self.skipped, self.failed, self.begun_leases, self.report = [], [], [], [], Progress()
         self.history.rejoin()
 
     def _pop_unused(self) -> list[Lease]:
@@ -213,8 +214,8 @@ class Driver(ABC):
     def _full_request(self, request: LeaseRequest) -> LeaseRequest:
         """``request`` with all that the host does not know yet about this worker's leases and passes."""
         skipped, trained, self.skipped, self.trained = self.skipped, self.trained, [], []
-        returned, finished = self._pop_unused(), self.history.report()
-        return request._replace(returned=returned, skipped=skipped, trained=trained, finished=finished)
+        failed, self.failed, returned, finished = self.failed, [], self._pop_unused(), self.history.report()
+        return request._replace(returned=returned, skipped=skipped, failed=failed, trained=trained, finished=finished)
 
     def _skip_gradient(self, problem: str, step: int) -> None:
         """Log that a gradient is skipped, because it is not finite. Raises `Diverged` after too many in a row."""
@@ -241,7 +242,7 @@ class Driver(ABC):
 
     def _record_leases(self, leases: list[Lease], is_finite: bool) -> None:
         """Report minibatches as used, or as failed if their gradient was not finite."""
-        (self.report.used if is_finite else self.report.failed).extend(leases)
+        (self.report.used if is_finite else self.failed).extend(leases)
 
     def _prepare_rejoin(self, lost: LinkLost, action: str) -> None:
         """Log why an incarnation has ended, and which ``action`` follows.

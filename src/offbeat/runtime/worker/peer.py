@@ -293,6 +293,7 @@ class Peer(Driver):
 
     def _skip_gradient(self, problem: str, step: int) -> None:
         if self.nonfinite >= self.max_nonfinite:
+            self.report.failed = self.failed
             self._submit_report()  # with the minibatches of this gradient
             self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
             self._raise_diverged("its gradient is not finite")
@@ -359,7 +360,7 @@ class Peer(Driver):
         if done:  # else other workers get the minibatches that this one has begun
             self.report.used += self.begun_leases
         self.report.skipped, self.report.trained, self.report.may_return = self.skipped, self.trained, self.may_return
-        self.begun_leases, self.skipped, self.trained = [], [], []
+        self.report.failed, self.begun_leases, self.skipped, self.failed, self.trained = self.failed, [], [], [], []
         with self.network.locked():
             for entry, data in self.applicant.changes(done):
                 self.machine.link.send(entry, data)

@@ -61,7 +61,6 @@ class StandaloneServer(Exchange):
             raise MessageRejected(f"visit {version}: the gradient {problem}; {remedy(report.used)}", version) from None
         settle((self.server.state, self.server.own))
         self.leases.use(0, report.used)
-        self.leases.fail(0, report.failed)
         self.last_grant = Grant() if request is None else self.leases.handle(0, request)
 
     def reply(self) -> tuple[Message, Grant]:
@@ -69,6 +68,7 @@ class StandaloneServer(Exchange):
         return reply, self.last_grant
 
     def request_leases(self, request: LeaseRequest) -> Grant:
+        self.leases.fail(0, request.failed)
         return self.leases.handle(0, request)
 
     def master(self) -> Tensor:

@@ -244,7 +244,7 @@ class Worker(Driver):
                     self._hand_in()
                 # unless it is done, other workers get the minibatches that it has begun
                 used = self.report.used + self.begun_leases if done else []
-                last = Progress(used=used, failed=self.report.failed, skipped=self.skipped, trained=self.trained)
+                last = Progress(used=used, failed=self.failed, skipped=self.skipped, trained=self.trained)
                 last.may_return = self.may_return
                 self.exchange.leave(done, last)
                 return
