@@ -1,0 +1,25 @@
+"""Scripts that are drawn from traits, each on a drawn path, against their plain loop.
+
+A test that fails names its seeds. ``python -m tests.system.differential SEED`` repeats one.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.system.differential.checks import play
+from tests.system.differential.draws import CHOICES, draw
+
+SEEDS, CHUNK = 250, 50
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+def test_a_ported_script_is_right_or_refused(first: int) -> None:
+    broken = {seed: violations for seed in range(first, first + CHUNK) if (violations := play(seed))}
+    assert not broken
+
+
+def test_the_seeds_have_each_trait_and_path() -> None:
+    draws = [draw(seed) for seed in range(SEEDS)]
+    for name, values in CHOICES.items():
+        assert {getattr(d, name) for d in draws} == set(values), name
