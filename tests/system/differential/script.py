@@ -15,7 +15,7 @@ import offbeat as ob
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support import fake_device
 
-from .draws import OPTIMIZERS, Draw, dtypes
+from .draws import KINDS, OPTIMIZERS, Draw, dtypes
 
 DEVICES = {"cpu": torch.device("cpu"), "fake": fake_device.install()}
 EPOCHS, MINIBATCHES, BATCH = 2, 6, 4
@@ -215,7 +215,8 @@ class Script:
             self._finish_gradients(steppers)
             return loss
 
-        if replica is None and (is_bad or is_overflow) and self.zero_is_a_gradient:
+        is_zero = is_overflow or (is_bad and KINDS[d.kind].steps == "mean")  # a server refuses a bad gradient
+        if replica is None and is_zero and self.zero_is_a_gradient:
             self._step_by_zero(is_overflow)
         elif replica is None and is_bad and not is_overflow:
             pass

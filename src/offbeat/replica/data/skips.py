@@ -142,7 +142,8 @@ class Skips:
         self._follow_joins()
         self._idle += self._accumulated
         self._skip_idle()
-        for self._habit in self._habits.values():
+        for habit in self._habits.values():
+            self._habit = habit
             self._settle_doubts()
         if self._first_pass is not None and not any(habit.has_stepped for habit in self._habits.values()):
             self.worker.trained.append(self._first_pass)  # no script only evaluates

@@ -124,7 +124,7 @@ def _paired(value: Any, place: Place, groups: list[list[Tensor]]) -> Iterator[tu
     if isinstance(value, Tensor):
         for group in groups:
             if value.dim() == 1 and len(value) == sum(sizes := [p.numel() for p in group]):
-                yield from ((place, p, part) for p, part in zip(group, value.split(sizes), strict=True))
+                yield from ((place, p, part) for p, part in zip(group, torch.split(value, sizes), strict=True))
                 return
     elif isinstance(value, Mapping) and all(isinstance(key, Tensor) for key in value):
         ours = set(groups[0])
@@ -135,8 +135,8 @@ def _paired(value: Any, place: Place, groups: list[list[Tensor]]) -> Iterator[tu
                     yield place if name is None else (*place, name), p, tensor
     elif isinstance(value, Mapping | list | tuple):
         items = dict(value.items() if isinstance(value, Mapping) else enumerate(value))
-        sizes = [item.numel() if isinstance(item, Tensor) else None for item in items.values()]
-        if group := next((group for group in groups if sizes == [p.numel() for p in group]), None):
+        sizes = [item.numel() if isinstance(item, Tensor) else -1 for item in items.values()]
+        if group := next((group for group in groups if sizes == [p.numel() for p in group]), []):
             yield from ((place, p, tensor) for p, tensor in zip(group, items.values(), strict=True))
         else:
             for key, item in items.items():

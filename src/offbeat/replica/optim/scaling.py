@@ -68,8 +68,11 @@ def unscaling(optimizers: Iterable[Any], scale: float | None) -> Iterator[None]:
 
     A fused optimizer divides by itself, in float32. In float16, small gradients would become 0.
     """
+    if scale is None:
+        yield
+        return
     fused = []
-    for optimizer in optimizers if scale is not None else ():
+    for optimizer in optimizers:
         if getattr(optimizer, "_step_supports_amp_scaling", False):
             optimizer.grad_scale, optimizer.found_inf = torch.tensor(scale, dtype=torch.float32), torch.zeros(())
             fused.append(optimizer)
