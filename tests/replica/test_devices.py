@@ -415,10 +415,10 @@ def test_scripts_with_their_own_optimizers_equal_those_on_the_cpu(
 
 
 @fake
-def test_local_steps_of_a_scripts_optimizer_read_nothing_from_the_device(
+def test_local_steps_of_a_scripts_optimizer_read_one_number_from_the_device(
     start_on_device: Callable[..., DeviceRun],
 ) -> None:
-    """Otherwise each step would wait for the GPU."""
+    """It shows whether the gradients are finite. No parameter is copied."""
     run = start_on_device(ob.methods.LocalSGD(period=100), 1, None)
     model = net(DEVICE)
     optimizer = OPTIMIZERS["SGD"](model.parameters())
@@ -429,7 +429,7 @@ def test_local_steps_of_a_scripts_optimizer_read_nothing_from_the_device(
         nn.functional.cross_entropy(model(x), y).backward()
         replica.step()
         transfers.append(fake_device.copies.copy())
-    assert transfers[1] == transfers[-1]  # the first step checks whether the optimizer is new
+    assert transfers[-1] - transfers[1] == {"to the host": 6}  # the first step checks whether the optimizer is new
     replica.leave()
     run.wait()
 

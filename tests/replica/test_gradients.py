@@ -257,3 +257,15 @@ def test_a_server_says_that_it_does_not_use_a_loaded_state(caplog: pytest.LogCap
     with ob.Replica(model, SERVER, optimizer=optimizer) as replica:
         replica.step()
     assert "the state of Adam, such as its momentum, is not used" in caplog.text
+
+
+def test_a_bad_gradient_stays_in_its_tensor_after_the_scripts_own_step() -> None:
+    model = net()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with ob.Replica(model, optimizer=optimizer, keep_gradients=True) as replica:
+        model(X[0] * torch.nan).sum().backward()
+        static = model[0].weight.grad
+        optimizer.step()
+        replica.exchange()
+        assert model[0].weight.grad is static
+        assert torch.equal(vector(model), vector(net()))

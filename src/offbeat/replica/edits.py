@@ -20,7 +20,7 @@ from ..model.parameters import has_finite_gradients
 class StepMonitor:
     """Detects steps of ``torch.optim`` optimizers on any of ``tensors``, except those inside of `ignored`.
 
-    A step without a gradient changes nothing, and is not counted. Gradients that are not finite are dropped before
+    A step without a gradient changes nothing, and is not counted. Gradients that are not finite are hidden from
     such a step, because they would ruin the model and the optimizer's state.
     """
 
@@ -29,9 +29,10 @@ class StepMonitor:
         self.owner = 0
         """The ``id`` of the replica, which is an optimizer too."""
         self.has_dropped = False
-        """Whether gradients that were not finite were dropped. The reader resets it."""
+        """Whether gradients that were not finite were hidden. The reader resets it."""
         self.seen: Optimizer | None = None
         """An optimizer that has stepped since the last `take`."""
+        self._hidden: list[tuple[Tensor, Tensor | None]] = []  # parameters, each with its gradient
         self._ignoring = False
         _register(self)
 
@@ -58,7 +59,7 @@ class StepMonitor:
         if hasattr(optimizer, "found_inf"):  # a scaler lets a fused optimizer skip the step by itself
             return
         if (stepped := self._stepped_by(optimizer)) and not has_finite_gradients(stepped):
-            self.has_dropped = True
+            self.has_dropped, self._hidden = True, [(p, p.grad) for p in stepped]
             for p in stepped:
                 p.grad = None
 
@@ -66,6 +67,10 @@ class StepMonitor:
         """Handle a step of ``optimizer`` that has ended."""
         if self.seen is None and self._stepped_by(optimizer):
             self.seen = optimizer
+        if self._hidden and any(p is self._hidden[0][0] for group in optimizer.param_groups for p in group["params"]):
+            for p, gradient in self._hidden:  # a CUDA graph goes on writing into them
+                p.grad = gradient
+            self._hidden = []
 
     def _stepped_by(self, optimizer: Optimizer) -> list[Tensor]:
         """The tensors that a step of ``optimizer`` changes, unless it is the replica's own."""
