@@ -146,6 +146,18 @@ def test_a_warm_up_is_not_taken_for_an_edit():
     assert run.figures["steps"] > 0.9 * alone.figures["steps"]
 
 
+def test_a_move_that_jumps_gets_no_momentum():
+    """Else eight workers would carry on one bad round's moves for many rounds, and eight times as far."""
+
+    class Cliff(Slope):
+        def grad(self, x, worker, step):
+            g, loss = super().grad(x, worker, step)
+            return g + 1000 * (step == 20), loss
+
+    run = ob.simulate(ob.AddedMoves(ob.SGD(1.0), bits=32, seconds=4.0), Cliff(), cluster(*[1] * 8), gradients=800)
+    assert 1000 < run.figures["steps"] - 800 < 2000
+
+
 @pytest.mark.parametrize(
     "others",
     [

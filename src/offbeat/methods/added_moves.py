@@ -47,8 +47,9 @@ BOLDNESS = 0.2
 FIRST_AGREEMENT = 0.25
 """c until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8 for two workers,
 and of less than 4.6 for any number."""
-JUMP = 5.0
-"""If a script edits its weights, a move this many times as long as usual is an edit, which others may have made too."""
+JUMP, SAFE_MOMENTUM = 5.0, 0.5
+"""A move this many times as long as usual stays out of a momentum above the second number. If the script edits its
+weights, such a move is taken for an edit."""
 SKETCH = 4093
 """The numbers to which a move is folded, to compare it with others. A prime, so that the rows of no matrix line up."""
 LOG = 16
@@ -191,8 +192,9 @@ class AddedMoves(ClockedMethod):
     arXiv:2007.05105). `Automatic` is this method. With one worker it takes the steps of its rule, bit for bit.
     Differences from the paper: AdaScale lowers its gain whenever gradients agree, as they also do on a long slope. Here
     the changes of the moves from round to round must agree, which means that the run swings. A large gain comes from
-    the server's momentum, because in steep directions each worker has gone all the way already. If a script edits its
-    weights, a move that is far longer than usual is averaged. No round waits for a worker whose steps or link are too slow
+    the server's momentum, because in steep directions each worker has gone all the way already. A move that is far longer
+    than usual stays out of a high momentum, which warms the gain up. If the script edits its weights, such a move is
+    averaged, since the others may have made it too. No round waits for a worker whose steps or link are too slow
     for it: that worker's move belongs to the round in which it arrives. What a code drops from a move stays in the
     worker's model, and what it drops from an update stays at the server, until a later round.
     Weight decay is part of the inner rule. Evaluation uses the server's point. Schedules count the gradients of all
@@ -467,11 +469,13 @@ def _added(s: Hub, own: Member, move: Tensor, steps: float, is_late: bool) -> tu
     """
     sketch = _sketch(move) / own.orders.rate
     length, usual = float(sketch.norm()), float(own.length) * max(1.0, steps / max(1.0, float(own.steps)))
-    is_edit = not steps or (bool(own.edits) and 0 < JUMP * usual < length)  # a warm-up makes moves jump too
+    is_jump = 0 < JUMP * usual < length
+    is_edit = not steps or (is_jump and bool(own.edits))  # a warm-up makes moves jump too
     if is_edit or not own.weight:
         s = s._replace(owed=axpy(1 / s.timetable.present, move, s.owed))
     else:
         weight, momentum = float(own.weight), float(own.momentum)
+        momentum = 0.0 if is_jump and momentum > SAFE_MOMENTUM else momentum
         velocity = axpy(weight, move, s.velocity) if momentum else s.velocity
         s = s._replace(owed=axpy(weight * (1 + momentum), move, s.owed), velocity=velocity)
     if not is_edit:
