@@ -609,7 +609,7 @@ class Replica(Optimizer):
         with contextlib.closing(Result(self._sync, self.model, self._rendezvous)) as result:
             try:
                 if not self.worker.left:
-                    result.fetch(partial(self._leave, True))
+                    result.fetch(partial(self._leave, True, is_replaced=True))
             finally:
                 self._buffers.close()
             yield result
@@ -635,16 +635,19 @@ class Replica(Optimizer):
         is_peer = not isinstance(self.worker.terms.method, ServerMethod)
         return is_peer and self.workers > 1 and self._sync.shipped and not (self.worker.left or self.passes.running)
 
-    def _leave(self, done: bool) -> None:
+    def _leave(self, done: bool, is_replaced: bool = False) -> None:
+        """Leave the run. ``is_replaced``: the model is to get the run's result."""
         if done and not self.worker.left:
             try:
                 self._sync.pass_edits()
-            except RuntimeError:  # the method cannot use the script's last changes, which the model keeps in any case
-                if not self.passes.alone:
-                    WORKER.warning(
-                        f"worker {self.id}: the weights that the script has set after its last step are not in the run's "
-                        "model.pt, which has the server's: save the model in the script"
-                    )
+                is_lost = self.worker.would_lose_edit
+            except RuntimeError:  # the method cannot use the script's last changes
+                is_lost = True
+            if is_lost and (is_replaced or not self.passes.alone):
+                WORKER.warning(
+                    f"worker {self.id}: the weights that the script has set after its last step are not in the run's "
+                    "model.pt, which has the server's: set them after replica.finish(), and save the model in the script"
+                )
         self._guard.leave(done)
         self._monitor.close()
         for adjustment in self._adjustments:

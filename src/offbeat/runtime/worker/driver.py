@@ -334,6 +334,11 @@ class Driver(ABC):
         self.request = self.request._replace(x=method.params(state))
         return True
 
+    @property
+    def would_lose_edit(self) -> bool:
+        """Whether an edit that was accepted reaches the run only with a further step."""
+        return False
+
     def offer_initial(self, x: Tensor) -> bool:
         """Offer weights ``x`` [d], which the script has loaded before its first step, as the initial model of the run.
 

@@ -39,6 +39,7 @@ class Worker(Driver):
         self._notes: list[LeaseRequest] = []  # that were set during an exchange, in which none can be sent
         self._per_step = 1  # minibatches in the last step
         self._early_reply: Message = None  # a reply that has arrived before the loop asked for it
+        self._is_edited = False  # whether the script has changed the parameters since the last step
         terms = exchange.join()
         try:
             self._begin_incarnation(terms)
@@ -73,11 +74,16 @@ class Worker(Driver):
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
         if self.node.step:
-            return super().accept_edit(x, before)
+            self._is_edited = super().accept_edit(x, before)
+            return self._is_edited
         if not isinstance(self.exchange, StandaloneServer):
             return False  # the initial weights belong to the run, and other workers may have received them already
         self._start_loop(self.exchange.offer_initial(x))
         return True
+
+    @property
+    def would_lose_edit(self) -> bool:
+        return self._is_edited and self.free and not isinstance(self.method, ClockedMethod)
 
     def offer_initial(self, x: Tensor) -> bool:
         reply = self._retry(lambda: self.exchange.offer_initial(x))
@@ -135,6 +141,7 @@ class Worker(Driver):
     def step(self, g: Tensor, loss: float) -> None:
         self._end_gradient(loss)
         self.exchange.note_step()
+        self._is_edited = False
         self.step_leases, self.begun_leases = self.begun_leases, []
         if isinstance(self.method, GradientServer):  # the message is the gradient itself, which the server checks
             self._record_leases(self.step_leases, True)
@@ -240,7 +247,7 @@ class Worker(Driver):
         while True:
             try:
                 self._await_reply()
-                if done and not self.nonfinite:
+                if done and not (self.nonfinite and isinstance(self.method, GradientServer)):
                     self._hand_in()
                 # unless it is done, other workers get the minibatches that it has begun
                 used = self.report.used + self.begun_leases if done else []
