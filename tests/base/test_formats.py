@@ -144,7 +144,9 @@ FIELDS = {
     },
 }
 FIELDS["offbeat snapshot 4"] = FIELDS["offbeat snapshot 3"] | {
-    "": FIELDS["offbeat snapshot 3"][""].replace("buffers", "changed")
+    "": FIELDS["offbeat snapshot 3"][""].replace("buffers", "changed"),
+    "leases": FIELDS["offbeat snapshot 3"]["leases"] + " rates stepless",
+    "pass": FIELDS["offbeat snapshot 3"]["pass"].replace("again", "retries"),
 }
 """What each format has. An entry never changes after a release: a change needs a new number, and a migration."""
 

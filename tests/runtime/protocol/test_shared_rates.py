@@ -16,7 +16,7 @@ EARLY, LATE = SharedRates(1, 30, 7, 1, (0.1,), (1.0,)), SharedRates(2, 0, 1, 0, 
 def test_the_change_that_is_latest_in_the_run_holds_and_is_in_snapshots() -> None:
     leases, resumed = Leases(), Leases()
     assert leases.handle(0, LeaseRequest()).shared_rates is None
-    assert leases.state()["notes"] == {}
+    assert leases.state()["rates"] is None
     for rates, newest in ((EARLY, EARLY), (LATE, LATE), (EARLY, LATE), (None, LATE)):
         assert leases.handle(0, LeaseRequest(shared_rates=rates)).shared_rates == newest
     resumed.load(leases.state())

@@ -2,8 +2,9 @@
 
 A *pass* is one iteration over a loader's data, identified by a series and a number. The first worker that opens it
 reports its length and a digest of its order, and a worker with another length or order is refused. So is one whose
-`Sample` of the data differs. A *lease* assigns one minibatch, an index into the pass, to one worker. It ends when the minibatch is used or returned, or when its
-gradient is not finite. A minibatch whose gradient is not finite twice is set aside.
+`Sample` of the data differs. A *lease* assigns one minibatch, an index into the pass, to one worker. It ends when the
+minibatch is used or returned, or when its gradient is not finite. A minibatch whose gradient is not finite twice is
+set aside.
 
 A minibatch that a script has *skipped*, so that it has led to no step, is offered to the other workers, and is given up
 when all have skipped it. That holds in passes for training: those with the series and length of one in which a worker
@@ -32,12 +33,14 @@ import heapq
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, fields
+from itertools import chain
 from typing import Any, NamedTuple
 
 from .fields import Count
-from .samples import Sample, differences
-from .shared_rates import NOTE, SharedRates, newer
+from .samples import Sample, Samples
+from .shared_rates import SharedRates, newer
 
 Key = tuple[int, int]
 """The series and the number of a pass. Series 0, 1, ... are the passes within an epoch, and the number is the epoch."""
@@ -49,8 +52,6 @@ KEPT = 100
 """An unfinished pass stays open for workers that join late until the run is this many passes ahead."""
 MAX_NOTES, MAX_NOTE = 64, 1 << 18
 """How many notes a run keeps, and the most characters in the name and text of one."""
-STEPLESS = "minibatches without a step"
-"""The note in which a snapshot has `Leases.stepless`."""
 
 
 class Opening(NamedTuple):
@@ -178,8 +179,8 @@ class Numbered(NamedTuple):
 
 
 @dataclass
-class Pass:
-    """An unfinished pass."""
+class SavedPass:
+    """What a snapshot has of an unfinished pass."""
 
     length: int | None  # as in `Opening`
     order: str
@@ -188,13 +189,19 @@ class Pass:
     returned: list[int] = field(default_factory=list)  # a heap of minibatches
     retries: list[int] = field(default_factory=list)  # minibatches that failed once, and are to be leased again
     failed: set[int] = field(default_factory=set)  # all minibatches that failed once
+    drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
+    first: int = 0  # as in `Opening`
+    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `Grant.streamed`
+
+
+@dataclass
+class Pass(SavedPass):
+    """An unfinished pass."""
+
     served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
     leased: int = 0  # its leases that workers hold
-    drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
     limit: float = math.inf  # as in `Opening`. It is not saved, because a resumed run may train for longer.
-    first: int = 0  # as in `Opening`
     lanes: int = 0  # as in `Opening`
-    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `Grant.streamed`
     is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
     is_training: bool = False  # whether its series and length are those of a pass with a step
     has_step: bool = False  # whether it has one itself
@@ -205,6 +212,30 @@ class Pass:
     def __post_init__(self) -> None:
         if self.length is not None:
             self.end = min(self.end, self.length)
+
+    def state(self, held: list[int]) -> dict[str, Any]:
+        """The fields of `SavedPass`. The minibatches that are ``held`` by workers count as returned, and so do offers."""
+        state = {saved.name: copy(getattr(self, saved.name)) for saved in fields(SavedPass)}
+        for index in chain(held, *(self.offers.values() if self.is_training else ())):
+            state["retries" if index in self.failed else "returned"].append(index)
+        return state
+
+    @classmethod
+    def restored(cls, state: dict[str, Any]) -> Pass:
+        """The pass of a `state`."""
+        if "again" in state:  # snapshots of formats 2 and 3
+            streamed = {(lane, lanes): items for lane, lanes, items in state.get("streamed", ())}
+            end = math.inf if state["end"] is None else state["end"]
+            state = state | {
+                "end": end,
+                "retries": state["again"],
+                "failed": set(state["failed"]),
+                "streamed": streamed,
+            }
+        pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass) if saved.name in state})
+        pass_.returned.sort()
+        pass_.lanes, pass_.is_restored = max((lanes for _, lanes in pass_.streamed), default=0), True
+        return pass_
 
     @property
     def new(self) -> float:
@@ -282,10 +313,7 @@ class Leases:
         self.shared_rates: SharedRates | None = None  # see `Grant.shared_rates`
         self.training: set[tuple[int, int | None]] = set()  # series and length of the passes with a step
         self.evaluations: dict[Key, Pass] = {}  # passes that are over only because they seem to be evaluations
-        self.samples: dict[
-            Key, tuple[int, Opening, Sample]
-        ] = {}  # of the last `KEPT` passes with one, by its first worker
-        self.sampled: set[tuple[int, int]] = set()  # workers, each with a series of which it has sent a sample
+        self.samples = Samples(KEPT)
         self._stepless = 0  # in passes that are over
 
     # workers
@@ -350,40 +378,6 @@ class Leases:
                 self._close(key)  # an empty one
             pass_.limit, pass_.is_restored = math.inf if opening.limit is None else opening.limit, False
         return warning
-
-    def _compare(self, worker: int, opening: Opening, sample: Sample) -> str:
-        """Compare a worker's data with those that the run has seen. Returns a warning, or an empty text.
-
-        Raises ``ValueError`` if it is certain that they differ: in all parts, from another worker's in the same pass.
-        """
-        alike = [
-            seen
-            for seen in self.samples.values()
-            if (seen[1].series, seen[1].length) == (opening.series, opening.length)
-        ]
-        is_new = (
-            len(alike) == 1 and opening.series >= 0 and (worker, opening.series) not in self.sampled
-        )  # it joins in a later epoch
-        self.sampled.add((worker, opening.series))
-        first = self.samples.get(opening.key, alike[0] if is_new else None)
-        if first is None:
-            self.samples[opening.key] = worker, opening, sample
-            if len(self.samples) > KEPT:
-                del self.samples[next(iter(self.samples))]
-            return ""
-        other, theirs, known = first
-        if not any(differing := differences(sample, known)):
-            return ""
-        where = "before it restarted" if other == worker else f"at worker {other}"
-        text = (
-            f"shard: the data of pass {opening.number} differ: the same indices give other examples at this worker than "
-            f"{where}, so some are used twice and others never. All workers need the same data in the same order: sort "
-            "the names of files, and set a seed before data are drawn or split. If each worker has its own data, iterate "
-            "over them without shard"
-        )
-        if all(differing) and other != worker and theirs.key == opening.key:
-            raise ValueError(text)
-        return text
 
     def end(self, key: Key, length: int) -> None:
         """Shorten a pass to ``length`` minibatches, because a worker has reached its end."""
@@ -584,7 +578,8 @@ class Leases:
                     pass_.served.add(worker)
             warning = "" if request.open is None else self.open(worker, request.open)
             if request.open is not None and request.sample:
-                warning = self._compare(worker, request.open, request.sample) or warning
+                series, number, length, *_ = request.open
+                warning = self.samples.compare(worker, series, number, length, request.sample) or warning
         except ValueError as error:
             return Grant(refused=str(error))
         current = self.current.get(worker)
@@ -638,25 +633,8 @@ class Leases:
     def state(self) -> dict[str, Any]:
         """The state for a snapshot. Minibatches that workers hold count as returned, and so do offers."""
         held = [lease for leases in self.held.values() for lease in leases]
-        offers = [(key, p.offers.values()) for key, p in self.passes.items() if p.is_training]
-        held += [Lease(*key, index) for key, queues in offers for queue in queues for index in queue]
-        notes = self.notes | ({} if self.shared_rates is None else {NOTE: self.shared_rates.as_note()})
-        if given_up := self._stepless + sum(_stepless(key, p, False) for key, p in self.passes.items()):
-            notes[STEPLESS] = str(given_up)
         passes = [
-            {
-                "key": list(key),
-                "length": pass_.length,
-                "order": pass_.order,
-                "end": None if pass_.end == math.inf else pass_.end,
-                "next": pass_.next,
-                "returned": pass_.returned + [i for *k, i in held if tuple(k) == key and i not in pass_.failed],
-                "again": pass_.retries + [i for *k, i in held if tuple(k) == key and i in pass_.failed],
-                "failed": sorted(pass_.failed),
-                "drained": pass_.drained,
-                "first": pass_.first,
-                "streamed": [[*lane, items] for lane, items in pass_.streamed.items()],
-            }
+            {"key": list(key), **pass_.state([lease.minibatch for lease in held if lease.key == key])}
             for key, pass_ in self.passes.items()
         ]
         return {
@@ -667,7 +645,9 @@ class Leases:
             "skipped": self.skipped,
             "stopped": self.stopped,
             "numbered": self.numbered and tuple(self.numbered),
-            "notes": notes,
+            "notes": dict(self.notes),
+            "rates": self.shared_rates and tuple(self.shared_rates),
+            "stepless": self._stepless + sum(_stepless(key, p, False) for key, p in self.passes.items()),
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -675,18 +655,10 @@ class Leases:
         self.used, self.first = state["done"], dict(state["first"])
         self.skipped, self.stopped = state.get("skipped", 0), state.get("stopped", False)
         self.numbered = Numbered(*state["numbered"]) if state.get("numbered") else None
-        self.notes = dict(state.get("notes", {}))
-        self.shared_rates = SharedRates.from_note(self.notes.pop(NOTE)) if NOTE in self.notes else None
-        self._stepless = int(self.notes.pop(STEPLESS, 0))
+        self.notes, self._stepless = dict(state.get("notes", {})), state.get("stepless", 0)
+        self.shared_rates = SharedRates(*state["rates"]) if state.get("rates") else None
         self.over = {series: set(numbers) for series, numbers in state["over"].items()}
-        for saved in state["passes"]:
-            pass_ = self.passes[saved["key"][0], saved["key"][1]] = Pass(saved["length"], saved["order"])
-            pass_.end, pass_.next = math.inf if saved["end"] is None else saved["end"], saved["next"]
-            pass_.returned, pass_.retries = sorted(saved["returned"]), list(saved["again"])
-            pass_.failed, pass_.drained = set(saved["failed"]), saved["drained"]
-            pass_.streamed = {(lane, lanes): items for lane, lanes, items in saved.get("streamed", ())}
-            pass_.lanes = max((lanes for _, lanes in pass_.streamed), default=0)
-            pass_.first, pass_.is_restored = saved.get("first", 0), True
+        self.passes |= {(saved["key"][0], saved["key"][1]): Pass.restored(saved) for saved in state["passes"]}
 
     def _draw(self, worker: int, key: Key, count: int) -> list[Lease]:
         """Lease up to ``count`` minibatches of an unfinished pass, except those reserved for other workers."""

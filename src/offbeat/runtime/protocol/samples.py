@@ -6,6 +6,7 @@ differs between its two readings is random, as by augmentation, and sets the tol
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -19,6 +20,49 @@ class Column(NamedTuple):
 
 
 Sample = Sequence[Column]
+
+
+class Seen(NamedTuple):
+    """The sample of the first worker that has sent one for a pass."""
+
+    worker: int
+    series: int
+    number: int
+    length: int | None
+    sample: Sample
+
+
+class Samples:
+    """The samples that a host has seen, of the last ``kept`` passes that had one."""
+
+    def __init__(self, kept: int) -> None:
+        self._seen: deque[Seen] = deque(maxlen=kept)
+        self._senders: set[tuple[int, int]] = set()  # workers, each with a series of which it has sent a sample
+
+    def compare(self, worker: int, series: int, number: int, length: int | None, sample: Sample) -> str:
+        """Compare a worker's data for a pass with those that the run has seen. Returns a warning, or an empty text.
+
+        Raises ``ValueError`` if it is certain that they differ: in all parts, from another worker's in the same pass.
+        """
+        alike = [seen for seen in self._seen if (seen.series, seen.length) == (series, length)]
+        joins_later = len(alike) == 1 and series >= 0 and (worker, series) not in self._senders
+        self._senders.add((worker, series))
+        first = next((seen for seen in alike if seen.number == number or joins_later), None)
+        if first is None:
+            self._seen.append(Seen(worker, series, number, length, sample))
+            return ""
+        if not any(differing := differences(sample, first.sample)):
+            return ""
+        where = "before it restarted" if first.worker == worker else f"at worker {first.worker}"
+        text = (
+            f"shard: the data of pass {number} differ: the same indices give other examples at this worker than "
+            f"{where}, so some are used twice and others never. All workers need the same data in the same order: sort "
+            "the names of files, and set a seed before data are drawn or split. If each worker has its own data, iterate "
+            "over them without shard"
+        )
+        if all(differing) and first.worker != worker and first.number == number:
+            raise ValueError(text)
+        return text
 
 
 def differences(ours: Sample, theirs: Sample) -> list[bool]:

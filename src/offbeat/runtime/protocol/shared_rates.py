@@ -6,19 +6,15 @@ own. So a lost frame, or a host that has resumed from an older snapshot, needs n
 
 from __future__ import annotations
 
-import json
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from ..._base.json import dumps
 from .fields import Count
 
 MAX_GROUPS = 4096
 """The most parameter groups whose rates are shared."""
 MAX_RATE = 1e300
-NOTE = "learning rates"
-"""The name under which a snapshot has the rates among its notes."""
 
 Numbers = Annotated[tuple[Annotated[float, Meta(ge=0, le=MAX_RATE)], ...], Meta(max_length=MAX_GROUPS)]
 """One number for each parameter group."""
@@ -33,14 +29,6 @@ class SharedRates(NamedTuple):
     worker: Count
     rates: Numbers
     factors: Numbers  # the product of all such changes so far, without those of schedulers that count
-
-    def as_note(self) -> str:
-        return dumps(self)
-
-    @classmethod
-    def from_note(cls, text: str) -> SharedRates:
-        number, position, serial, worker, rates, factors = json.loads(text)
-        return cls(number, position, serial, worker, tuple(rates), tuple(factors))
 
 
 def newer(a: SharedRates | None, b: SharedRates | None) -> SharedRates | None:
