@@ -157,6 +157,7 @@ def evaluating_too(replica: ob.Replica, minibatches: Iterable[Tensor]) -> Iterat
     yield from plain(replica, minibatches)
     for x in replica.shard(DATA[:7]):
         loss(replica, x)
+        yield []
 
 
 @pytest.mark.parametrize("loop", [accumulating, gathering, reading_ahead, reading_in_chunks, evaluating_too])

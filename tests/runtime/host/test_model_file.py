@@ -522,7 +522,7 @@ SCRIPT = """
 import torch, offbeat as ob
 model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.Linear(3, 1))
 replica = ob.Replica(model)
-for x in replica.shard(torch.randn(8, 2, 4)):
+for x in replica.shard(torch.linspace(-1, 1, 64).view(8, 2, 4)):
     model(x).square().mean().backward()
     replica.step()
 """

@@ -20,7 +20,7 @@ class Ledger:
     """The weight of each peer: of its state, and of messages that it has received, or sent without success so far."""
 
     def __init__(self, world: World) -> None:
-        # ``wasted`` is the weight of states for newcomers that have crashed, which their donors do not know yet
+        # ``wasted`` is the weight of states for newcomers that have crashed or ended, which their donors do not know yet
         self.world, self.wasted = world, 0.0
         self.total = sum(map(self.weight_of, world.peers.values()))
 
@@ -41,7 +41,7 @@ class Ledger:
                     own += 0.0 if taken else float(parcel.message[1])
                 case f.FirstState() if not taken:
                     weight = float(machine.forms.state.unpack(parcel.payload).weight)
-                    lost = to is None and parcel.message is None
+                    lost = (to is None or to in self.world.ended) and parcel.message is None
                     own, self.wasted = own + weight * (not lost), self.wasted + weight * lost
         own = 0.0 if machine.mailbox._inherited else own
         return own + sum(float(entry.message[1]) for entry in machine.mailbox.inbox)
