@@ -28,6 +28,7 @@ from tests.support.small import LOCAL_STEP_METHODS, Serve, net, random_inputs, v
 
 pytestmark = pytest.mark.usefixtures("each_size")
 __all__ = ["start_run"]
+LOST = "are not in the run's model.pt, which has the server's: set them after replica.finish()"
 
 
 def fill(module: nn.Module, value: float) -> None:
@@ -204,7 +205,33 @@ def test_the_log_says_if_the_last_changes_of_a_script_are_not_in_the_runs_model(
     fill(model, 7.0)
     replica.leave()
     run.join()
-    assert "are not in the run's model.pt, which has the server's: save the model in the script" in caplog.text
+    assert LOST in caplog.text
+
+
+@pytest.mark.parametrize(("steps", "is_lost"), [(3, False), (4, True)])
+def test_an_edit_after_the_last_message_is_in_the_result_or_in_the_log(
+    steps: int, is_lost: bool, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    run, model = serve(run_config(ob.methods.AsyncLocalSGD(period=2))), net()
+    replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=run.rendezvous(0))
+    for step in range(steps):
+        model(random_inputs(step)).sum().backward()
+        replica.step()
+    fill(model, 700.0)
+    replica.finish()
+    assert (LOST in caplog.text, bool(vector(model).max() < 7)) == (is_lost, is_lost)
+
+
+def test_the_steps_before_a_last_gradient_that_is_not_finite_are_handed_in(serve: Serve) -> None:
+    run, model = serve(run_config(ob.methods.AsyncLocalSGD(period=4))), net()
+    before = vector(model).clone()
+    replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=run.rendezvous(0))
+    for factor in 1.0, torch.nan:
+        (factor * model(random_inputs(0)).sum()).backward()
+        replica.step()
+    replica.finish()
+    assert vector(model).isfinite().all()
+    assert not torch.equal(vector(model), before)
 
 
 def run_config(method: ob.Method, workers: int = 1) -> RunConfig:

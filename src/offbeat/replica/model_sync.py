@@ -55,7 +55,7 @@ class ModelSync:
     def load(self, keep_gradients: bool = False) -> None:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
         worker, flat = self.worker, self.flat
-        is_new = worker.x is not flat.held or not self.stepped
+        is_new = worker.x is not flat.held or self.shipped or not self.stepped
         if isinstance(flat, BlockParameters):
             with worker.exclusive():
                 self._load_blocks(flat)
@@ -81,7 +81,8 @@ class ModelSync:
         worker = self.worker
         if self._may_move_in(flat) and worker.replace_point(flat.alias(worker.x)):
             rest = [t for t in leaves(worker.node.state) if t is not worker.x]
-            flat.move_in(worker.x, rest, watch=self.binding.direct is None)  # else edits are a part of the next step
+            # an edit is a part of the optimizer's next step, but that step may never come
+            flat.move_in(worker.x, rest, watch=self.binding.direct is None or worker.needs_step_for_edit)
         else:
             flat.write(worker.x, worker.node.state)
 

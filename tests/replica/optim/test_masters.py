@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -42,6 +43,27 @@ def trained(run: Any, kind: Any, steps: int = 9) -> list[Tensor]:
 def test_it_equals_the_optimizer_without_masters(kind: Any, method: ob.Method, serve: Serve) -> None:
     ours, plain = (trained(serve(run_config(method), folder=one.__name__), one) for one in (kind, torch.optim.SGD))
     torch.testing.assert_close(ours, plain, rtol=0, atol=1e-9)
+
+
+def test_masters_follow_a_round_that_the_end_of_a_pass_has_ended(serve: Serve) -> None:
+    run, opened = serve(run_config(ob.AddedMoves(seconds=1000.0))), threading.Barrier(2, timeout=60)
+
+    def train(worker: int) -> list[float]:
+        model, distances = nn.Linear(3, 4).double(), []
+        optimizer = MastersInList(model.parameters(), 0.01)
+        with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker)) as replica:
+            for _ in range(3):
+                for step, _ in enumerate(replica.shard(range(40))):
+                    if not step:
+                        opened.wait()
+                    (model(random_inputs(step)) - 4 * worker).square().mean().backward()
+                    masters = torch.cat([master.reshape(-1) for master in optimizer.weights])
+                    distances.append(float((vector(model) - masters).abs().max()))
+                    replica.step()
+        return distances[1:]  # before the first step, a script may still load its optimizer
+
+    with ThreadPoolExecutor() as pool:
+        assert max(max(distances) for distances in pool.map(train, range(2))) < 1e-9
 
 
 class NamedMasters(MastersInState):

@@ -335,8 +335,13 @@ class Driver(ABC):
         return True
 
     @property
+    def needs_step_for_edit(self) -> bool:
+        """Whether an edit of the parameters would now reach the run only with a further step."""
+        return False
+
+    @property
     def would_lose_edit(self) -> bool:
-        """Whether an edit that was accepted reaches the run only with a further step."""
+        """Whether there is such an edit."""
         return False
 
     def offer_initial(self, x: Tensor) -> bool:

@@ -82,8 +82,12 @@ class Worker(Driver):
         return True
 
     @property
+    def needs_step_for_edit(self) -> bool:
+        return self.free and not isinstance(self.method, ClockedMethod)
+
+    @property
     def would_lose_edit(self) -> bool:
-        return self._is_edited and self.free and not isinstance(self.method, ClockedMethod)
+        return self._is_edited and self.needs_step_for_edit
 
     def offer_initial(self, x: Tensor) -> bool:
         reply = self._retry(lambda: self.exchange.offer_initial(x))
