@@ -229,6 +229,10 @@ class Master(GradientServer):
             square_decay=self.square_decay,
         )
 
+    @property
+    def has_sums(self) -> bool:
+        return type(self).sums is not Master.sums or type(self.correction).sums is not Correction.sums
+
     def sums(self, s: MasterState, own: WorkerState, msg: Tensor) -> tuple[Tensor, ...]:
         return self.correction.sums(s.memory, own.memory, self.stale(s, own, msg))
 

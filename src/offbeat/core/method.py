@@ -30,6 +30,15 @@ from .values import replaced, require_kind
 Message = Any
 """A tensor, or a tuple of tensors. Its size is the sum of ``numel * element_size``."""
 
+_DECLARED: dict[str, tuple[tuple[str, ...], bool | None]] = {
+    "in_place": (("local", "absorb"), False),
+    "passes_gradient": (("local",), None),
+    "compressed": (("packed",), True),
+    "averages_all": (("contribute", "group"), False),
+}
+"""What methods declare about their handlers: the handlers, and the value in a subclass that overrides one of them
+without a new declaration."""
+
 
 @dataclass(frozen=True)
 class Method(OldNames, ABC):
@@ -42,15 +51,19 @@ class Method(OldNames, ABC):
     """Whether the handlers never use the parameters or the gradient that they have given to the rule's ``step``. A
     script's optimizer may then overwrite both, which saves a copy of a large model. A subclass with its own ``local``
     or ``absorb`` does not inherit this, and may declare it again."""
+    passes_gradient: ClassVar[bool | None] = None
+    """Whether ``local`` gives the gradient to its rule's ``step`` unchanged, and does not keep it. A script's optimizer then
+    steps with the gradients that are in the model. None, as in a subclass with its own ``local``: a trial step decides."""
     has_one_model: ClassVar[bool] = False
     """Whether all workers take each gradient at the same parameters, which they never exchange. A real run checks that."""
 
     def __init_subclass__(cls, name: str = "", **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         cls.name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "-", cls.__name__).lower()
-        declarer = next(base for base in cls.__mro__ if "in_place" in vars(base))
-        if any(getattr(cls, handler, None) is not getattr(declarer, handler, None) for handler in ("local", "absorb")):
-            cls.in_place = False
+        for fact, (handlers, otherwise) in _DECLARED.items():
+            declarer = next((base for base in cls.__mro__ if fact in vars(base)), cls)
+            if any(getattr(cls, handler, None) is not getattr(declarer, handler, None) for handler in handlers):
+                setattr(cls, fact, otherwise)
 
     def horizon(self, gradients: int, workers: int) -> int:
         """The number of schedule steps in a run. ``gradients`` is the total that ``workers`` workers compute in it."""
@@ -143,7 +156,7 @@ class Averageable(Method):
 class RuleMethod(Averageable):
     """Workers that take steps by a descent `Rule`. Their states have the fields of `Descending`, and may have more."""
 
-    in_place = True
+    in_place = passes_gradient = True
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
     """The descent rule that applies each gradient to the parameters. Its schedules count this worker's steps."""
 
@@ -246,7 +259,7 @@ class ServerMethod(Method):
         return self.with_fragments(self.divide(d, shapes))
 
     def for_probe(self, d: int) -> Self:
-        """The method for a small vector [d] without tensors, on which an engine tries out what its handlers return."""
+        """The method for a small vector [d] without tensors. Its first states have the structure of those of any model."""
         method = replaced(self, Grouped, lambda rule: replace(rule, spans=()))
         return method.with_fragments(Contiguous().divide(tensors_of(UNNAMED, d), self.fragments))
 
@@ -262,10 +275,8 @@ class ServerMethod(Method):
         """The length of each vector in a worker's message about ``size`` parameters. Compression changes it."""
         return size
 
-    @property
-    def compressed(self) -> bool:
-        """Whether `packed` changes the length of messages."""
-        return self.packed(1001) != 1001  # some codes keep even lengths
+    compressed: ClassVar[bool] = False
+    """Whether `packed` changes the length of messages. It is True in a subclass with its own `packed`."""
 
     differences: ClassVar[bool] = False
     """Whether a reply may have changes to what the worker holds, in place of parameters. All replies have the structure
@@ -352,6 +363,11 @@ class ServerMethod(Method):
         whole, and it computes the sums itself. `Master` is an example.
         """
         return ()
+
+    @property
+    def has_sums(self) -> bool:
+        """Whether `serve` needs `sums`. By default it does if the method defines them."""
+        return type(self).sums is not ServerMethod.sums
 
     late: ClassVar[int] = 0
     """Number of gradients that a worker computes before it uses a reply, so that computation and exchange overlap. If

@@ -12,7 +12,7 @@ import math
 from abc import abstractmethod
 from dataclasses import KW_ONLY, dataclass, fields
 from numbers import Real
-from typing import Any, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 from torch import Tensor
 
@@ -30,6 +30,10 @@ class PeriodicMethod(Averageable):
     A peer that dies is missing from the present average and all later ones. A newcomer begins after the next average,
     with the state that all peers have then (`welcome`).
     """
+
+    averages_all: ClassVar[bool] = False
+    """Whether each block ends with an average of all peers, so that a snapshot needs the model of only one. A subclass
+    with its own `contribute` or `group` does not inherit this, and may declare it again."""
 
     def length(self, done: int) -> int:
         """The number of steps in the block that begins after ``done`` gradients of this peer.
@@ -108,6 +112,7 @@ class OuterMethod(PeriodicMethod):
     inner rate, and a slow state that depends on these numbers stays the same everywhere.
     """
 
+    averages_all = True
     inner: InnerMethod = Local()
     """The method that moves each peer between two averages."""
     _: KW_ONLY
@@ -192,6 +197,10 @@ class OuterMethod(PeriodicMethod):
     @property
     def in_place(self) -> bool:  # type: ignore[override]
         return self.inner.in_place
+
+    @property
+    def passes_gradient(self) -> bool | None:  # type: ignore[override]
+        return self.inner.passes_gradient
 
     def check(self, n: int) -> None:
         if not isinstance(self.inner, Local):  # which by itself accepts only one worker

@@ -145,6 +145,10 @@ class ServerOptimizer(GradientServer):
             return step.method.refresh(s.state, own, reply)  # type: ignore[no-any-return]
         return self._reply(step, s.state, own, step.lr * self._scale(step, s.square, s.state.step))
 
+    @property
+    def has_sums(self) -> bool:
+        return self.method.for_optimizer(grouped(self.rule)).has_sums
+
     def sums(self, s: OptimizerState, own: Any, msg: Tensor) -> tuple[Tensor, ...]:
         step, penalty, _, scale = self._prepared(s, msg)
         if not isinstance(step.method, Master):

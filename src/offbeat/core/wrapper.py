@@ -39,6 +39,10 @@ class MethodWrapper(KeepsShare, StopsWaiting):
         return self.method.in_place
 
     @property
+    def passes_gradient(self) -> bool | None:  # type: ignore[override]
+        return self.method.passes_gradient
+
+    @property
     def fragments(self) -> int:  # type: ignore[override]
         return self.method.fragments
 
@@ -52,7 +56,7 @@ class MethodWrapper(KeepsShare, StopsWaiting):
 
     @property
     def _sends_shares(self) -> bool:
-        return sends_shares(self.method) and self.packed(1001) == self.method.packed(1001)
+        return sends_shares(self.method) and type(self).packed is MethodWrapper.packed
 
     def for_share(self, index: int, count: int) -> Self:
         wrapper = super().for_share(index, count)
@@ -64,6 +68,10 @@ class MethodWrapper(KeepsShare, StopsWaiting):
 
     def packed(self, size: int) -> int:
         return self.method.packed(size)
+
+    @property
+    def compressed(self) -> bool:  # type: ignore[override]
+        return self.method.compressed
 
     @property
     def divisible(self) -> bool:
@@ -130,6 +138,10 @@ class MethodWrapper(KeepsShare, StopsWaiting):
     def leave(self, s: Any, own: Any) -> Any:
         return self.method.leave(s, own)
 
+    @property
+    def has_sums(self) -> bool:
+        return self.method.has_sums
+
     def sums(self, s: Any, own: Any, msg: Message) -> tuple[Tensor, ...]:
         return self.method.sums(s, own, msg)
 
@@ -173,6 +185,10 @@ class StatefulWrapper(MethodWrapper):
     @property
     def in_place(self) -> bool:  # type: ignore[override]
         return self.method.in_place
+
+    @property
+    def passes_gradient(self) -> bool | None:  # type: ignore[override]
+        return self.method.passes_gradient
 
     def params(self, w: Any) -> Tensor:
         return self.method.params(w.state)

@@ -201,7 +201,7 @@ class AddedMoves(ClockedMethod):
     workers. A worker whose script has ended sends a last message. One that crashes loses its steps of the round.
     """
 
-    in_place = True
+    in_place = passes_gradient = True
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
     """How one gradient moves the parameters of one machine alone."""
     _: KW_ONLY

@@ -34,7 +34,8 @@ class AllReduce(RuleMethod, PeriodicMethod):
     including buffers.
     """
 
-    in_place = has_one_model = True
+    in_place = has_one_model = averages_all = True
+    passes_gradient = False
 
     def init(self, start: Tensor) -> AllReduceState:
         return AllReduceState(start, self.rule.init(start), unused(start))

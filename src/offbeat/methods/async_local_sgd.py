@@ -66,7 +66,7 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
     only its pace. If a worker crashes, its steps since the last push are lost.
     """
 
-    additive = in_place = True
+    additive = in_place = passes_gradient = True
     rule: Rule = SGD(0.05)
     """How one gradient moves a worker's local parameters."""
     _: KW_ONLY

@@ -55,6 +55,8 @@ class SGP(RoundGossipMethod):
     def params(self, w: PushSumState) -> Tensor:
         return w.x / w.weight
 
+    passes_gradient = True
+
     def local(self, w: PushSumState, g: Tensor) -> PushSumState:
         z = self.params(w)
         rule, moved = self.rule.step(w.rule, z, g)

@@ -292,7 +292,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
     learners' steps. A learner whose script has ended sends a last message. Its error buffer is lost when it leaves.
     """
 
-    gated = timed = hands_in = differences = in_place = True
+    gated = timed = hands_in = differences = in_place = passes_gradient = True
     rule: Rule = AdamW(0.001)
     """How one gradient moves a learner's local parameters."""
     _: KW_ONLY

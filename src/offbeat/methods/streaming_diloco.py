@@ -99,7 +99,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
     otherwise, its steps since its last exchanges are lost.
     """
 
-    gated = timed = additive = hands_in = in_place = True
+    gated = timed = additive = hands_in = in_place = passes_gradient = True
     rule: Rule = AdamW(0.001)
     """How one gradient moves a learner's local parameters."""
     _: KW_ONLY

@@ -262,7 +262,7 @@ def with_user_optimizer(
         optimizer=optimizer,
         flat=flat,
         monitor=monitor,
-        direct=_passes_gradient(method),
+        direct=_passes_gradient(method) if method.passes_gradient is None else method.passes_gradient,
         in_place=method.in_place,
         needs_closure=_needs_closure(optimizer),
     )
@@ -289,8 +289,8 @@ class _Probe(UserRule):
 
 
 def _passes_gradient(method: Method) -> bool:
-    """Whether ``local`` passes the gradient to the rule unchanged and does not keep it. Tried on one number, in one step:
-    `UserRule.step` checks the later ones."""
+    """`Method.passes_gradient` for a method that was written before it could be declared. One step on one number shows
+    it, and `UserRule.step` checks the later ones."""
     probe, x, g = _Probe(), torch.zeros(1), torch.ones(1)
     probed = with_rule(method, probe)
     assert probed is not None

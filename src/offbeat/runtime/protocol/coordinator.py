@@ -23,7 +23,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from ...core.gossip import AveragingGossipMethod
@@ -143,7 +142,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         method = self.admission.method
         assert method is not None
         self.models, self.membership = PeerModels(in_blocks(x)), membership(method)
-        self._one_model = _averages_all(method)
+        self._one_model = isinstance(method, PeriodicMethod) and method.averages_all
         self.averages, self.clock = Averages(self.membership), round_clock(method)
         self.has_rounds = isinstance(self.membership, RoundMembership)
         is_gossip = self.has_rounds and messages(method) == "gossip"
@@ -550,13 +549,6 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             peers = ", ".join(map(str, sorted(self.membership.participants)))
             return f"the first of workers {peers} to begin round {peer.member.first_round} sends it one"
         return "the first model was sent to it, and it has not begun"
-
-
-def _averages_all(method: Method) -> bool:
-    """Whether each block of ``method`` ends with an average of all peers."""
-    if not isinstance(method, PeriodicMethod) or type(method).group is not PeriodicMethod.group:
-        return False
-    return method.contribute(method.init(torch.zeros(1))) is not None
 
 
 def _identities(members: list[Member]) -> list[tuple[int, int]]:

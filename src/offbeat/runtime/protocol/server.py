@@ -192,7 +192,7 @@ class ServerMachine(HostMachine[WorkerSession]):
             session.forms = forms(method, admission.fragments(), admission.dtype, hello.description.dtypes)
         except ValueError as error:
             raise Refusal(str(error)) from None
-        session.needs_sums = self.config.shard[1] > 1 and needs_sums(method)
+        session.needs_sums = self.config.shard[1] > 1 and method.has_sums
         if self._shares_memory(session):
             model = self.model_form.bytes
             down, up = session.forms.bytes
@@ -491,13 +491,6 @@ def set_numbers(server: ParameterServer, report: f.Progress) -> None:
     if report.scheduled:
         report.rates, report.scheduled = [lr and lr * server.rate_share for lr in report.rates], False
     server.set_rate(report.rates or None)
-
-
-def needs_sums(method: ServerMethod) -> bool:
-    """Whether the method's ``serve`` depends on sums over all parameters."""
-    x, method = torch.ones(3), method.for_probe(3)
-    s, own, reply = method.admit(method.init_server(x))
-    return bool(method.sums(s, own, method.push(method.local(method.init(reply), x))))
 
 
 def vector_lengths(message: Message) -> list[int]:

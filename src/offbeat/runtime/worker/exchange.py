@@ -27,7 +27,7 @@ from ..protocol import frames as f
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest
 from ..protocol.parcel import Payload, digests
-from ..protocol.server import VisitForms, forms, needs_sums, vector_lengths
+from ..protocol.server import VisitForms, forms, vector_lengths
 from .driver import Terms
 from .host_link import HostLink
 from .joining import Applicant, agree_on_terms
@@ -183,7 +183,7 @@ class RemoteServer(Exchange):
                     method,
                     method.divide(len(x0), dict(self.applicant.introduction.get("layout", ()))),
                 )
-                self.needs_sums = (k > 1 or self.rank is not None) and needs_sums(method)
+                self.needs_sums = (k > 1 or self.rank is not None) and method.has_sums
                 self.network.urgent = method.late > 0  # replies arrive during the script's own computation
             share = self.fragments.share(x0, *place) if share is None else share
             weights = (
