@@ -251,7 +251,8 @@ class Worker(Driver):
         while True:
             try:
                 self._await_reply()
-                if done and not (self.nonfinite and isinstance(self.method, GradientServer)):
+                # a skipped step is complete; one that has raised `Diverged`, or that a server has refused, is not
+                if done and self.nonfinite <= (0 if isinstance(self.method, GradientServer) else self.max_nonfinite):
                     self._hand_in()
                 # unless it is done, other workers get the minibatches that it has begun
                 used = self.report.used + self.begun_leases if done else []
