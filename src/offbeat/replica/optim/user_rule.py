@@ -289,7 +289,7 @@ class _Probe(UserRule):
 
 
 def _passes_gradient(method: Method) -> bool:
-    """`Method.passes_gradient` for a method that was written before it could be declared. One step on one number shows
+    """`Method.passes_gradient` for a method that does not declare it. One step on one number shows
     it, and `UserRule.step` checks the later ones."""
     probe, x, g = _Probe(), torch.zeros(1), torch.ones(1)
     probed = with_rule(method, probe)

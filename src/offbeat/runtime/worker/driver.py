@@ -341,7 +341,7 @@ class Driver(ABC):
 
     @property
     def would_lose_edit(self) -> bool:
-        """Whether there is such an edit."""
+        """Whether the script has made an edit that is lost if the worker leaves now."""
         return False
 
     def offer_initial(self, x: Tensor) -> bool:
