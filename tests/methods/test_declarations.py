@@ -41,6 +41,14 @@ def test_declarations_are_true(method: ob.Method) -> None:
         assert method.has_sums == bool(method.sums(s, own, method.push(method.local(method.init(reply), x))))
 
 
+def test_a_method_whose_packed_changes_nothing_can_have_several_servers() -> None:
+    class Unchanged(m.ASGD):
+        def packed(self, size: int) -> int:
+            return size
+
+    assert Unchanged().divisible
+
+
 def test_a_subclass_with_its_own_handler_does_not_inherit_what_was_declared_of_it() -> None:
     @dataclass(frozen=True)
     class Changed(m.LocalSGD):

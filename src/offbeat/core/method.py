@@ -33,7 +33,6 @@ Message = Any
 _DECLARED: dict[str, tuple[tuple[str, ...], bool | None]] = {
     "in_place": (("local", "absorb"), False),
     "passes_gradient": (("local",), None),
-    "compressed": (("packed",), True),
     "averages_all": (("contribute", "group"), False),
 }
 """What methods declare about their handlers: the handlers, and the value in a subclass that overrides one of them
@@ -275,8 +274,10 @@ class ServerMethod(Method):
         """The length of each vector in a worker's message about ``size`` parameters. Compression changes it."""
         return size
 
-    compressed: ClassVar[bool] = False
-    """Whether `packed` changes the length of messages. It is True in a subclass with its own `packed`."""
+    @property
+    def compressed(self) -> bool:
+        """Whether `packed` changes the length of messages."""
+        return self.packed(1001) != 1001  # some codes keep even lengths
 
     differences: ClassVar[bool] = False
     """Whether a reply may have changes to what the worker holds, in place of parameters. All replies have the structure

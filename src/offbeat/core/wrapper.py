@@ -56,7 +56,7 @@ class MethodWrapper(KeepsShare, StopsWaiting):
 
     @property
     def _sends_shares(self) -> bool:
-        return sends_shares(self.method) and type(self).packed is MethodWrapper.packed
+        return sends_shares(self.method) and self.packed(1001) == self.method.packed(1001)
 
     def for_share(self, index: int, count: int) -> Self:
         wrapper = super().for_share(index, count)
@@ -68,10 +68,6 @@ class MethodWrapper(KeepsShare, StopsWaiting):
 
     def packed(self, size: int) -> int:
         return self.method.packed(size)
-
-    @property
-    def compressed(self) -> bool:  # type: ignore[override]
-        return self.method.compressed
 
     @property
     def divisible(self) -> bool:
