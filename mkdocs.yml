@@ -63,6 +63,7 @@ nav:
   - Home: index.md
   - Learn:
       - tutorial.md
+      - two-pcs.md
       - choose.md
       - guide/launch.md
       - guide/automatic.md

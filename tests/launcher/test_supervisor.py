@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from offbeat.launcher.events import (
+    Dismissed,
     Effect,
     Event,
     Exited,
@@ -22,7 +23,7 @@ from offbeat.launcher.events import (
     Terminate,
 )
 from offbeat.launcher.records import HEALTHY, PAUSE
-from offbeat.launcher.supervisor import SERVER_GRACE, SETTLING, START_TIMEOUT, Ending, Phase, Supervisor
+from offbeat.launcher.supervisor import GUEST_SETTLING, SERVER_GRACE, SETTLING, START_TIMEOUT, Ending, Phase, Supervisor
 from offbeat.runtime.shutdown import GRACE, INCOMPLETE
 
 KILLED = -signal.SIGKILL
@@ -41,12 +42,14 @@ class FakeRun:
     servers: int = 1
     workers: int = 2
     restarts: int = 10
+    is_guest: bool = False
+    has_others: bool = False  # whether workers of other machines are joined
     now: float = 1000.0
     running: set[str] = field(default_factory=set)
     effects: list[Effect] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.machine = Supervisor(self.servers, self.workers, self.restarts)
+        self.machine = Supervisor(self.servers, self.workers, self.restarts, is_guest=self.is_guest)
         self.incarnations = dict.fromkeys(range(self.workers), 0)
         self.steps = dict.fromkeys(range(self.workers), 0)
         self.finished: set[int] = set()
@@ -75,7 +78,8 @@ class FakeRun:
 
     def send_status(self) -> None:
         self.now += 0.001
-        self(ServerStatus(self.now, dict(self.incarnations), dict(self.steps), frozenset(self.finished)))
+        counts = dict(self.incarnations), dict(self.steps), frozenset(self.finished)
+        self(ServerStatus(self.now, *counts, is_busy=self.has_others, has_guests=self.has_others))
 
     def join(self, i: int, steps: int = 0) -> None:
         """Let worker ``i`` join and take so many steps."""
@@ -578,3 +582,49 @@ def test_every_run_ends(data: st.DataObject) -> None:
     assert run.machine.ended
     assert run.machine.ending is Ending.STOPPED or stopped or run.running == set()
     assert starts == sum(isinstance(effect, Start) for effect in run.effects)
+
+
+# runs with an invitation
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_a_host_whose_own_workers_have_ended_stays_as_long_as_guests_train(code: int) -> None:
+    run = FakeRun.with_joined_workers(workers=1, restarts=0, has_others=True)
+    run.exit("worker 0", code)
+    run.wait(10 * SETTLING)
+    assert run.machine.phase is Phase.RUNNING
+    run.has_others = False
+    run.send_status()
+    run.wait(2 * SETTLING)
+    assert (run.machine.phase, run.machine.ending) == (Phase.STOPPING, Ending.FAILED if code else Ending.OVER)
+
+
+def test_a_server_that_sends_the_model_to_guests_is_not_killed() -> None:
+    run = FakeRun.with_joined_workers(workers=1)
+    run.exit("worker 0")
+    run.wait(2 * SETTLING)
+    run.has_others = True
+    for _ in range(3):
+        run.send_status()
+        run.wait(SERVER_GRACE / 2)
+    assert (Terminate("server 0") in run.effects, Kill("server 0") in run.effects) == (True, False)
+    run.wait(SERVER_GRACE)
+    assert Kill("server 0") in run.effects
+
+
+def test_a_guest_whose_workers_are_done_waits_for_the_end_of_the_run_but_not_for_ever() -> None:
+    run = FakeRun.with_joined_workers(workers=1, is_guest=True)
+    run.exit("worker 0")
+    run.wait(GUEST_SETTLING / 2)
+    assert run.machine.phase is Phase.RUNNING
+    run.wait(GUEST_SETTLING)
+    assert (run.machine.ending, "the host does not end the run" in run.machine.why) == (Ending.FAILED, True)
+
+
+def test_a_guest_ends_when_its_workers_are_given_up_or_it_is_dismissed() -> None:
+    run = FakeRun.with_joined_workers(workers=1, restarts=0, is_guest=True, has_others=True)
+    run.exit("worker 0", 1)
+    assert run.machine.why == "no worker is left on this machine"
+    run = FakeRun.with_joined_workers(is_guest=True)
+    run(Dismissed("another script"))
+    assert (run.machine.why, Terminate("worker 1") in run.effects) == ("another script", True)

@@ -22,7 +22,7 @@ from offbeat.runtime.host.host import Host, machine_kind
 from offbeat.runtime.io.connection import Connection
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.needs import Needs
+from offbeat.runtime.protocol.needs import Needs, worker_copies
 from tests.support import fake_device
 from tests.support.cases import matrix_except
 from tests.support.census import Census, all_connections, count_new_threads, use_small_blocks
@@ -201,6 +201,14 @@ def test_a_host_announces_its_formula(name: str) -> None:
     machine.admission.parameters = size
     needs = Needs.of(method, size, torch.float32, machine.staging_bytes)
     assert (needs.shared, needs.per_worker, needs.staging) == tuple(4 * size * part for part in CASES[name].host)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_worker_expects_no_more_than_its_formula(name: str) -> None:
+    """Gossip needs more while messages are under way together."""
+    method, formula = CASES[name].method, CASES[name].worker
+    is_gossip = isinstance(method, methods.SGP | methods.DPSGD | methods.ADPSGD)
+    assert worker_copies(method) == (2 if is_gossip else int(formula))
 
 
 def test_a_host_takes_one_last_model_at_a_time_although_the_frames_after_them_are_late(

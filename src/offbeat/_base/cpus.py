@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -33,6 +34,12 @@ def memory(root: Path = Path("/")) -> float:
         if text.isdigit():  # otherwise "max" or empty: no limit
             limits.append(int(text))
     return min(limit for limit in limits if limit > 0)
+
+
+def memory_in_use(root: Path = Path("/")) -> int:
+    """The bytes of main memory that this process has, without files that the system can drop; 0 if it does not tell."""
+    found = re.search(r"^RssAnon:\s*(\d+) kB", text_or_empty(root / "proc/self/status"), re.MULTILINE)
+    return 1024 * int(found[1]) if found else 0
 
 
 def _quotas(root: Path) -> Iterator[float]:

@@ -49,6 +49,11 @@ COMMANDS = {
         "LaunchCommand",
         "Train in several processes: offbeat launch [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK.",
     ),
+    "join": CommandEntry(
+        "join",
+        "Join",
+        "Train in the run of another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE.",
+    ),
     "server": CommandEntry(
         "run",
         "Serve",

@@ -158,6 +158,30 @@ def watching(show_progress: ShowProgress) -> Callable[[Event], None]:
     return watch
 
 
+def line_printer(show: str, first: int = 0) -> Callable[[int, str], None]:
+    """A function that prints a line of a worker if ``show`` selects it: "all", or its number counted from ``first``."""
+
+    def print_line(worker: int, text: str) -> None:
+        if show == "all":
+            out.print(f"worker {worker}: {text}", markup=False, soft_wrap=True)
+        elif show == str(worker - first):
+            out.print(text, markup=False, soft_wrap=True)
+
+    return print_line
+
+
+def machine_lines(machines: Sequence[Mapping[str, Any]]) -> list[list[str]]:
+    """The name, the workers, the speed, the share of the work and the link of each machine, as lines of a table."""
+    lines = []
+    for m in machines:
+        trip = m["round_trip"]
+        link = "the host" if trip is None else f"{1000 * trip:.{int(trip < 0.01)}f} ms, {m['bytes'] / 1e6:,.1f} MB"
+        workers, rate = f"{m['joined']} of {m['workers']}", f"{m['rate']:,.{1 if m['rate'] >= 1 else 3}f}/s"
+        cells = (workers, rate if m["rate"] else "-", percent(m["share"]), link)
+        lines.append([m["name"], *cells] if m["present"] else [m["name"], "-", "-", cells[2], "away"])
+    return lines
+
+
 def headline(status: dict[str, Any]) -> str:
     """The status of a run in one line: progress, speed, remaining time, number of workers, and their work."""
     done, total, alive = status["minibatches"], status["total"], len(status["workers"])
@@ -166,14 +190,38 @@ def headline(status: dict[str, Any]) -> str:
     if total and rate and done < total:
         ahead = (total - done) / (rate * max(1.0, done / max(1, status["gradients"])))
         parts.append(f"{timedelta(seconds=round(ahead))} left")
-    parts.append(f"{alive} of {max(alive, status['launched'])} workers")
+    expected = sum(machine["workers"] for machine in status.get("machines", ()) if machine["present"])
+    parts.append(f"{alive} of {max(alive, expected, status['launched'])} workers")
     parts += work_remarks(status.get("work", {}))
     return ", ".join(parts + ([status["ending"]] if status["ending"] else []))
 
 
 @contextmanager
 def board() -> Iterator[Callable[[dict[str, Any]], None]]:
-    """Yields a function that shows the status of a run: as a live table, or without a terminal as lines."""
+    """Yields a function that shows the status of a run: as a live table, or without a terminal as lines.
+
+    For a run with an invitation, it also says which machines come and go, and in the end what each has done.
+    """
+    machines: dict[str, dict[str, Any]] = {}
+    with _board() as draw:
+
+        def show_status(status: dict[str, Any]) -> None:
+            is_first = not machines
+            for machine in status.get("machines", ()):
+                was_present = machines.get(machine["name"], {}).get("present", False)
+                if machine["present"] != was_present and not (is_first or status["ending"]):
+                    err.print(f"offbeat: {shown(machine['name'])} has {'left' if was_present else 'joined'}")
+                machines[machine["name"]] = machine
+            draw(status)
+
+        yield show_status
+    if any(machine["share"] for machine in machines.values()):
+        shares = ", ".join(f"{name} {percent(machine['share'])}" for name, machine in machines.items())
+        err.print(f"shares of the work: {shown(shares)}")
+
+
+@contextmanager
+def _board() -> Iterator[Callable[[dict[str, Any]], None]]:
     from ..experiment.summaries import show  # imports torch
 
     if not err.is_terminal or os.environ.get("CI"):
@@ -184,6 +232,8 @@ def board() -> Iterator[Callable[[dict[str, Any]], None]]:
             if time.monotonic() >= due:
                 due = time.monotonic() + 5
                 err.print(headline(status))
+                for name, workers, rate, share, link in machine_lines(status.get("machines", ())):
+                    err.print(shown(f"  {name}: workers {workers}, speed {rate}, share {share}, link {link}"))
 
         yield line
         return
@@ -198,6 +248,9 @@ def board() -> Iterator[Callable[[dict[str, Any]], None]]:
             ]
             refused = f", {status['refused']} refused" if status["refused"] else ""
             head = f"{headline(status)}, {timedelta(seconds=round(status['seconds']))} so far{refused}"
-            live.update(Group(head, table([*titles, "waiting"], lines)), refresh=True)
+            tables = [table([*titles, "waiting"], lines)]
+            if machines := machine_lines(status.get("machines", ())):
+                tables.insert(0, table(["machine", "workers", "speed", "share", "link"], machines))
+            live.update(Group(head, *tables), refresh=True)
 
         yield draw

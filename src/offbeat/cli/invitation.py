@@ -1,14 +1,138 @@
-"""What a server says when it begins to listen: how a worker joins, and whether strangers could read along."""
+"""What a server says when it begins to listen: how others join, and whether strangers could read along."""
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import ipaddress
+import re
+import secrets
 import shlex
 import socket
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Self
 
-from .._base.token import is_loopback
+from .._base import interfaces
+from .._base.files import whole_file
+from .._base.token import SECRET, is_loopback
+from .display import err, shown
+
+PREFIX = "ob1"
+"""What an invitation begins with. The number is that of its format."""
+FILE = "invitation"
+"""The file in the run's folder that has it. Only its owner can read it."""
+PORTS = range(7460, 7480)
+"""A run with an invitation listens at the first of these that is free, so that one rule of a firewall lasts."""
+ADVICE = """What usually helps:
+  - The first machine's command must be running.
+  - Its firewall must let this TCP port in.
+  - In WSL, it needs networkingMode=mirrored in .wslconfig, and a rule in the firewall of Hyper-V.
+  - From another network, its router must forward the port, and its command needs --advertise PUBLIC_ADDRESS.
+  - Or put both machines into a VPN such as Tailscale, and start the first one again for a new invitation."""
+
+
+@dataclass(frozen=True)
+class Invitation:
+    """All that a machine needs to join a run."""
+
+    hosts: tuple[str, ...]
+    """The addresses or names of the host's machine."""
+    port: int
+    token: str = field(repr=False)
+    """`SECRET` random bytes, as hexadecimal digits."""
+
+    @classmethod
+    def new(cls, advertise: str | None, port: int, earlier: Path | None = None) -> Self:
+        """An invitation to this machine, or to the addresses in ``advertise``, which commas separate.
+
+        It has the token of the invitation in the folder ``earlier``, if there is one, and its port unless another
+        ``port`` is given. Raises ``ValueError`` for an invalid address.
+        """
+        hosts = [host.strip().strip("[]") for host in advertise.split(",")] if advertise else interfaces.addresses()
+        for host in hosts:
+            if _packed(host) is None:
+                raise ValueError(f"--advertise {host!r}: give addresses or names without a port, separated by commas")
+        if not 0 <= port < 1 << 16:
+            raise ValueError(f"--port {port}: must be from 1 to 65535")
+        old = cls.stored(earlier) if earlier is not None and (earlier / FILE).exists() else None
+        if old is not None and not advertise:  # a name or a router's address need not be given again
+            hosts = [*dict.fromkeys([*hosts, *old.hosts])][: max(8, len(hosts))]
+        token = secrets.token_hex(SECRET) if old is None else old.token
+        return cls(tuple(hosts or ["127.0.0.1"]), port or (0 if old is None else old.port), token)
+
+    @property
+    def addresses(self) -> list[str]:
+        """What a guest dials."""
+        return [f"tls://{f'[{host}]' if ':' in host else host}:{self.port}" for host in self.hosts]
+
+    @property
+    def word(self) -> str:
+        """The invitation in small letters and digits, which no chat program changes and a double click selects."""
+        data = bytes.fromhex(self.token) + self.port.to_bytes(2) + b"".join(_packed(host) or b"" for host in self.hosts)
+        return PREFIX + base64.b32encode(data + zlib.crc32(data).to_bytes(4)).decode().rstrip("=").lower()
+
+    @classmethod
+    def read(cls, text: str) -> Self:
+        """The invitation whose `word` is ``text``, apart from case, spaces, line breaks and punctuation.
+
+        Raises ``ValueError`` for anything else. Its message does not repeat the text, which may be most of a secret.
+        """
+        word = re.sub(r"[^a-z0-9]", "", text.lower())
+        if not word.startswith(PREFIX):
+            newer = ", or install the host's version of offbeat" if re.match(r"ob\d", word) else ""
+            raise ValueError(f"this is no invitation: give the word that the host has printed, {PREFIX}...{newer}")
+        with contextlib.suppress(ValueError):
+            digits = word.removeprefix(PREFIX).upper()
+            whole = base64.b32decode(digits + "=" * (-len(digits) % 8))
+            data, hosts = whole[:-4], []
+            if zlib.crc32(data).to_bytes(4) == whole[-4:] and (rest := data[SECRET + 2 :]):
+                while rest:
+                    size = {0: 4, 1: 16}.get(rest[0], rest[0] - 1)
+                    host = rest[1 : 1 + size]
+                    hosts.append(host.decode("ascii") if rest[0] > 1 else str(ipaddress.ip_address(host)))
+                    rest = rest[1 + size :]
+                if all(map(_packed, hosts)):
+                    return cls(tuple(hosts), int.from_bytes(data[SECRET : SECRET + 2]), data[:SECRET].hex())
+        raise ValueError(f"the invitation is cut short or mistyped ({len(word)} characters): copy the whole word again")
+
+    @classmethod
+    def stored(cls, folder: Path) -> Self:
+        """The invitation of the run in ``folder``. Raises ``OSError`` or ``ValueError``."""
+        try:
+            return cls.read((folder / FILE).read_text("utf-8"))
+        except ValueError:
+            raise ValueError(
+                f"{folder / FILE} is damaged: delete it, and give all machines the new invitation"
+            ) from None
+
+    def store(self, folder: Path) -> None:
+        """Keep the invitation in the run's ``folder``."""
+        with whole_file(folder / FILE, mode=0o600) as file:
+            file.write(f"{self.word}\n".encode())
+
+    def show(self, folder: Path, script: Sequence[str]) -> None:
+        """Print the command with which a machine joins. Output that is no terminal may be a log, so it names the file."""
+        err.print(
+            f"offbeat: this run is at {shown(', '.join(self.hosts))}, port {self.port}. On each other machine, run"
+        )
+        is_private = err.file.isatty()
+        err.print(f"\n  offbeat join {self.word if is_private else 'INVITATION'} {shown(shlex.join(script))}\n")
+        if not is_private:
+            err.print(f"offbeat: this output is no terminal, so the invitation is only in {shown(folder / FILE)}")
+        if all(map(is_loopback, self.hosts)):
+            err.print("offbeat: other machines cannot reach this address: connect to a network, or give --advertise")
+
+
+def _packed(host: str) -> bytes | None:
+    """A byte for the kind of ``host`` (0: IPv4, 1: IPv6, else one more than a name's length), and its bytes. None if it is
+    neither an address nor a name."""
+    with contextlib.suppress(ValueError):
+        address = ipaddress.ip_address(host)
+        return bytes([address.version == 6]) + address.packed
+    return bytes([len(host) + 1]) + host.encode() if re.fullmatch(r"[A-Za-z0-9_.-]{1,253}", host) else None
 
 
 def invitation(address: str, has_token: bool, where: Path | None = None) -> str:

@@ -7,9 +7,11 @@ import os
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
+import msgspec
 import torch
 import tyro
 from tyro.conf import arg
@@ -30,8 +32,10 @@ from ..simulator.speed import Speed
 from ..trace import Trace, file_in
 from ..watch.background import prepare_watcher
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
-from .display import board, command_line, err, out, page, show_work, shown, table
+from .display import board, command_line, err, line_printer, out, page, show_work, shown, table
 from .flags import ModuleNames, TaskName, load, task_class, value_of, words_after
+from .invitation import Invitation
+from .machine import default_workers, introduce, worker_variables
 
 
 @dataclass(frozen=True)
@@ -50,8 +54,17 @@ class LaunchCommand(Command):
     on: Literal["here", "ray"] = "here"
     """Where the processes of a script run: on this machine, or on its Ray cluster, whose nodes must all have access to
     the folder --out."""
-    workers: int = 2
-    """Number of workers, at least 1."""
+    workers: Annotated[int, arg(help_behavior_hint="(default: 2; with --invite one for each GPU, or 1)")] = 2
+    """Number of workers that this command starts, at least 1."""
+    invite: bool = False
+    """Let other machines take part: print an invitation for `offbeat join`, and give each worker here a GPU of its own.
+    Connections are encrypted. The invitation stays valid if the run is resumed."""
+    port: Annotated[int, arg(help_behavior_hint="(default: the first free one from 7460 on)")] = 0
+    """With --invite: the port that other machines dial."""
+    advertise: Annotated[str | None, arg(metavar="ADDRESS", help_behavior_hint="(default: this machine's)")] = None
+    """With --invite: the address or name that other machines dial, such as a router's. Commas separate several."""
+    name: Annotated[str | None, arg(help_behavior_hint="(default: its host name)")] = None
+    """With --invite: the name of this machine in the run."""
     gpus: float = 0.0
     """With --on ray: GPUs of each worker; a fraction lets workers share one."""
     gradients: Annotated[int | None, arg(help_behavior_hint="(default: 4000; of a script: until its loops end)")] = None
@@ -107,6 +120,10 @@ class LaunchCommand(Command):
             require_count(self, name)
         require_count(self, "restarts", least=0)
         require(self, "transport", not self.relay or self.transport != "shared", "--relay needs tcp or auto")
+        for name in ("on", "shards", "ranks") if self.invite else ("port", "advertise", "name"):
+            cure = "is not supported with --invite" if self.invite else "needs --invite"
+            require(self, name, getattr(self, name) == getattr(type(self), name), cure)
+        require(self, "transport", not self.invite or self.transport != "shared", "--invite needs tcp or auto")
         require(self, "gpus", self.gpus >= 0, "must be 0 or more")
         require(self, "gpus", not self.gpus or self.on == "ray", "needs --on ray; here the script chooses its GPU")
         require(
@@ -131,7 +148,7 @@ class LaunchCommand(Command):
             method_of(value_of(argv, "--method", "dana-zero")),
             task_class(value_of(argv, "--task", cls.task)),
         )
-        return cls(settings=method, data=task())
+        return cls(settings=method, data=task(), workers=default_workers() if "--invite" in argv else cls.workers)
 
     def _refuse_unused(self, argv: Sequence[str]) -> None:
         """Raise ``ValueError`` if ``argv`` has flags that would have no effect on the script."""
@@ -161,7 +178,7 @@ class LaunchCommand(Command):
                 require(self, name, getattr(self, name) == default, "is not supported with --on ray")
             if not self.script:
                 raise ValueError("--on ray: give a script; a task runs on this machine only")
-            script = _checked(self.script)
+            script = checked(self.script)
             method = (
                 None if self.method is None else warmed(self.settings, self.warmup, self.gradients or 1, self.workers)
             )
@@ -179,7 +196,7 @@ class LaunchCommand(Command):
             err.print(f"offbeat: worker {worker} was given up: {shown(why)}")
         trace = _read_trace(folder)
         self._show_results(trace, folder, argv, model=True)
-        _show_model(folder)
+        show_model(folder)
         if _show_verdict(trace):
             return FAILED
         return PARTLY if failed else 0
@@ -221,7 +238,9 @@ class LaunchCommand(Command):
                 grace=seconds,
                 resume=self.resume,
                 on_status=lambda status: (show_status(status), forward_log())[0],
-                on_line=self._show_line,
+                on_line=line_printer(self.show),
+                each_worker=worker_variables(self.workers) if self.invite else (),
+                invited=partial(self._show_invitation, folder) if self.invite else None,
             )
             end = run.run()
         if end.why:
@@ -244,9 +263,11 @@ class LaunchCommand(Command):
                 return FAILED
         self._show_results(trace, folder, argv, model=end.whole)
         if end.whole:
-            _show_model(folder)
+            show_model(folder)
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
+        if self.invite and end.ending is Ending.STOPPED:
+            err.print("offbeat: the other machines wait; to go on, repeat this command with --resume before the script")
         if _show_verdict(trace):
             return FAILED
         if end.failed and end.ending is Ending.OVER:
@@ -260,16 +281,25 @@ class LaunchCommand(Command):
     def _show_results(self, trace: Trace, folder: Path, argv: Sequence[str], model: bool) -> None:
         """Write the summary and the page of a run that has ended, and print its figures."""
         work = trace.work()
+        workers = len(work.workers) if self.invite else self.workers
         if figures := _write_results(trace, work.waiting, folder, argv, model):
-            out.print(table([self.method or "launch", f"workers: {self.workers}"], figures))
+            out.print(table([self.method or "launch", f"workers: {workers}"], figures))
         show_work(work, trace.header)
 
-    def _show_line(self, worker: int, text: str) -> None:
-        """Print a line of a worker, if ``show`` selects it."""
-        if self.show == "all":
-            out.print(f"worker {worker}: {text}", markup=False, soft_wrap=True)
-        elif self.show == str(worker):
-            out.print(text, markup=False, soft_wrap=True)
+    def _show_invitation(self, folder: Path) -> str:
+        """Print the invitation that the server has stored. Returns its token."""
+        invitation = Invitation.stored(folder)
+        invitation.show(folder, self.script)
+        return invitation.token
+
+    def _invitation_flags(self) -> list[str]:
+        """The flags of a server that takes guests."""
+        if not self.script:
+            raise ValueError("--invite: give a script, as in offbeat launch --invite train.py; a task runs here only")
+        Invitation.new(self.advertise, self.port)  # raises errors before any process starts
+        resident = msgspec.json.encode(introduce(self.name, self.workers, checked(self.script))).decode()
+        flags = ["--invite", "--resident", resident, *(["--advertise", self.advertise] if self.advertise else [])]
+        return flags + (["--port", str(self.port)] if self.port else [])
 
     def _commands(self, gradients: int | None) -> tuple[list[str], list[str], dict[str, str]]:
         """The commands of a server and of a worker, and environment variables for both."""
@@ -278,6 +308,7 @@ class LaunchCommand(Command):
         flags += [] if self.every is None else ["--every", str(self.every)]
         flags += [] if self.memory is None else ["--memory", str(self.memory)]
         flags += ["--relay"] if self.relay else []
+        flags += self._invitation_flags() if self.invite else []
         flags += ["--gradients", str(gradients)] if gradients else []
         modules = ["--import", *self.imports] if self.imports else []
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
@@ -291,7 +322,7 @@ class LaunchCommand(Command):
             variables["OFFBEAT_METHOD"] = repr(method)
         offbeat = [sys.executable, "-m", "offbeat"]
         if self.script:
-            worker = [sys.executable, *_checked(self.script)]
+            worker = [sys.executable, *checked(self.script)]
         else:
             require(self, "ranks", self.ranks == 1, "only the workers of a script can have more than one")
             task = replace(self.data, seed=self.seed)
@@ -302,7 +333,7 @@ class LaunchCommand(Command):
         return [*offbeat, "server", "--status", *flags, *modules], worker, variables
 
 
-def _checked(script: Sequence[str]) -> Sequence[str]:
+def checked(script: Sequence[str]) -> Sequence[str]:
     """Return ``script``, with its arguments. Raises ``ValueError`` if the file or module does not exist."""
     if script[0] != "-m":
         if not Path(script[0]).is_file():
@@ -325,7 +356,7 @@ def _show_verdict(trace: Trace) -> bool:
     return bool(trace.verdict)
 
 
-def _show_model(folder: Path) -> None:
+def show_model(folder: Path) -> None:
     """Print where the model is, and the call that loads it if it is one of transformers or PEFT."""
     out.print(f"model: {shown(folder / MODEL)}", soft_wrap=True)
     for call in loading_calls(folder):

@@ -10,17 +10,18 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+import msgspec
 import torch
 import tyro
 from tyro.conf import arg
 
 from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
-from .._base.token import read_token
+from .._base.token import is_loopback, read_token
 from ..core.problem import Problem, widened
 from ..errors import Failure
 from ..model import vitals
@@ -32,11 +33,13 @@ from ..watch.background import prepare_watcher
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import board, err, show_work, shown
 from .flags import ModuleNames, load
-from .invitation import invitation, plain_text_warning
+from .invitation import PORTS, Invitation, invitation, plain_text_warning
 from .unblocked import drain, unblocked_output
 
 if TYPE_CHECKING:
     from ..runtime.host.host import Host
+    from ..runtime.host.weights import Weights
+    from ..runtime.protocol.config import RunConfig
     from ..runtime.worker.driver import Driver
 
 
@@ -46,17 +49,22 @@ class Serve(Command):
 
     method: Annotated[str | None, arg(metavar="METHOD", help_behavior_hint="(default: the first worker's)")] = None
     """The method by name, optionally with settings, as in "dana-zero(lr=0.02)"."""
+    invite: bool = False
+    """Print an invitation, with which other machines run `offbeat join`. It has this machine's addresses, the port and a
+    random secret, and stays valid if the run is resumed. This implies --tls and --relay."""
     host: Annotated[
-        str | None, arg(metavar="ADDRESS", help_behavior_hint="(default: 127.0.0.1, or 0.0.0.0 with --where)")
+        str | None,
+        arg(metavar="ADDRESS", help_behavior_hint="(default: 127.0.0.1, or 0.0.0.0 with --where or --invite)"),
     ] = None
     """The address to listen at. One that other machines can reach needs a secret: see --where. Only --tls encrypts."""
     port: int = 0
-    """The port to listen at; 0: any free port."""
+    """The port to listen at; 0: any free port, or with --invite the first free one from 7460 on."""
     where: Annotated[Path | None, arg(metavar="FILE", help_behavior_hint="(default: none)")] = None
     """Write the address and the secret of the run to this file, to which all machines have access. Workers join with
     OFFBEAT_SERVER=file:FILE, also after the server has moved. Without OFFBEAT_TOKEN, a secret is generated."""
     advertise: Annotated[str | None, arg(metavar="ADDRESS", help_behavior_hint="(default: this machine's)")] = None
-    """The address at which workers reach this machine, if the server listens at another one."""
+    """The address at which workers reach this machine, if the server listens at another one. With --invite, commas
+    separate several."""
     tls: bool = False
     """Encrypt connections. Workers join with OFFBEAT_SERVER=tls://HOST:PORT. Large messages then take longer."""
     relay: bool = False
@@ -101,12 +109,59 @@ class Serve(Command):
     """Trackers that record the figures: csv, tensorboard, wandb, mlflow, or MODULE:CLASS of your own."""
     status: bool = False
     """Write the status as JSON lines to the standard output, instead of showing a table."""
+    resident: Annotated[str | None, arg(metavar="JSON", help_behavior_hint="(default: none)")] = None
+    """Set by `offbeat launch --invite`: the name, the workers and the program of this machine."""
     imports: ModuleNames = ()
     """Modules with methods and other classes of your own, such as mypackage.methods."""
     out: Annotated[
         Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/server, runs/server-2, ...)")
     ] = None
     """The folder for trace, snapshots and model. Without --resume it must not hold a run."""
+
+    def _open_with_invitation(
+        self, config: RunConfig, folder: Path, weights: Weights | None
+    ) -> tuple[Host, Invitation]:
+        """A host that takes guests, and its invitation. A resumed run has the token and the port that it had."""
+        from ..runtime.host.host import Host
+        from ..runtime.io.network import any_host
+        from ..runtime.protocol.frames import Guest
+
+        is_resumed = self.resume or self.again
+        invited = Invitation.new(self.advertise or self._named_host, self.port, folder if is_resumed else None)
+        host = self.host or (invited.hosts[0] if all(map(is_loopback, invited.hosts)) else any_host())
+        ports = [invited.port] if invited.port else [*PORTS, 0]
+        for port in ports:
+            try:
+                server = Host(config, invited.token, folder, _read, SERVER, host, port, True, weights)
+                break
+            except OSError:
+                if port == ports[-1]:
+                    raise
+        reception = server.invite(None if self.resident is None else msgspec.json.decode(self.resident, type=Guest))
+        reception.stays = self.stay
+        if is_resumed:
+            reception.resume()
+        return server, replace(invited, port=server.port)
+
+    @property
+    def _named_host(self) -> str | None:
+        """The address to listen at, if it is a certain one."""
+        return None if self.host in ("0.0.0.0", "::") else self.host
+
+    def _address(self, host: str, port: int) -> str:
+        """The address of a server without an invitation, which listens at ``host``. Logs what is wrong with it."""
+        from ..runtime.rendezvous import INTERNET, own_address
+
+        everywhere = host in ("0.0.0.0", "::")
+        public_host = self.advertise or (own_address() if everywhere else host)
+        if not self.tls and (warning := plain_text_warning(public_host, own_address(INTERNET) if everywhere else host)):
+            SERVER.warning(warning)
+        if not public_host:
+            SERVER.warning(
+                "the address of this machine is unknown, so only its own processes can join: give it with --advertise"
+            )
+            public_host = "127.0.0.1"
+        return f"{'tls://' if self.tls else ''}{f'[{public_host}]' if ':' in public_host else public_host}:{port}"
 
     @unblocked_output()
     @lines_to(Lines(STAMPED))
@@ -116,12 +171,16 @@ class Serve(Command):
         from ..runtime.host.weights import Weights
         from ..runtime.io.network import any_host
         from ..runtime.protocol.config import RunConfig
-        from ..runtime.rendezvous import FILE, INTERNET, AddressFile, own_address
+        from ..runtime.rendezvous import FILE, AddressFile
         from ..runtime.shutdown import INCOMPLETE, LEAVING, stop_status
 
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(1)
         with usage_errors():
+            if self.invite and (self.where is not None or self.shard != (0, 1)):
+                raise ValueError(
+                    "--invite is for one server, and takes the place of --where: leave out --where and --shard"
+                )
             load(self.imports)
             method = None if self.method is None else method_of(self.method)
             config = RunConfig(
@@ -137,7 +196,7 @@ class Serve(Command):
                 self.device,
                 self.linger,
                 self.memory,
-                self.relay,
+                self.relay or self.invite,
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()
@@ -146,23 +205,23 @@ class Serve(Command):
             token = read_token() or ("" if address_file is None else address_file.token or secrets.token_hex(32))
             host = self.host or ("127.0.0.1" if address_file is None else any_host())
             watcher = prepare_watcher(self.page, self.track, token)
-            server = Host(config, token, folder, _read, SERVER, host, self.port, self.tls, weights)
+            if self.invite:
+                server, invited = self._open_with_invitation(config, folder, weights)
+            else:
+                server, invited = Host(config, token, folder, _read, SERVER, host, self.port, self.tls, weights), None
             if self.resume or self.again:
                 _resume(server, folder, self.again)
+            if invited is not None:
+                invited.store(folder)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: server.stop(LEAVING))
-        everywhere = host in ("0.0.0.0", "::")
-        public_host = self.advertise or (own_address() if everywhere else host)
-        if not self.tls and (warning := plain_text_warning(public_host, own_address(INTERNET) if everywhere else host)):
-            SERVER.warning(warning)
-        if not public_host:
-            SERVER.warning(
-                "the address of this machine is unknown, so only its own processes can join: give it with --advertise"
-            )
-            public_host = "127.0.0.1"
-        address = (
-            f"{'tls://' if self.tls else ''}{f'[{public_host}]' if ':' in public_host else public_host}:{server.port}"
-        )
+        if invited is None:
+            address = self._address(host, server.port)
+        else:  # at which the workers of this machine reach it
+            signal.signal(signal.SIGUSR1, lambda *_: server.finish())
+            listens = server.listener.host
+            own = "127.0.0.1" if listens in ("0.0.0.0", "::") else listens
+            address = replace(invited, hosts=(own,)).addresses[0]
         if address_file is not None:
             address_file.write(address, token)
         with (
@@ -172,6 +231,8 @@ class Serve(Command):
             if self.status:
                 # with the counts of a resumed run, so that a launcher can tell which workers join from now on
                 _print_status(server.status() | {"address": address, "over": server.over()})
+            elif invited is not None:
+                invited.show(folder, ["SCRIPT"])
             else:
                 err.print(
                     "offbeat: workers may join with OFFBEAT_SERVER="
@@ -179,7 +240,7 @@ class Serve(Command):
                 )
                 err.print(f"offbeat: {invitation(address, bool(token), self.where)}", markup=False, soft_wrap=True)
             complete = server.run(_reporter(server, show_status, forward_log), self.evaluations)
-            is_over = not server.stop_requested
+            is_over = not server.stop_requested or server.is_final
             _reporter(server, show_status, over=True)()  # tells a launcher which workers have left
             if not self.status:
                 show_work(server.work, server.machine.admission.optimizer_header(), err)
@@ -188,7 +249,7 @@ class Serve(Command):
                 while not server.stop_requested:
                     time.sleep(0.2)
         lock.close()
-        for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
         failed = INCOMPLETE if is_over and server.is_written and server.machine.miscounted else FAILED
         if complete and server.verdict and not self.status:  # a launcher reads it in the trace
@@ -314,7 +375,10 @@ def _reporter(
         try:
             current = server.status()
             with contextlib.suppress(OSError):  # the disk is full
-                status.write(server.folder, {**current, "over": over, "complete": over and not server.stop_requested})
+                status.write(
+                    server.folder,
+                    {**current, "over": over, "complete": over and (server.is_final or not server.stop_requested)},
+                )
             show_status(current)
         except BrokenPipeError:  # the launcher is dead
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115

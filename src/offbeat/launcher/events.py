@@ -42,6 +42,10 @@ class ServerStatus:
     """Workers whose loop has ended."""
     ending: str = ""
     """What the server still does after the end of the run, such as writing the model."""
+    is_busy: bool = False
+    """Whether the run has an invitation, and a worker is joined. It may be one of another machine."""
+    has_guests: bool = False
+    """Whether other machines are present, which get the model at the end."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +55,13 @@ class ShortOfMemory:
     name: str
     message: str
     """What it needs, and the cures."""
+
+
+@dataclass(frozen=True)
+class Dismissed:
+    """This machine is a guest, and cannot go on: its host refuses it, or is gone for good."""
+
+    why: str
 
 
 @dataclass(frozen=True)
@@ -91,5 +102,5 @@ class Notify:
     text: str
 
 
-Event = Exited | Listening | ServerStatus | ShortOfMemory | Signalled
+Event = Exited | Listening | ServerStatus | ShortOfMemory | Dismissed | Signalled
 Effect = Start | Terminate | Kill | Notify

@@ -20,6 +20,7 @@ from .._base.log import LAUNCH
 from .._base.token import read_token
 from ..runtime.shutdown import GRACE
 from .events import (
+    Dismissed,
     Effect,
     Event,
     Exited,
@@ -33,7 +34,7 @@ from .events import (
     Terminate,
 )
 from .processes import LogFile, Process
-from .supervisor import Supervisor
+from .supervisor import Ending, Supervisor
 
 TICK = 0.02
 """Seconds between two looks at the processes."""
@@ -68,6 +69,14 @@ class LocalRun:
     """Called with the status of the first server, about once a second."""
     on_line: Callable[[int, str], None] = lambda worker, text: None
     """Called with the number of a worker and each line that it has printed."""
+    each_worker: Sequence[dict[str, str]] = ()
+    """Further variables for each worker, in the order of their numbers."""
+    invited: Callable[[], str] | None = None
+    """For a run with an invitation: called once, when the server listens. Returns the token of the run."""
+    guest: Process | None = None
+    """Takes the place of the server if another machine hosts the run: see `guest.Guest`."""
+    first_worker: int = 0
+    """The number of the first worker."""
     _announced: set[str] = field(default_factory=set, init=False)  # the notices of the host that were shown
 
     def run(self) -> Supervisor:
@@ -81,9 +90,13 @@ class LocalRun:
         self._log_file = LogFile(logs / "launch.log")
         self._token = read_token() or secrets.token_urlsafe(32)
         self._addresses: dict[str, str] = {}
-        supervisor = Supervisor(self.shards, self.workers, self.restarts, str(logs), self.grace)
+        supervisor = self._supervisor = Supervisor(
+            self.shards, self.workers, self.restarts, str(logs), self.grace, self.first_worker, self.guest is not None
+        )
         self._processes = {name: Process(Path(record.log)) for name, record in supervisor.processes.items()}
         self._servers = [server.name for server in supervisor.servers]
+        if self.guest is not None:
+            self._processes[self._servers[0]] = self.guest
         self._commands = {worker.name: self._worker_command() for worker in supervisor.workers}
         signals: list[int] = []  # handlers only append: a lock might be held by the code that they interrupt
         numbers = [signal.SIGINT, signal.SIGTERM]
@@ -134,16 +147,23 @@ class LocalRun:
             if not isinstance(content, dict):
                 continue
             if content.get("shortage"):  # before the status, after which dead workers are restarted
-                yield ShortOfMemory(name, content["shortage"])
+                yield ShortOfMemory(name if self.guest is None else "the host", content["shortage"])
+            if content.get("failure"):
+                yield Dismissed(content["failure"])
             if "made" in content and name == self._servers[0]:  # first: workers start when the server listens
                 joins, steps = ({int(i): n for i, n in content[part].items()} for part in ("joins", "steps"))
-                yield ServerStatus(content["made"], joins, steps, frozenset(content["finished"]), content["ending"])
-                new = [text for text in content.get("notices", ()) if text not in self._announced]
+                machines, finished = content.get("machines", ()), frozenset(content["finished"])
+                is_busy, has_guests = bool(machines and content["workers"]), sum(m["present"] for m in machines) > 1
+                yield ServerStatus(content["made"], joins, steps, finished, content["ending"], is_busy, has_guests)
+                notices = dict.fromkeys((*content.get("notices", ()), *content.get("refusals", ())))
+                new = [text for text in notices if text not in self._announced]
                 self._announced.update(new)
                 self._carry_out([Notify(text) for text in new])
                 with contextlib.suppress(OSError):  # the terminal is closed
                     self.on_status(content | {"workers": [numbers(worker) for worker in content["workers"]]})
             if "address" in content:
+                if self.invited is not None and not self._addresses:
+                    self._token = self.invited()
                 self._addresses[name] = content["address"]
                 yield Listening(name, bool(content.get("over")))
 
@@ -158,7 +178,8 @@ class LocalRun:
             if isinstance(effect, Start):
                 self._start(effect.name, process)
             elif isinstance(effect, Terminate):
-                process.terminate()
+                is_final = self.invited and effect.name in self._servers and self._supervisor.ending is Ending.OVER
+                process.terminate(signal.SIGUSR1 if is_final else signal.SIGTERM)  # see `Host.finish`
             elif isinstance(effect, Kill):
                 process.kill()
 
@@ -176,6 +197,7 @@ class LocalRun:
             return
         servers = ",".join(self._addresses[server] for server in self._servers)
         environment |= {"OFFBEAT_SERVER": servers, "OFFBEAT_WORKER": number, "OFFBEAT_GRACE": f"{self.grace:g}"}
+        environment |= self.each_worker[int(number) - self.first_worker] if self.each_worker else {}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # so that the log has each line as soon as it is printed
         process.start(self._commands[name], environment)
 

@@ -136,11 +136,11 @@ class Process:
             self._process = None
         return code
 
-    def terminate(self) -> None:
-        """Send it SIGTERM."""
+    def terminate(self, number: int = signal.SIGTERM) -> None:
+        """Send it SIGTERM, or the signal with this ``number``."""
         if self._process is not None:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self._process.pid, signal.SIGTERM)
+                os.kill(self._process.pid, number)
 
     def kill(self) -> None:
         """Kill it and all processes that it has started."""

@@ -8,6 +8,8 @@ carries them out. A run goes through these phases:
     CLOSING   the first server has ended by itself: the run is complete, and scripts may go on
     STOPPING  after a signal, or when no worker or server is left: workers leave, then the servers end
     KILLING   after a second signal
+
+At a guest of another machine's run, its connection to the host takes the place of the server: see `guest.Guest`.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from enum import Enum, auto
 
 from ..runtime.shutdown import GRACE, INCOMPLETE
 from .events import (
+    Dismissed,
     Effect,
     Event,
     Exited,
@@ -38,6 +41,8 @@ SERVER_GRACE = 120.0
 """Seconds between SIGTERM and SIGKILL for a server, which writes a snapshot and the model meanwhile."""
 SETTLING = 2.0
 """Seconds after the end of all workers in which the server may find that the run is complete."""
+GUEST_SETTLING = 120.0
+"""The same at a guest, whose host may wait for workers that are restarted."""
 STATUS_WAIT = 10.0
 """Seconds to wait for a status that shows whether a dead worker had left the run."""
 QUICK = 30.0
@@ -67,16 +72,26 @@ class Ending(Enum):
 class Supervisor:
     """The state of a run of some ``servers`` and ``workers``. Each may be restarted ``restarts`` times an hour."""
 
-    def __init__(self, servers: int, workers: int, restarts: int, logs: str = "logs", grace: float = GRACE) -> None:
-        """``logs`` is the folder of the processes' logs. ``grace``: seconds that workers have to leave after SIGTERM."""
+    def __init__(
+        self,
+        servers: int,
+        workers: int,
+        restarts: int,
+        logs: str = "logs",
+        grace: float = GRACE,
+        first_worker: int = 0,
+        is_guest: bool = False,
+    ) -> None:
+        """``logs`` is the folder of the processes' logs. ``grace``: seconds that workers have to leave after SIGTERM.
+        ``first_worker`` is the number of the first one. ``is_guest``: whether another machine hosts the run."""
 
         def record(kind: str, number: int) -> ProcessRecord:
             return ProcessRecord(f"{kind} {number}", number, kind == "server", f"{logs}/{kind}-{number}.log")
 
         self.servers = [record("server", k) for k in range(servers)]
-        self.workers = [record("worker", i) for i in range(workers)]
+        self.workers = [record("worker", first_worker + i) for i in range(workers)]
         self.processes = {p.name: p for p in (*self.servers, *self.workers)}
-        self.restarts, self.grace = restarts, grace
+        self.restarts, self.grace, self.is_guest = restarts, grace, is_guest
         self.phase = Phase.STARTING
         self.ending = Ending.OVER
         self.why = ""
@@ -115,6 +130,8 @@ class Supervisor:
             self._on_status(event)
         elif isinstance(event, ShortOfMemory):
             self._on_shortage(event, now)
+        elif isinstance(event, Dismissed):
+            self._stop(now, Ending.FAILED, event.why)
         elif isinstance(event, Signalled):
             self._on_signal(event.number, now)
         self._advance(now)
@@ -156,6 +173,8 @@ class Supervisor:
         if self._status.made <= self.servers[0].started:
             self._resumed_steps = status.steps
         self._status = status
+        if (first := self.servers[0]).terminated and status.has_guests and not first.killed:
+            first.deadline = max(first.deadline, status.made + SERVER_GRACE)  # their links may be slow
         for worker in self.workers:
             worker.joined = worker.joined or status.joins.get(worker.number, 0) > worker.joins
             steps = status.steps.get(worker.number, 0)
@@ -173,7 +192,8 @@ class Supervisor:
     def _on_signal(self, number: int, now: float) -> None:
         self._signals += 1
         if self._signals == 1:
-            what = f"workers have {self.grace:g} s to finish their steps and leave, then a snapshot is written"
+            what = f"workers have {self.grace:g} s to finish their steps and leave"
+            what += "" if self.is_guest else ", then a snapshot is written"
             self._report(f"{signal_name(number)}: {what}; a second signal kills everything at once")
             self._stop(now, Ending.STOPPED)
             return
@@ -218,18 +238,22 @@ class Supervisor:
             return
         first = self.servers[0]  # assigns the minibatches
         succeeded = [w.name for w in self.workers if w.code == 0 or w.number in self._status.finished]
-        if not succeeded:
-            self._stop(now, Ending.FAILED, "no worker is left")
+        if not succeeded and (self.is_guest or not self._status.is_busy):
+            self._stop(now, Ending.FAILED, "no worker is left" + " on this machine" * self.is_guest)
         elif (
             self._status.ending
+            or self._status.is_busy
             or self._status.made <= first.started
             or not all(server.listening for server in self.servers)
         ):
             self._idle = None  # the server writes the model, or is restarted and resumes from its snapshot first
         elif self._idle is None:
             self._idle = now
-        elif now - self._idle < SETTLING:
+        elif now - self._idle < (GUEST_SETTLING if self.is_guest else SETTLING):
             pass
+        elif self.is_guest:
+            why = f"no worker has trained for {GUEST_SETTLING:g} s, and the host does not end the run: see its terminal"
+            self._stop(now, Ending.FAILED, why)
         elif again := [worker for worker in self.workers if self._has_lost_work(worker)]:
             names = ", ".join(worker.name for worker in again)
             self._report(f"{first.name} was restarted, and the run is not over: starting {names} again")
@@ -315,6 +339,7 @@ class Supervisor:
         rest = (
             f"the run goes on with {others} other worker{'s' * (others != 1)}" if others else "no other worker is left"
         )
+        rest += " on this machine" * (self.is_guest or self._status.is_busy)
         self._abandon(p, f"{p.name} {p.outcome} {why}: it is given up, and {rest}:{p.output}")
 
     def _abandon(self, p: ProcessRecord, text: str) -> None:

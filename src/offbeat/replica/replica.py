@@ -507,8 +507,8 @@ class Replica(Optimizer):
         - *A `DataLoader` with a map-style data set.* Each minibatch goes to the next worker that is free, so fast
           workers get more, and those of a lost worker go to another one. The loader makes the minibatches as always.
           Their order follows from the run's seed and the pass: the global random states of torch, Python and numpy, and
-          generators of the loader and its samplers, are seeded while it is listed. All workers need the same data and
-          ``batch_size``; 16 examples are read twice to compare them. Ranks of a ``group`` share each minibatch: rank r of G gets the examples r, r + G, ...
+          generators of the loader and its samplers, are seeded while it is listed. All workers need the same data, of
+          which 16 examples are read twice to compare them, and the same ``batch_size`` times ``accumulate``. Ranks of a ``group`` share each minibatch: rank r of G gets the examples r, r + G, ...
         - *A sequence or a map-style data set* is shared in the same way, item by item.
         - *Any other iterable* is divided item by item: worker i of n gets the items i, i + n, ... A restarted worker
           reads past those that it has used.

@@ -53,6 +53,8 @@ class Rendezvous:
     run."""
     backend: str = field(default_factory=lambda: os.environ.get("OFFBEAT_BACKEND", ""))
     """``nccl`` or ``gloo``: averages are taken in process groups. Empty: by messages, through main memory."""
+    memory: float | None = None
+    """GB of main memory that the worker may use; None: what its machine and its control groups allow."""
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
@@ -67,13 +69,15 @@ class Rendezvous:
     def __post_init__(self) -> None:
         if self.backend not in ("", "nccl", "gloo"):
             raise ValueError(f"OFFBEAT_BACKEND = {self.backend!r}: must be nccl or gloo, or not set")
+        if self.memory is not None and not self.memory > 0:
+            raise ValueError(f"OFFBEAT_MEMORY = {self.memory:g}: must be above 0 GB")
         if self.worker is not None and not 0 <= self.worker < 1 << 31:
             raise ValueError(f"OFFBEAT_WORKER = {self.worker}: must be a number from 0 on")
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ, launchers: bool = True) -> Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
-        ``OFFBEAT_HOST`` and ``OFFBEAT_BACKEND``.
+        ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND`` and ``OFFBEAT_MEMORY``.
 
         ``OFFBEAT_SERVER=file:PATH`` names a file with address and token, which ``offbeat server --where PATH`` writes.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -109,6 +113,7 @@ class Rendezvous:
             cls.patience if patience is None else patience,
             host=environment.get("OFFBEAT_HOST", ""),
             backend=environment.get("OFFBEAT_BACKEND", ""),
+            memory=number("OFFBEAT_MEMORY"),
         )
         if run.servers and isinstance(run.servers[0], AddressFile):
             return replace(run, token=run.token or run.servers[0].wait(run.patience))

@@ -111,11 +111,15 @@ class Machines:
         """Kill all processes of a machine at once, as a power failure does."""
         os.kill(self.inits.pop(name), signal.SIGKILL)
 
+    def enter(self, name: str, folder: Path) -> list[str]:
+        """The words before a command that run it on a machine, in this ``folder``."""
+        spaces = "--net", "--uts", "--pid", "--mount", "--ipc"
+        return ["nsenter", "--target", str(self.inits[name]), *spaces, f"--wd={folder}"]
+
     def start(self, name: str, *command: str, **variables: str) -> subprocess.Popen[str]:
         """Start a command on a machine, in this process's working directory. Its output goes to a pipe."""
-        enter = ["nsenter", "--target", str(self.inits[name]), "--net", "--uts", "--pid", "--mount", "--ipc"]
         process = subprocess.Popen(
-            [*enter, f"--wd={os.getcwd()}", *command],
+            [*self.enter(name, Path.cwd()), *command],
             env={**os.environ, **variables},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -15,7 +15,7 @@ from ...core.seeds import derive
 from ...runtime.protocol.leases import Key, Lease, LeaseRequest, Opening
 from .orders import Order, preserved
 from .passes import Passes, Plan
-from .sources import DataSource
+from .sources import AccumulatedSource, DataSource
 
 MAX_WAIT = 60.0
 """Seconds for which a worker that got nothing of a pass waits for the next pass to begin."""
@@ -50,7 +50,9 @@ class LeasedPass:
             set_epoch(key[1])
             return source.order()
 
-        return Order(minibatches, derive(self.worker.terms.seed, *key), source.owners)
+        return Order(
+            minibatches, derive(self.worker.terms.seed, *key), source.owners, isinstance(source, AccumulatedSource)
+        )
 
     @property
     def end(self) -> int:

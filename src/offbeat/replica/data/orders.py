@@ -79,10 +79,12 @@ def _bit_generator(bits: Any) -> tuple[Callable[[], Any], Callable[[Any], Any], 
 class Order:
     """The minibatches of one pass, each a list of indices. They are listed when they are first needed."""
 
-    def __init__(self, batches: Callable[[], Iterable[list[Any]]], seed: int, owners: list[Any]) -> None:
+    def __init__(
+        self, batches: Callable[[], Iterable[list[Any]]], seed: int, owners: list[Any], is_accumulated: bool = False
+    ) -> None:
         """``batches()`` lists the pass from its beginning, with random numbers from ``seed``; ``owners`` as for
-        `GeneratorStates`."""
-        self.batches, self.seed, self.owners = batches, seed, owners
+        `GeneratorStates`. ``is_accumulated``: each item is a list of the minibatches of one step."""
+        self.batches, self.seed, self.owners, self.is_accumulated = batches, seed, owners, is_accumulated
         self.length: int | None = None
         """Minibatches in the pass; None until its end was listed."""
         self._restart()
@@ -125,11 +127,12 @@ class Order:
         return self.first + len(self.window)
 
     def digest(self) -> str:
-        """A hash of the first minibatches."""
+        """A hash of the examples of the first steps, however a worker divides them into minibatches."""
         if not self.window:
             self._extend()
         hashed, left = hashlib.blake2b(digest_size=12), COMPARED
-        for batch in islice(self.window, AHEAD):
+        for item in islice(self.window, AHEAD):
+            batch = [index for minibatch in item for index in minibatch] if self.is_accumulated else item
             hashed.update(repr([int(i) if hasattr(i, "__index__") else i for i in batch[:left]]).encode())
             left -= len(batch)
             if left <= 0:

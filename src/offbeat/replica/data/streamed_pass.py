@@ -46,6 +46,13 @@ class StreamedPass:
             "worker gets as many as a fast one, and those of a worker that does not return are lost; a DataLoader "
             "whose data set has a length avoids that",
         )
+        if (terms := passes.worker.terms).worker >= terms.workers:
+            passes.warn_once(
+                "lanes",
+                f"shard: the run was launched with n = {terms.workers}, so worker {terms.worker} takes the same items "
+                f"as worker {terms.worker % terms.workers}: give the data set a length, or start the server with "
+                "--workers for all",
+            )
         self._own = self._read(skip)
         while self.has_more():
             index, item = self._ahead.popleft()

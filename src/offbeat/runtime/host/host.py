@@ -30,7 +30,8 @@ from ...core.periodic import PeriodicMethod
 from ...core.problem import Problem, widened
 from ...kernels import pages
 from ...kernels.vector import dense
-from ...trace import Evaluation, Incident, Notice, count
+from ...trace import Evaluation, Incident, Notice, Traffic, count
+from ...trace import Event as Gradient
 from ..io.actor import Actor
 from ..io.network import ProcessNetwork
 from ..meter import Meter
@@ -38,13 +39,14 @@ from ..protocol.admission import Parse
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
 from ..protocol.events import Effect, Event, Link, Received, Record, Save, Transmit
-from ..protocol.frames import Hello, Model
+from ..protocol.frames import Guest, Hello, Model
 from ..protocol.needs import MIN_STAGING
 from ..protocol.server import ServerMachine
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
-from .model_file import BEST_MODEL, model_content, write_model
+from .model_file import BEST_MODEL, files_of, model_content, write_model
+from .reception import Reception
 from .snapshot_format_1 import is_format_1, migrated
 from .trace_writer import WriteReporter
 from .traffic import TrafficCounter, carried
@@ -106,8 +108,18 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.verdict = ""  # why the run has failed although it is complete: see `Trace.verdict`
         self._abandoned: Tensor | None = None  # the model [d] before the run went back, while that may be undone
         self.threads: list[threading.Thread] = []
+        self.reception: Reception | None = None  # see `invite`
+        self.is_final = False  # whether the run counts as over for its guests: see `finish`
         self.listener = self.network.listen(host, port, self, log.warning)
         self.port = self.listener.port
+
+    def invite(self, resident: Guest | None = None) -> Reception:
+        """Take only the workers of machines that have introduced themselves, and of the ``resident``, which is this one.
+        Call it before `run`."""
+        reception = Reception(self.network, self, self.status, self.folder, self.config.timeout, self.log, resident)
+        self.reception = self.listener.owner = reception
+        self.network.owners.append(reception)
+        return reception
 
     def _new_machine(self, config: RunConfig, resumed: bool = False) -> ServerMachine | CoordinatorMachine:
         """The `HostMachine` for ``config.method``: that of a server if the first worker is to name the method.
@@ -295,6 +307,12 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         """Add the bytes since the last call to the trace. The caller holds the lock."""
         for note in self.traffic.take(self.seconds):
             self.archive.trace.add(note)
+            self._count_bytes(note)
+
+    def _count_bytes(self, entry: object) -> None:
+        """Add the bytes of an entry of the trace to those of its machine."""
+        if self.reception is not None and isinstance(entry, Gradient | Traffic):
+            self.reception.carried[entry.worker] += int(entry.sent + (isinstance(entry, Traffic) and entry.received))
 
     def perform_other(self, effect: Effect) -> None:
         match effect:
@@ -305,6 +323,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                     self._record_traffic()
                 self.archive.trace.add(entry)
                 count(entry, self.work)
+                self._count_bytes(entry)
             case Save():
                 self.snapshot_requested = True
                 self.attention.set()
@@ -376,14 +395,22 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.stop_requested_at, self.grace = now, grace
         self.stop_requested, self.stop_repeated = True, self.stop_repeated or now - self.stop_requested_at > SAME_SIGNAL
 
+    def finish(self) -> None:
+        """As `stop`, for a run whose scripts have all ended: it will not be resumed, so its guests get the model."""
+        self.is_final = True
+        self.stop()
+
     def close(self, watch: Callable[[], None] = lambda: None, evaluator: Evaluator | None = None) -> bool:
         """Close the connections, write the last snapshot and the model, and evaluate it. Returns whether all is
         written."""
         with self.network.locked():
-            self.listener.close()
+            self.is_final = self.reception is not None and (self.is_final or self.machine.over) and not self._is_torn
             self.perform(() if self._is_torn else self.machine.disconnect_all())
-        self.stopping.set()
-        self.network.wake()
+            if self.reception is not None and self.is_final:  # only the guests are served from now on
+                self.reception.is_open = False
+                self.network.owners[:] = [self.reception]
+            else:
+                self._stop_serving()
         if self.machine.running and not self._is_torn:
             complete = self._write_last(watch)
             if self.machine.over or self.machine.trained:
@@ -395,12 +422,35 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         if self.archive.trace is not None:
             with self.archive.writing:
                 complete = self.archive.trace.close() and complete
+        if self.reception is not None and self.is_final:
+            if complete and self.machine.running:
+                self._hand_out(self.reception, watch)
+            with self.network.locked():
+                self._stop_serving()
         until = time.monotonic() + 2.0
         for thread in self.threads:
             thread.join(max(0.0, until - time.monotonic()))
         self.network.close()
         self.is_written = complete
         return complete
+
+    def _stop_serving(self) -> None:
+        self.listener.close()
+        self.stopping.set()
+        self.network.wake()
+
+    def _hand_out(self, reception: Reception, watch: Callable[[], None]) -> None:
+        """Let the guests get the model, until all have it or a further signal arrives."""
+        was_stopped = self.stop_requested
+
+        def goes_on(names: list[str]) -> bool:
+            self.ending = f"sending the model to {', '.join(names)}" if names else "waiting for guests"
+            watch()
+            return self.stop_requested == was_stopped and not self.stop_repeated
+
+        description = files_of(self.machine.admission, self.machine.model_state)
+        reception.hand_out(description, self.verdict or self.failure, goes_on)
+        self.ending = "ending"
 
     def _write_last(self, watch: Callable[[], None]) -> bool:
         """Write the last snapshot and the model, with retries for a while. Returns whether both are written."""
@@ -601,7 +651,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 }
                 for _, s in sorted(machine.sessions.items())
             ]
-            return {
+            status = {
                 "seconds": self.seconds,
                 "gradients": machine.gradients,
                 "minibatches": machine.leases.used,
@@ -617,6 +667,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "shortage": machine.shortage,
                 "notices": list(machine.records.notices),
             }
+            if self.reception is not None:
+                status |= {"machines": self.reception.machines(status), "refusals": self.reception.refusals}
+            return status
 
 
 class Evaluator:

@@ -79,11 +79,15 @@ def model_content(x: Tensor, admission: Admission, state: ModelState, spool: Pat
     return file_content(x, admission.layout, state, fragments, admission.description.dtypes, spool)
 
 
+def files_of(admission: Admission, state: ModelState) -> ModelDescription:
+    """The description of the model's files, with the names of all tensors, so that `export` can tell what is missing."""
+    description = admission.description
+    return description if description.names else description._replace(names=[(key, key) for key in state.keys])
+
+
 def write_model(folder: Path, x: Tensor, admission: Admission, state: ModelState, log: logging.Logger) -> None:
     """Write the files of the model with the parameters ``x``, or of this host's part. Raises ``OSError``."""
-    content, description = model_content(x, admission, state, folder), admission.description
-    if not description.names:  # with these, `export` can tell what is missing
-        description = description._replace(names=[(key, key) for key in state.keys])
+    content, description = model_content(x, admission, state, folder), files_of(admission, state)
     snapshot.write_whole(folder / MODEL, content)
     if admission.config.shard[1] == 1 and all(isinstance(value, Tensor) for value in content.values()):
         export(folder, content, description, log)
@@ -113,6 +117,11 @@ def unite_files(folder: Path, hosts: int, log: logging.Logger = LAUNCH) -> None:
     snapshot.write_whole(folder / MODEL, model)
     if (described := folder / "shard-0" / DESCRIPTION).exists():  # earlier releases wrote none
         export(folder, model, ModelDescription.restored(json.loads(described.read_bytes())), log)
+
+
+def export_file(folder: Path, description: ModelDescription, log: logging.Logger) -> None:
+    """Write the other files of the model beside the `MODEL` in ``folder``. Raises ``OSError``."""
+    export(folder, torch.load(folder / MODEL, weights_only=True, mmap=True), description, log)
 
 
 def _unite_rows(ranks: Sequence[dict[str, Tensor]], spool: Path | None) -> dict[str, Tensor]:

@@ -18,7 +18,7 @@ These fields have the same meaning in all frames:
 from __future__ import annotations
 
 from functools import cache
-from typing import Annotated, Any, Literal, Union
+from typing import Annotated, Any, Literal, NamedTuple, Union
 
 import msgspec
 from msgspec import Meta
@@ -28,6 +28,7 @@ from ...trace import Load
 from .description import Change, ModelDescription, StateAccount
 from .fields import Count, Endpoint, Members, Short
 from .leases import Grant, Lease, LeaseRequest, Opening
+from .seats import MAX_WORKERS, NAME, Program
 from .shared_rates import SharedRates
 
 
@@ -697,6 +698,60 @@ class TakeCall(Frame, tag=55):
 class Relayed(Frame, tag=56):
     """Coordinator to both peers of a call, last on their separate connections: all further bytes are those of the other
     peer. The two begin with a handshake, in which the caller is the dialling end."""
+
+
+# machines that join by an invitation
+
+
+class Guest(Frame, tag=57):
+    """Guest to host, first on a connection of the machine's own, and then once a second: it takes part, and asks for the
+    status. A *guest* is the launcher of a machine that has an invitation. Answer: `News` or `Refused`."""
+
+    name: Annotated[str, Meta(pattern=rf"\A{NAME}\Z")]
+    workers: Annotated[int, Meta(ge=1, le=MAX_WORKERS)]
+    """How many it starts."""
+    program: Program
+    own: list[Short] = []
+    """The flags of the script that may differ from the run's, without their dashes."""
+    first: Count | None = None
+    """The number of its first worker; None: it has none yet."""
+    round_trip: Annotated[float, Meta(ge=0, le=1e6)] = 0.0
+    """Seconds of a round trip, as it has measured them."""
+
+
+class Result(NamedTuple):
+    """The model of a run that is over."""
+
+    size: Count  # bytes of model.pt
+    description: ModelDescription  # from which a guest writes the other files
+    verdict: str  # why the run has failed, or empty
+
+
+class News(Frame, tag=58):
+    """Host to guest: the answer to `Guest`."""
+
+    name: Annotated[str, Meta(pattern=rf"\A{NAME}\Z")]
+    """Of the guest in this run. It has a number appended if another machine has the same."""
+    first: Count
+    """The number of the guest's first worker."""
+    timeout: Annotated[float, Meta(gt=0)]
+    """As in `Welcome`."""
+    status: str
+    """That of the run, as JSON."""
+    result: Result | None = None
+    """None until the run is over, and its model is written."""
+
+
+class AskResult(Frame, tag=59):
+    """Guest to host, after `News` with a result: requests a part of the model's file. Answer: `ResultPart`."""
+
+    offset: Count
+
+
+class ResultPart(Frame, tag=60):
+    """Host to guest: the answer to `AskResult`."""
+
+    data: bytes
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

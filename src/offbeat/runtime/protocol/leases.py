@@ -746,7 +746,8 @@ def _mismatch(opening: Opening, pass_: Pass) -> str:
         return (
             f"shard: {name} has {opening.length} minibatches at this worker and {pass_.length} at others: all workers "
             "need the same data set, the same batch_size (a slower worker gets fewer minibatches anyway) and the same "
-            "passes in the same order"
+            "passes in the same order. With less memory, divide batch_size by a whole number n, and loop over "
+            "shard(loader, accumulate=n), without drop_last"
         )
     own_data = "If each worker has its own data, iterate over them without shard"
     if kind in ("sequence", "stream"):

@@ -1,19 +1,25 @@
-"""`Needs`: the main memory that a host needs for a model and a method, known before the model has arrived."""
+"""The main memory that a host and a worker need for a model and a method, known before the model has arrived."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import torch
 
+from ...core.gossip import GossipMethod
 from ...core.method import Method, ServerMethod
+from ...core.periodic import PeriodicMethod
+from ...core.rates import local_rule
 from ...core.tree import leaves
 
 MIN_STAGING = 1 << 26
 """Bytes of large payloads that may always be under way at once."""
 PROCESS = 250_000_000
 """Bytes that Python, torch and offbeat take without a model."""
+MANY_COPIES = 8
+"""More copies of the model than a worker keeps. One with room for these need not run the method to count its own."""
 
 
 class Needs(NamedTuple):
@@ -80,6 +86,53 @@ def _state_bytes(method: ServerMethod, size: int, dtype: torch.dtype) -> tuple[i
     shared, own, _ = method.admit(method.init_server(torch.zeros(size, dtype=dtype)))
     first, second = (sum(t.nbytes for t in leaves(state) if t.dtype is not torch.uint8) for state in (shared, own))
     return first, second
+
+
+def worker_copies(method: Method) -> int:
+    """How many vectors of the model's size a worker of ``method`` keeps in main memory at least, beyond a plain loop.
+
+    They are those of its state, without the parameters and the slots of its rule, and those for its peers' messages.
+    """
+    size = 64 * (method.fragments if isinstance(method, ServerMethod) else 1)
+
+    def numbers(size: int) -> int:
+        x, rule = torch.zeros(size), local_rule(method)
+        if isinstance(method, ServerMethod):
+            probe = method.for_probe(size)
+            state = probe.init(probe.admit(probe.init_server(x))[2])
+        else:
+            state = method.for_model(size, {}).init(x)
+        slots = () if rule is None else leaves(rule.init(x))
+        return _stored(leaves(state)) - _stored(slots) - size
+
+    messages = 2 if isinstance(method, GossipMethod) else 1 if isinstance(method, PeriodicMethod) else 0
+    return max(0, (numbers(2 * size) - numbers(size)) // size) + messages
+
+
+def _stored(tensors: Iterable[torch.Tensor]) -> int:
+    """How many floating-point numbers the ``tensors`` take memory for. One that is `core.tree.unused` takes none."""
+    return sum(t.numel() for t in tensors if t.is_floating_point() and all(t.stride()))
+
+
+def worker_shortage(method: Method, model: int, in_use: int, limit: float) -> str:
+    """A message with the cures if ``limit`` bytes are too few for a worker; else an empty text.
+
+    One vector has ``model`` bytes, and the worker's process has ``in_use`` bytes already.
+    """
+    copies = worker_copies(method) if in_use + MANY_COPIES * model > limit else 0
+    if in_use + copies * model <= limit or not copies:
+        return ""
+    cures = ["give it more memory (in WSL: memory= in .wslconfig)", "train fewer parameters, as with LoRA"]
+    if in_use < limit:
+        cures.append(
+            f"take a method with fewer copies, such as {'LocalSGD' if in_use + model <= limit else 'DanaZero'}"
+        )
+    return (
+        f"this worker needs at least {amount(in_use + copies * model)} of main memory ({amount(in_use)} that the script "
+        f"has, and {amount(copies * model)} for the copies of the model that {method.name} keeps), and has "
+        f"{amount(limit)}: {', or '.join(cures)}; OFFBEAT_MEMORY=GB sets another limit than that of the machine or "
+        "container"
+    )
 
 
 def amount(count: float) -> str:

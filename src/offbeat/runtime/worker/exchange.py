@@ -230,6 +230,7 @@ class RemoteServer(Exchange):
             method = applicant.parse(welcome.method)
             if not isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} serves {welcome.method[:100]}, which has no server")
+            applicant.require_memory(method)
             if k > 1 and not method.divisible:
                 raise ValueError(
                     f"{method!r}: its messages cannot be cut into parts, or its workers wait for each other: "

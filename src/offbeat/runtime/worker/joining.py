@@ -12,11 +12,14 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from ..._base.cpus import memory, memory_in_use
 from ..._base.log import WORKER
+from ...core.method import Method
 from ...errors import LinkLost, NumberTaken
 from ..io.network import TLS, ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.admission import OtherKind, Parse
+from ..protocol.needs import PROCESS, worker_shortage
 from ..protocol.wire import DTYPES
 from ..rendezvous import Rendezvous
 from .describe import Introduction
@@ -44,11 +47,23 @@ class Applicant:
     def __post_init__(self) -> None:
         self.worker = self.run.worker  # its number, once the launcher or a host has given it one
         self.process = secrets.token_hex(8)
+        self._has_room = False
 
     def hello(self, shard: tuple[int, int], **more: Any) -> f.Hello:
         """The `Hello` for the host of this ``shard``, with ``more`` fields. Only the first host may choose a number."""
         named, dtype = self.run.worker is not None or shard[0] > 0, DTYPES.index(self.model.dtype)
         return f.Hello(self.process, self.model.size, dtype, self.worker, named, shard, **self.introduction, **more)
+
+    def require_memory(self, method: Method) -> None:
+        """Raise ``ValueError`` if this process lacks the main memory for ``method``. Only the first call checks that:
+        later the process has the method's state already."""
+        if self._has_room:
+            return
+        limit = memory() if self.run.memory is None else self.run.memory * 1e9
+        model = self.model.size * max(4, self.model.dtype.itemsize)
+        if shortage := worker_shortage(method, model, memory_in_use() or PROCESS, limit):
+            raise ValueError(shortage)
+        self._has_room = True
 
     def changes(self, done: bool) -> Iterable[tuple[f.StateTensor, Tensor]]:
         """What to send before leaving: see `FrozenState.changed`."""

@@ -142,6 +142,7 @@ class Peer(Driver):
             method = applicant.parse(welcome.method)
             if not isinstance(method, Method) or isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} hosts {welcome.method[:100]}, which has no peers")
+            applicant.require_memory(method)
             method = self.adapt(method)
             if welcome.first:
                 host.send(f.Model(), Form.of(x0).pack(x0, welcome.blocks))

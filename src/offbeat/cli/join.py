@@ -1,0 +1,135 @@
+"""The command that adds this machine to a run, by an invitation."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import sys
+import textwrap
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Self
+
+import tyro
+from tyro.conf import Positional, arg
+
+from .._base.log import Lines, lines_to
+from ..core.values import require, require_count
+from ..errors import LinkLost
+from ..runtime.shutdown import grace
+from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
+from .display import board, err, line_printer, shown
+from .invitation import ADVICE, Invitation
+from .launch import checked, show_model
+from .machine import default_workers, introduce, worker_variables
+
+VARIABLE = "OFFBEAT_INVITATION"
+
+
+@dataclass(frozen=True)
+class Join(Command):
+    """Train in the run of another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE."""
+
+    invitation: Positional[Annotated[str, arg(help_behavior_hint=f"(default: ${VARIABLE}, or a prompt)")]] = field(
+        default="", repr=False
+    )
+    """The word that `offbeat launch --invite` or `offbeat server --invite` has printed. Other users of this machine can
+    see a command's arguments, so leave it out if there are any."""
+    workers: Annotated[int, arg(help_behavior_hint="(default: one for each GPU, or 1)")] = 1
+    """Number of workers on this machine, at least 1. They get its GPUs in turn."""
+    name: Annotated[str | None, arg(help_behavior_hint="(default: its host name)")] = None
+    """The name of this machine in the run."""
+    own: Annotated[str, arg(metavar="FLAG,FLAG", help_behavior_hint="(default: none)")] = ""
+    """Flags of the script that may have other values here than at the host, without their dashes: batch,data-dir."""
+    model: bool = True
+    """Whether to get the model at the end of the run."""
+    patience: Annotated[float, arg(metavar="SECONDS")] = 3600.0
+    """How long to wait for a host that has stopped, or whose link is down."""
+    restarts: int = 10
+    """Allowed restarts of each worker in an hour, at least 0."""
+    show: str = "0"
+    """The worker whose output is shown: its number among those of this machine, "all" or "none"."""
+    out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/join, runs/join-2, ...)")] = (
+        None
+    )
+    """The folder for logs and model. It must not hold a run."""
+    script: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
+
+    def __post_init__(self) -> None:
+        with usage_errors():
+            require_count(self, "workers")
+            require_count(self, "restarts", least=0)
+            require(self, "patience", 0 < self.patience < float("inf"), "must be finite and above 0 seconds")
+            one = self.show.isdecimal() and int(self.show) < self.workers
+            require(self, "show", one or self.show in ("all", "none"), 'must be a worker\'s number, "all" or "none"')
+
+    @classmethod
+    def defaults(cls, argv: Sequence[str]) -> Self:
+        return cls(workers=default_workers())
+
+    def _read_invitation(self) -> Invitation:
+        """The invitation from the command line, the environment or a prompt. The workers do not inherit it."""
+        stored = os.environ.pop(VARIABLE, "")
+        if not (self.invitation or stored or sys.stdin.isatty()):
+            raise ValueError(f"no invitation: give it before the script, or in {VARIABLE}")
+        try:
+            return Invitation.read(
+                self.invitation or stored or getpass.getpass("Paste the invitation (it is hidden): ")
+            )
+        except EOFError:
+            raise KeyboardInterrupt from None
+
+    @lines_to(Lines())
+    def run(self, argv: Sequence[str]) -> int:
+        from ..launcher.folder import claim
+        from ..launcher.guest import Guest, answering
+        from ..launcher.local_run import LocalRun
+        from ..launcher.supervisor import Ending
+
+        with usage_errors():
+            if not self.script:
+                raise ValueError("no script: give the one that the host trains, as in offbeat join INVITATION train.py")
+            own = [flag.strip().lstrip("-") for flag in self.own.split(",")]
+            request, seconds = introduce(self.name, self.workers, checked(self.script), own), grace()
+            invitation = self._read_invitation()
+            folder, lock = claim(self.out, Path("runs/join"), "join", writable, cure="name another folder with --out")
+        with lock:
+            with usage_errors():
+                try:
+                    address = answering(invitation.addresses, invitation.token)
+                    guest = Guest(address, invitation.token, request, folder, self.patience, self.model)
+                except LinkLost as lost:
+                    err.print(
+                        f"offbeat: the host cannot be reached:\n{shown(textwrap.indent(str(lost), '  '))}\n{ADVICE}"
+                    )
+                    return FAILED
+            err.print(f"offbeat: this machine is {shown(guest.name)} in the run at {shown(address)}")
+            with board() as show_status:
+                end = LocalRun(
+                    folder,
+                    (),
+                    [sys.executable, *self.script],
+                    self.workers,
+                    restarts=self.restarts,
+                    environment={"OFFBEAT_PATIENCE": repr(self.patience)},
+                    grace=seconds,
+                    on_status=show_status,
+                    on_line=line_printer(self.show, guest.first),
+                    each_worker=worker_variables(self.workers),
+                    invited=lambda: invitation.token,
+                    guest=guest,
+                    first_worker=guest.first,
+                ).run()
+        if end.why:
+            err.print(f"offbeat: {shown(end.why)}\nlogs are in {shown(folder / 'logs')}")
+        if guest.result is None:
+            if end.ending is Ending.STOPPED:
+                err.print("offbeat: this machine has left the run; the same command joins it again")
+            return INTERRUPTED if end.ending is Ending.STOPPED else FAILED
+        if self.model:
+            show_model(folder)
+        if guest.result.verdict:
+            err.print(f"offbeat: the run has failed: {shown(guest.result.verdict)}")
+            return FAILED
+        return PARTLY if end.failed else 0

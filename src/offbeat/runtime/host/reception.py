@@ -1,0 +1,193 @@
+"""`Reception`: the part of a host that receives the machines which join by an invitation, its *guests*.
+
+It has each connection until the first frame. That of a guest stays here, and all others go on to the host, so the state
+machines of a run know nothing of guests.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ..._base.files import replace_text
+from ..._base.json import dumps
+from ..io.reactor import Owner, Reactor
+from ..protocol import frames as f
+from ..protocol.description import ModelDescription
+from ..protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
+from ..protocol.seats import Seat, Seats
+from .model_file import MODEL
+
+SEATS = "machines.json"
+"""The file in which a resumed run finds the numbers of each machine's workers."""
+PART = 1 << 19
+"""The most bytes in a `ResultPart`."""
+
+
+class Reception:
+    """The guests of the run in ``folder``, whose workers join the ``host``. ``status`` returns that of the run.
+
+    ``resident`` is the host's own machine, if that has workers. A guest counts as gone after ``timeout`` seconds of
+    silence. All methods but `hand_out` are called under the network's lock.
+    """
+
+    def __init__(
+        self,
+        network: Reactor,
+        host: Owner,
+        status: Callable[[], dict[str, Any]],
+        folder: Path,
+        timeout: float,
+        log: logging.Logger,
+        resident: f.Guest | None = None,
+    ) -> None:
+        self.network, self.host, self.status = network, host, status
+        self.folder, self.timeout, self.log, self.resident = folder, timeout, log, resident
+        self.deadline = 0.0
+        self.is_open = True  # whether workers may connect
+        self.stays = False  # whether `hand_out` also waits for guests that may still come
+        self.result: f.Result | None = None  # once it is written
+        self.refusals: list[str] = []  # of guests, for the host's terminal
+        self.carried = Counter[int]()  # bytes of each worker's payloads, in both directions
+        self._seats, self._first = Seats(), resident  # all programs are compared with that of the first machine
+        self._heard: dict[Link, float] = {}  # when each connection last had a sign of life
+        self._opened: dict[Link, Opened] = {}  # those without a frame so far
+        self._guests: dict[Link, Seat] = {}
+        if resident is not None:
+            self._seats.take(resident.name, resident.workers, (), ()).is_checked = True
+
+    def resume(self) -> None:
+        """Give the machines of the run in the folder their seats again. Without its file they get new ones."""
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            text = (self.folder / SEATS).read_bytes()
+            self._seats.restore(msgspec.json.decode(text, type=dict[str, tuple[int, int]]))
+
+    def admit(self, link: Link, frame: f.Frame, length: int) -> None:
+        is_stranger = isinstance(frame, f.Hello) and not self._seats.admits(frame.worker)
+        if link in self._opened and self.is_open and not (is_stranger or isinstance(frame, f.Guest)):
+            del self._heard[link]
+            link.owner = self.host
+            self.host.handle(self._opened.pop(link))
+            self.host.admit(link, frame, length)
+        elif length:
+            raise f.Corrupt(f"{link.name} sends {type(frame).__name__} with a payload")
+
+    def handle(self, event: Event) -> None:
+        now = time.monotonic()
+        match event:
+            case Opened(link):
+                self._opened[link], self._heard[link] = event, now
+            case PartReceived(link) | Received(link) if link in self._heard:
+                self._heard[link] = now
+                if link in self._guests:
+                    self._guests[link].seen = now
+                if isinstance(event, Received):
+                    self._on_frame(link, event.frame, now)
+            case Closed(link):
+                self._forget(link)
+            case DeadlinePassed():
+                self.deadline = now + min(1.0, self.timeout / 4)
+                for link in [link for link, heard in self._heard.items() if now - heard > self.timeout]:
+                    self._close(link)
+
+    def _on_frame(self, link: Link, frame: f.Frame, now: float) -> None:
+        self._opened.pop(link, None)
+        seat = self._guests.get(link)
+        if isinstance(frame, f.Guest):
+            if (seat := seat or self._seat(link, frame)) is not None:
+                seat.seen, seat.round_trip = now, frame.round_trip
+                status = dumps(self.status() | {"refusals": []})
+                link.send(f.News(seat.name, seat.workers.start, self.timeout, status, self.result))
+        elif seat is not None and isinstance(frame, f.AskResult) and self.result is not None:
+            try:
+                with open(self.folder / MODEL, "rb") as file:
+                    file.seek(frame.offset)
+                    link.send(f.ResultPart(file.read(PART)))
+            except OSError as error:
+                self._close(link, f"the host cannot read its model ({error})", "refused")
+        elif seat is not None and isinstance(frame, f.Leaving):
+            seat.seen = None
+            self._close(link)
+        else:  # after a resume, a worker may be back before its machine is
+            why = "this run takes only workers that `offbeat join` has announced" if self.is_open else "the run is over"
+            self._close(link, why)
+
+    def _seat(self, link: Link, guest: f.Guest) -> Seat | None:
+        """Give a seat to a guest that has just connected, or refuse it."""
+        status = self.status()
+        if self._first is None or not (self.resident or self._guests or status["gradients"]):
+            self._first = guest  # a program that has come and gone without a step may have been a mistake
+        if found := guest.program.differences(self._first.program, self._first.name, guest.own):
+            what = "; ".join(each.rpartition(": ")[0].replace(" here ", " there ") for each in found)
+            text = f"{guest.name} is refused: {what}"
+            self.log.warning(text)
+            self.refusals = [*self.refusals[-9:], text]
+            self._close(link, "\n".join(found), "refused")
+            return None
+        for other, seat in list(self._guests.items()):
+            if guest.first is not None and (seat.name, seat.workers.start) == (guest.name, guest.first):
+                self._close(other)  # it is back before its connection has timed out
+        occupied = {seat.name for seat in self._guests.values()} | ({self.resident.name} if self.resident else set())
+        seat = self._guests[link] = self._seats.take(guest.name, guest.workers, occupied, status["joins"])
+        seat.is_checked = True
+        self.log.info(f"{seat.name} is here, with worker {', '.join(map(str, seat.workers))}")
+        with contextlib.suppress(OSError):  # the disk is full
+            replace_text(self.folder / SEATS, dumps(self._seats.content()))
+        return seat
+
+    def _close(self, link: Link, why: str = "", code: str = "lost") -> None:
+        if why:
+            link.send(f.Refused(why, code, self.timeout))
+        link.close()
+        self._forget(link)
+
+    def _forget(self, link: Link) -> None:
+        for known in (self._heard, self._opened, self._guests):
+            known.pop(link, None)
+
+    def present(self) -> list[str]:
+        """The names of the guests that have not left, and are not silent for too long."""
+        since = time.monotonic() - self.timeout
+        return [seat.name for seat in self._seats.seats.values() if seat.seen is not None and seat.seen > since]
+
+    def machines(self, status: dict[str, Any]) -> list[dict[str, Any]]:
+        """The figures of each machine, from those of the workers in the run's ``status``."""
+        rates, present, machines = {w["worker"]: w["rate"] for w in status["workers"]}, self.present(), []
+        for name, seat in self._seats.seats.items():
+            is_here = self.resident is not None and name == self.resident.name
+            known = [rates[n] for n in seat.workers if math.isfinite(rates.get(n, math.nan))]
+            machines.append(
+                {
+                    "name": name,
+                    "present": is_here or name in present,
+                    "workers": len(seat.workers),
+                    "joined": sum(n in rates for n in seat.workers),
+                    "rate": sum(known),
+                    "share": sum(status["steps"].get(n, 0) for n in seat.workers) / max(1, status["gradients"]),
+                    "round_trip": None if is_here else seat.round_trip,
+                    "bytes": sum(self.carried[n] for n in seat.workers),
+                }
+            )
+        return machines
+
+    def hand_out(self, description: ModelDescription, verdict: str, goes_on: Callable[[list[str]], bool]) -> None:
+        """Offer the model that the host has written, and wait until all guests have it, or have gone.
+
+        ``goes_on`` is called several times a second with their names, and returns whether to wait longer.
+        """
+        with self.network.lock:
+            self.result = f.Result((self.folder / MODEL).stat().st_size, description, verdict)
+        while True:
+            with self.network.lock:
+                waiting = self.present()
+            if not (waiting or self.stays) or not goes_on(waiting):
+                return
+            time.sleep(0.05)

@@ -1,0 +1,227 @@
+"""``offbeat launch --invite``, ``offbeat server --invite`` and ``offbeat join``, over the loopback interface."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat import cli
+from offbeat.cli.invitation import Invitation
+from tests.support.gate import Gate
+from tests.support.runs import Processes, gradient_counts, wait_until
+
+SCRIPT = """
+import os, sys
+import torch
+import offbeat as ob
+from gate import Gate
+from offbeat.replica.exit import interrupted
+
+model = torch.nn.Linear(1000, 1000 if "--large" in sys.argv else 1)
+replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), lr=1e-3))
+print("this is worker", replica.id, "OFFBEAT_INVITATION" in os.environ)
+for epoch in replica.epochs(10):
+    for _ in replica.steps(4):
+        Gate().wait(replica.id, interrupted)
+        model(torch.randn(1000)).square().mean().backward()
+        replica.step()
+        if "--break" in sys.argv:
+            sys.exit()
+"""
+
+
+class Home:
+    """A host and its guests, all in one folder."""
+
+    def __init__(self, processes: Processes) -> None:
+        self.processes, self.folder, self.gate = processes, processes.folder, Gate(str(processes.folder))
+        (self.folder / "train.py").write_text(SCRIPT)
+        self.gate.install()
+
+    def host(self, command: str, *words: str) -> subprocess.Popen[str]:
+        """Start the host, and wait for its invitation."""
+        name = ["--name", "desktop"] if command == "launch" else []
+        host = self.processes.offbeat(command, "--invite", "--advertise", "127.0.0.1", "--out", "run", *name, *words)
+        self.shows(host, "the invitation is only in run/invitation")
+        self.invitation = Invitation.stored(self.folder / "run")
+        return host
+
+    def guest(self, name: str, *words: str) -> subprocess.Popen[str]:
+        flags = "--name", name, "--out", f"{name}-{len(self.processes.started)}"
+        return self.processes.offbeat("join", *flags, *words, OFFBEAT_INVITATION=self.invitation.word)
+
+    def shows(self, process: subprocess.Popen[str], text: str) -> None:
+        wait_until(lambda: process.poll() is not None or text in self.processes.output(process), text)
+        assert text in self.processes.output(process)
+
+    def ends(self, process: subprocess.Popen[str], status: int, text: str = "") -> None:
+        assert self.processes.wait(process) == status, self.processes.output(process)
+        self.shows(process, text)
+
+    def has_result(self, guest: subprocess.Popen[str]) -> bool:
+        folder = self.folder / guest.args[guest.args.index("--out") + 1]
+        files = "model.pt", "model.safetensors"
+        return all((folder / name).read_bytes() == (self.folder / "run" / name).read_bytes() for name in files)
+
+
+@pytest.fixture
+def home(processes: Processes) -> Home:
+    return Home(processes)
+
+
+@pytest.mark.parametrize("method", [(), ("--method", "local-sgd")], ids=["with a server", "peers"])
+def test_a_guest_trains_and_gets_the_model_and_no_output_has_the_invitation(
+    home: Home, method: tuple[str, ...]
+) -> None:
+    host = home.host("launch", *method, "train.py", "--large")
+    guest = home.guest("laptop", "--workers", "2", "--show", "1", "train.py", "--large")
+    home.gate.allow(5, [0])  # peers let a newcomer in between two rounds
+    home.shows(host, "laptop has joined")
+    wait_until(lambda: (home.folder / "run/logs/server-0.log").read_text().count(" has joined") == 3, "three workers")
+    home.gate.open()
+    home.ends(host, 0, "shares of the work: desktop")
+    home.ends(guest, 0, "this is worker 2 False")
+    assert home.has_result(guest)
+    assert sum(gradient_counts(home.folder / "run/trace.jsonl").values()) == 40
+    secrets = home.invitation.word.encode(), home.invitation.token.encode()
+    files = [path for path in home.folder.rglob("*") if path.is_file() and any(s in path.read_bytes() for s in secrets)]
+    assert (files, files[0].stat().st_mode & 0o777) == ([home.folder / "run/invitation"], 0o600)
+
+
+def test_a_machine_that_differs_is_told_how_and_starts_no_worker(home: Home) -> None:
+    host = home.host("launch", "train.py", "--lr", "1")
+    (home.folder / "other.py").write_text(SCRIPT + "# changed\n")
+    guest = home.guest("laptop", "other.py", "--lr", "2")
+    home.ends(guest, 2, "other.py has another text here than train.py at desktop")
+    home.shows(guest, "the script gets --lr 2 here and --lr 1 at desktop")
+    home.shows(host, "laptop is refused: other.py has another text there")
+    assert not list(home.folder.glob("laptop-*/logs/worker*"))
+
+    right, home.invitation = home.invitation, replace(home.invitation, token="0" * 32)
+    home.ends(home.guest("laptop", "train.py"), 3, "belongs to another run than this invitation")
+    home.invitation = right
+    guest = home.guest("laptop", "--own", "lr", "--no-model", "train.py", "--lr", "2")
+    home.shows(guest, "this is worker 1")
+    home.gate.open()
+    home.ends(guest, 0)
+    home.ends(host, 0)
+    assert not list(home.folder.glob("laptop-*/model*"))
+
+
+def test_a_guest_leaves_and_comes_back_and_outlasts_a_crash_of_the_server(home: Home) -> None:
+    host = home.host("launch", "--port", str(_free_port()), "train.py")
+    guest = home.guest("laptop", "train.py")
+    home.shows(guest, "this is worker 1")
+    guest.send_signal(signal.SIGINT)
+    home.ends(guest, 130, "this machine has left the run")
+    home.shows(host, "laptop has left")
+    assert "worker 1 has left" in (home.folder / "run/logs/server-0.log").read_text()
+
+    guest = home.guest("laptop", "train.py")
+    home.shows(guest, "this is worker 1")
+    os.kill(home.processes.running("server")[0], signal.SIGKILL)
+    home.shows(guest, "the host is back")
+    home.gate.open()
+    home.ends(host, 0)
+    home.ends(guest, 0)
+    assert home.has_result(guest)
+
+
+def test_a_guest_takes_no_step_in_a_run_that_is_resumed_with_other_arguments(home: Home) -> None:
+    host = home.host("launch", "--port", str(_free_port()), "train.py")
+    guest, impatient = home.guest("laptop", "train.py"), home.guest("attic", "--patience", "0.1", "train.py")
+    home.shows(guest, "this is worker")
+    home.shows(impatient, "this machine is attic")
+    host.send_signal(signal.SIGINT)
+    home.processes.wait(host)
+    home.ends(impatient, 3)
+    home.shows(guest, "the host is gone")
+    before = home.invitation
+    guest.send_signal(signal.SIGSTOP)  # so that its worker is back first
+    host = home.host("launch", "--resume", "train.py", "--more")
+    assert home.invitation == before
+    home.gate.allow(100, [1, 2])
+    home.shows(host, "this is worker 0")
+    time.sleep(2)  # the guest's worker dials once a second
+    guest.send_signal(signal.SIGCONT)
+    home.ends(guest, 3, "the script gets no --more here and --more at desktop")
+    home.gate.open()
+    home.ends(host, 0)
+    assert set(gradient_counts(home.folder / "run/trace.jsonl")) == {0}
+
+
+def test_a_rented_host_compares_machines_with_the_first_and_tells_namesakes_apart(home: Home) -> None:
+    host = home.host("server")
+    first = home.guest("pc", "train.py")
+    home.shows(first, "this is worker 0")
+    second = home.guest("pc", "train.py")
+    home.shows(second, "this machine is pc-2")
+    home.ends(home.guest("third", "train.py", "--more"), 2, "gets --more here and no --more at pc")
+    home.gate.open()
+    for process in first, second, host:
+        home.ends(process, 0)
+    assert (home.has_result(first), home.has_result(second)) == (True, True)
+    assert not ob.Trace.read(home.folder / "run/trace.jsonl").shortfalls
+
+
+def test_guests_get_the_model_of_scripts_that_end_in_the_middle_of_a_pass(home: Home) -> None:
+    host = home.host("launch", "train.py", "--break")
+    guest = home.guest("laptop", "train.py", "--break")
+    home.shows(guest, "this is worker 1")
+    home.gate.open()
+    home.ends(guest, 0)
+    home.processes.wait(host)
+    assert home.has_result(guest)
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        return int(sock.getsockname()[1])
+
+
+def test_a_guest_without_a_host_says_what_it_has_tried(home: Home) -> None:
+    home.invitation = Invitation(("127.0.0.1", "localhost"), port := _free_port(), "0" * 32)
+    guest = home.guest("laptop", "train.py")
+    for text in f"tls://127.0.0.1:{port}", f"tls://localhost:{port}", "firewall", "router", "WSL", "Tailscale":
+        home.ends(guest, 3, text)
+
+
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("launch --invite", "--invite: give a script"),
+        ("launch --invite --shards 2 train.py", "is not supported with --invite"),
+        ("launch --port 7000 train.py", "needs --invite"),
+        ("launch --invite --advertise 127.0.0.1:80 train.py", "give addresses or names without a port"),
+        ("launch --invite --advertise 127.0.0.1 --port 70000 train.py", "--port 70000: must be from 1"),
+        ("launch --invite --advertise 127.0.0.1 --name a/b train.py", "--name 'a/b': take up to 64 letters"),
+        ("server --invite --where file", "leave out --where"),
+        ("join train.py", "no invitation: give it before the script, or in OFFBEAT_INVITATION"),
+        ("join ob1abc", "no script"),
+        ("join ob1abc train.py", "cut short or mistyped"),
+        ("join 127.0.0.1:7460 train.py", "this is no invitation"),
+        ("join ob1abc missing.py", "missing.py: there is no such file"),
+        ("join --workers 0 ob1abc train.py", "workers"),
+    ],
+)
+def test_bad_input_is_refused_before_anything_starts(
+    command: str, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(torch, "set_num_threads", lambda count: None)
+    monkeypatch.delenv("OFFBEAT_INVITATION", raising=False)
+    Path("train.py").touch()
+    assert cli.main(command.split()) == 2
+    assert said in " ".join(capsys.readouterr().err.split())
+    assert not Path("runs").exists()
