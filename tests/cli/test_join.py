@@ -147,13 +147,14 @@ def test_a_guest_takes_no_step_in_a_run_that_is_resumed_with_other_arguments(hom
     home.ends(impatient, 3)
     home.shows(guest, "the host is gone")
     before = home.invitation
-    guest.send_signal(signal.SIGSTOP)  # so that its worker is back first
+    (launcher,) = home.processes.running("join")
+    os.kill(launcher, signal.SIGSTOP)  # so that its worker is back first
     host = home.host("launch", "--resume", "train.py", "--more")
     assert home.invitation == before
-    home.gate.allow(100, [1, 2])
+    home.gate.allow(20, [1, 2])
     home.shows(host, "this is worker 0")
     time.sleep(2)  # the guest's worker dials once a second
-    guest.send_signal(signal.SIGCONT)
+    os.kill(launcher, signal.SIGCONT)
     home.ends(guest, 3, "the script gets no --more here and --more at desktop")
     home.gate.open()
     home.ends(host, 0)

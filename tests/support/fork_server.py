@@ -41,12 +41,12 @@ request = marshal.dumps((sys.argv, dict(os.environ), os.getcwd()))
 socket.send_fds(parent, [len(request).to_bytes(8, "little")], [0, 1, 2])
 parent.sendall(request)
 child = int.from_bytes(parent.recv(8, socket.MSG_WAITALL), "little")
-for number in (signal.SIGTERM, signal.SIGINT):
+for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
     signal.signal(number, forward)
 status = parent.recv(8, socket.MSG_WAITALL)
 code = int.from_bytes(status, "little", signed=True) if len(status) == 8 else -signal.SIGKILL
 if code < 0:
-    if -code in (signal.SIGTERM, signal.SIGINT):
+    if -code in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
         signal.signal(-code, signal.SIG_DFL)
     os.kill(os.getpid(), -code)
 os._exit(code)

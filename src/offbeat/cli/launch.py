@@ -120,10 +120,6 @@ class LaunchCommand(Command):
             require_count(self, name)
         require_count(self, "restarts", least=0)
         require(self, "transport", not self.relay or self.transport != "shared", "--relay needs tcp or auto")
-        for name in ("on", "shards", "ranks") if self.invite else ("port", "advertise", "name"):
-            cure = "is not supported with --invite" if self.invite else "needs --invite"
-            require(self, name, getattr(self, name) == getattr(type(self), name), cure)
-        require(self, "transport", not self.invite or self.transport != "shared", "--invite needs tcp or auto")
         require(self, "gpus", self.gpus >= 0, "must be 0 or more")
         require(self, "gpus", not self.gpus or self.on == "ray", "needs --on ray; here the script chooses its GPU")
         require(
@@ -167,6 +163,15 @@ class LaunchCommand(Command):
         known = self.gradients is not None or not self.warmup
         require(self, "warmup", known, "--warmup needs --gradients, the number of gradients of the whole run")
 
+    def _refuse_beside_invitation(self) -> None:
+        """Raise ``ValueError`` for flags that do not go with ``--invite``, or only with it."""
+        for name in ("on", "shards", "ranks") if self.invite else ("port", "advertise", "name"):
+            if (value := getattr(self, name)) != getattr(type(self), name):
+                cure = "is not supported with --invite: leave it out" if self.invite else "needs --invite: add it"
+                raise ValueError(f"--{name} {value} {cure}")
+        if self.invite and self.transport == "shared":
+            raise ValueError("--transport shared cannot reach other machines: leave it out, or --invite")
+
     def _run_on_ray(self, argv: Sequence[str]) -> int:
         """Run on a Ray cluster, which starts and restarts the processes."""
         from ..launcher.folder import claim
@@ -203,8 +208,9 @@ class LaunchCommand(Command):
 
     @lines_to(Lines())
     def run(self, argv: Sequence[str]) -> int:
-        if self.script:
-            with usage_errors():
+        with usage_errors():
+            self._refuse_beside_invitation()
+            if self.script:
                 self._refuse_unused(argv)
         if self.on == "ray":
             return self._run_on_ray(argv)

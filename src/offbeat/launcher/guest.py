@@ -149,6 +149,7 @@ class Guest(Process):
                     )
                 elif time.monotonic() - lost_at > self.patience:
                     raise LinkLost(f"the host has not come back within {self.patience:,g} s (--patience)") from None
+                self._report(news, workers=[], machines=[], work={}, ending="waiting for the host")
                 self._stopping.wait(BEAT)
 
     def _report(self, news: f.News, **more: Any) -> None:

@@ -147,7 +147,7 @@ class LocalRun:
             if not isinstance(content, dict):
                 continue
             if content.get("shortage"):  # before the status, after which dead workers are restarted
-                yield ShortOfMemory(name if self.guest is None else "the host", content["shortage"])
+                yield ShortOfMemory(name, content["shortage"])
             if content.get("failure"):
                 yield Dismissed(content["failure"])
             if "made" in content and name == self._servers[0]:  # first: workers start when the server listens

@@ -444,3 +444,56 @@ def test_only_minibatches_that_were_begun_count_as_lost(serve: Serve) -> None:
     del batches
     run.stop()
     replica.leave()
+
+
+@pytest.mark.parametrize("method", [ob.methods.ASGD(lr=1.0), ob.methods.AddedMoves(ob.SGD(1.0))], ids=lambda m: m.name)
+def test_workers_may_divide_a_step_into_minibatches_of_their_own_size(serve: Serve, method: ob.Method) -> None:
+    """The loss is linear, so a gradient is the mean of its step's examples, whoever takes it and whenever. The last
+    step is short, and so is one of its minibatches."""
+    results = []
+    for name, shapes in ("equal", [(6, None)] * 3), ("mixed", [(6, None), (2, 3), (3, 2)]):
+        run, steps = serve(run_config(method, workers=1), folder=name), []
+        for worker, (batch, accumulate) in enumerate(shapes):
+            model = nn.Linear(1, 1, bias=False, dtype=torch.float64)
+            nn.init.zeros_(model.weight)
+            replica = ob.Replica(model, rendezvous=run.rendezvous(worker))
+            items = replica.shard(loader(35, batch), epoch=0, accumulate=accumulate)
+            for item in itertools.islice(items, 2):
+                parts = [x.double() for (x,) in (item if accumulate else [item])]
+                for x in parts:
+                    (model(x).sum() / sum(map(len, parts))).backward()
+                replica.step()
+                steps.append(torch.cat(parts).flatten())
+            replica.model_state()  # ends its round
+            replica.leave(done=worker == 2)
+        run.join()
+        assert sorted(torch.cat(steps).tolist()) == list(range(35))
+        assert float(run.x()) == pytest.approx(-sum(float(step.mean()) for step in steps), abs=1e-9)
+        results.append(sorted(step.tolist() for step in steps))
+    assert results[0] == results[1]
+
+
+def test_minibatches_that_make_steps_of_another_size_are_refused_with_the_cure(serve: Serve) -> None:
+    run = serve(run_config())
+    first, second = make_replicas(run)
+    shards = first.shard(loader(batch=4)), second.shard(loader(batch=2), accumulate=2)
+    examples = train_by_turns(
+        train_on(first, shards[0]), train_on(second, (torch.cat([x for (x,) in xs]) for xs in shards[1]))
+    )
+    assert (sorted(flatten(examples)), all(examples)) == (list(range(DATASET_SIZE)), True)
+    next(iter(first.shard(loader(batch=4))))
+    with pytest.raises(ValueError, match=r"divide batch_size by a whole number n, and loop over shard\(loader, accum"):
+        next(iter(second.shard(loader(batch=2))))
+    leave_run(run, first, second)
+
+
+def test_a_worker_beyond_the_launched_ones_is_told_that_it_repeats_a_stream(
+    serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = serve(run_config(workers=1))
+    replicas = make_replicas(run)
+    for replica in replicas:
+        assert "takes the same items" not in caplog.text
+        list(train_on(replica, replica.shard(iter([torch.ones(1, 1)]))))
+    assert "worker 1 takes the same items as worker 0" in caplog.text
+    leave_run(run, *replicas)

@@ -391,6 +391,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         handler may call this function, so it takes no lock and sets no event.
         """
         now = time.monotonic()
+        if self.reception is not None and isinstance(self.machine, ServerMachine):
+            grace = 0.0  # guests get no signal, so they would not leave
         if not self.stop_requested:
             self.stop_requested_at, self.grace = now, grace
         self.stop_requested, self.stop_repeated = True, self.stop_repeated or now - self.stop_requested_at > SAME_SIGNAL

@@ -104,7 +104,7 @@ class Reception:
         if isinstance(frame, f.Guest):
             if (seat := seat or self._seat(link, frame)) is not None:
                 seat.seen, seat.round_trip = now, frame.round_trip
-                status = dumps(self.status() | {"refusals": []})
+                status = dumps(self.status() | {"refusals": [], "shortage": ""})  # these are about other machines
                 link.send(f.News(seat.name, seat.workers.start, self.timeout, status, self.result))
         elif seat is not None and isinstance(frame, f.AskResult) and self.result is not None:
             try:

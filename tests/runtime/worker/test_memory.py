@@ -1,0 +1,51 @@
+"""A worker compares its need of main memory with what it has when it joins."""
+
+from __future__ import annotations
+
+import pytest
+from torch import nn
+
+import offbeat as ob
+from offbeat._base.cpus import memory, memory_in_use
+from offbeat.runtime.rendezvous import Rendezvous
+from tests.support.loaders import Serve, run_config
+
+
+@pytest.mark.parametrize(("method", "copies"), [(ob.Automatic(), 2), (ob.methods.DiLoCo(), 3)], ids=["auto", "peers"])
+def test_a_worker_refuses_a_run_that_does_not_fit_with_the_figure_and_the_cures(
+    serve: Serve, method: ob.Method, copies: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The model has 10 MB, and the script 500 MB."""
+    monkeypatch.setattr("offbeat.runtime.worker.joining.memory_in_use", lambda: 500e6)
+    monkeypatch.setattr("offbeat.runtime.worker.joining.memory", lambda: (499 + 10 * copies) * 1e6)
+    run, model = serve(run_config(method, workers=1)), nn.Linear(2500, 1000, bias=False)
+    with pytest.raises(ValueError, match=f"needs at least 5{copies}0 MB .* and has 5{copies - 1}9 MB") as refusal:
+        ob.Replica(model, rendezvous=run.rendezvous(0))
+    assert all(cure in str(refusal.value) for cure in (".wslconfig", "LoRA", "LocalSGD", "OFFBEAT_MEMORY"))
+    assert not run.machine.running
+    ob.Replica(model, rendezvous=run.rendezvous(0, memory=(501 + 10 * copies) / 1000)).leave()
+
+
+def test_a_worker_that_joins_again_does_not_count_its_state_twice(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = serve(run_config(ob.Automatic(), workers=1))
+    replica = ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(0))
+    monkeypatch.setattr("offbeat.runtime.worker.joining.memory_in_use", memory)
+    run.cut(0)
+    assert len(list(replica.epochs(1))) == 1
+    assert replica.worker.joins == 2
+    replica.leave()
+
+
+def test_the_limit_is_read_from_the_environment() -> None:
+    assert Rendezvous.read({"OFFBEAT_MEMORY": "1.5"}).memory == 1.5
+    with pytest.raises(ValueError, match="OFFBEAT_MEMORY = 0: must be above 0 GB"):
+        Rendezvous.read({"OFFBEAT_MEMORY": "0"})
+
+
+def test_memory_in_use_leaves_out_mapped_files(tmp_path) -> None:
+    assert memory_in_use(tmp_path) == 0
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/status").write_text("VmRSS:\t  900 kB\nRssAnon:\t  300 kB\nRssFile:\t  600 kB\n")
+    assert memory_in_use(tmp_path) == 300 * 1024
