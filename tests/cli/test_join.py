@@ -37,6 +37,7 @@ for epoch in replica.epochs(10):
         replica.step()
         if "--break" in sys.argv:
             sys.exit()
+print("with others:", replica.worker.terms.has_several)
 """
 
 
@@ -90,6 +91,7 @@ def test_a_guest_trains_and_gets_the_model_and_no_output_has_the_invitation(
     wait_until(lambda: (home.folder / "run/logs/server-0.log").read_text().count(" has joined") == 3, "three workers")
     home.gate.open()
     home.ends(host, 0, "shares of the work: desktop")
+    home.shows(host, "with others: True")
     home.ends(guest, 0, "this is worker 2 False")
     assert home.has_result(guest)
     assert sum(gradient_counts(home.folder / "run/trace.jsonl").values()) == 40

@@ -30,7 +30,9 @@ from offbeat._base.log import LAUNCH, SERVER, TREE, WORKER
 from offbeat.cli import COMMANDS
 from offbeat.cli.flags import parse
 from offbeat.core.loops import Request
+from offbeat.launcher import guest, supervisor
 from offbeat.runtime import io, protocol, rendezvous, shutdown
+from offbeat.runtime.host import reception
 from offbeat.runtime.protocol.frames import KINDS
 from offbeat.runtime.protocol.peer import PeerState
 from offbeat.runtime.protocol.sessions import DUE, State
@@ -316,6 +318,9 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
         "rendezvous": rendezvous,
         "routes": routes,
         "shutdown": shutdown,
+        "guest": guest,
+        "reception": reception,
+        "supervisor": supervisor,
     }
     for package in (protocol, io):
         for module in pkgutil.iter_modules(package.__path__):

@@ -197,6 +197,7 @@ class Serve(Command):
                 self.linger,
                 self.memory,
                 self.relay or self.invite,
+                self.invite,
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()

@@ -265,7 +265,7 @@ class Replica(Optimizer):
 
     @property
     def workers(self) -> int:
-        """How many workers the run was launched with."""
+        """How many workers the run was launched with. Those of machines that join by an invitation do not count."""
         return self.worker.terms.workers
 
     @property
@@ -633,7 +633,12 @@ class Replica(Optimizer):
     def _lacks_steps_of_peers(self) -> bool:
         """Whether the model is taken for the run's after a pass, and is only that of one peer among several."""
         is_peer = not isinstance(self.worker.terms.method, ServerMethod)
-        return is_peer and self.workers > 1 and self._sync.shipped and not (self.worker.left or self.passes.running)
+        return (
+            is_peer
+            and self.worker.terms.has_several
+            and self._sync.shipped
+            and not (self.worker.left or self.passes.running)
+        )
 
     def _leave(self, done: bool, is_replaced: bool = False) -> None:
         """Leave the run. ``is_replaced``: the model is to get the run's result."""

@@ -36,7 +36,7 @@ class Result:
         lacking = "its model lacks the last steps of the run, which model.pt has"
         with self._connection(lacking):
             self.ending = Ending(self.rendezvous, self.worker)
-        if self.sync.worker.terms.workers > 1:
+        if self.sync.worker.terms.has_several:
             WORKER.info(f"worker {self.worker} has ended its loop, and waits for the last steps of the others")
         leave()
         with self._connection(lacking):

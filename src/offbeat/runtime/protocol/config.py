@@ -41,6 +41,8 @@ class RunConfig:
     """GB of main memory that the host may use; None: what its machine and its control groups allow."""
     relay: bool = False
     """Whether peers accept no connection, and reach each other through the host only."""
+    has_invitation: bool = False
+    """Whether other machines are invited, so that `workers` counts only a part of the workers."""
 
     def __post_init__(self) -> None:
         if self.gradients is not None:

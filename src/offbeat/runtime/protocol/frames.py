@@ -157,6 +157,8 @@ class Welcome(Frame, tag=3):
     """For a peer: whether it accepts no connection, and reaches all others by `AskRelay`."""
     blocks: list[int] = []
     """If ``first``: the digests of the blocks of weights that the host has. The worker leaves equal ones out."""
+    has_invitation: bool = False
+    """See `RunConfig.has_invitation`."""
 
 
 class StateTensor(Frame, tag=4):

@@ -404,6 +404,7 @@ class HostMachine(ABC, Generic[S]):
             provided,
             config.transport,
             blocks=self._guess(session, hello) if first else [],
+            has_invitation=config.has_invitation,
             **extra,
         )
         self._send(session, welcome)

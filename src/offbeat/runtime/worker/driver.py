@@ -38,6 +38,12 @@ class Terms(NamedTuple):
     workers: int
     step: int  # gradients that earlier incarnations of this worker have taken
     reply: Message  # the server's first reply; None without a server
+    has_invitation: bool = False  # see `RunConfig.has_invitation`
+
+    @property
+    def has_several(self) -> bool:
+        """Whether the run is meant to have other workers than this one."""
+        return self.workers > 1 or self.has_invitation
 
 
 MAX_FAILURES = 8

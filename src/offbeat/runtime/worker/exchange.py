@@ -203,7 +203,7 @@ class RemoteServer(Exchange):
             replies.append(self._completed(host, reply, base))
         self.history = frame.history
         first = self._combined(replies, self._united)
-        return Terms(terms.worker, method, terms.seed, terms.workers, self.servers[0].step, first)
+        return Terms(terms.worker, method, terms.seed, terms.workers, self.servers[0].step, first, terms.has_invitation)
 
     def _receive_reply(self, host: HostLink, what: str, form: Form) -> tuple[f.Reply, Payload, Form]:
         """`HostLink.receive` for a reply of this ``form``. Also returns the form with the reply's own lengths."""

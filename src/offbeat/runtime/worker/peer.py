@@ -106,7 +106,9 @@ class Peer(Driver):
         self._drop_leases()
         self.block_minibatches, self.begin_round_count = 0, machine.begin_round_count
         step = self.ranks.broadcast(self.node.gradient) if must_align else self.node.gradient
-        self.terms = Terms(machine.worker, machine.method, welcome.seed, welcome.workers, step, None)
+        self.terms = Terms(
+            machine.worker, machine.method, welcome.seed, welcome.workers, step, None, welcome.has_invitation
+        )
         self.joins += 1
         self._phase_start = time.perf_counter()
 
