@@ -163,6 +163,20 @@ def test_a_guest_takes_no_step_in_a_run_that_is_resumed_with_other_arguments(hom
     assert set(gradient_counts(home.folder / "run/trace.jsonl")) == {0}
 
 
+def test_a_guest_whose_host_is_gone_leaves_without_a_traceback(home: Home) -> None:
+    host = home.host("launch", "--port", str(_free_port()), "train.py")
+    guest = home.guest("laptop", "train.py")
+    home.shows(guest, "this is worker 1")
+    host.send_signal(signal.SIGINT)
+    home.processes.wait(host)
+    home.gate.open()
+    home.shows(guest, "trying again")
+    home.shows(guest, "waiting for the host")
+    guest.send_signal(signal.SIGINT)
+    home.ends(guest, 130, "this machine has left the run")
+    assert "LinkLost" not in home.processes.output(guest)
+
+
 def test_a_rented_host_compares_machines_with_the_first_and_tells_namesakes_apart(home: Home) -> None:
     host = home.host("server")
     first = home.guest("pc", "train.py")
@@ -211,6 +225,7 @@ def test_a_guest_without_a_host_says_what_it_has_tried(home: Home) -> None:
         ("server --invite --where file", "leave out --where"),
         ("join train.py", "no invitation: give it before the script, or in OFFBEAT_INVITATION"),
         ("join ob1abc", "no script"),
+        (f"join train.py ob1{'a' * 44}", "the invitation follows the script"),
         ("join ob1abc train.py", "cut short or mistyped"),
         ("join 127.0.0.1:7460 train.py", "this is no invitation"),
         ("join ob1abc missing.py", "missing.py: there is no such file"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import getpass
 import os
+import re
 import sys
 import textwrap
 from collections.abc import Sequence
@@ -20,7 +21,7 @@ from ..errors import LinkLost
 from ..runtime.shutdown import grace
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
 from .display import board, err, line_printer, shown
-from .invitation import ADVICE, Invitation
+from .invitation import ADVICE, PREFIX, Invitation
 from .launch import checked, show_model
 from .machine import default_workers, introduce, worker_variables
 
@@ -31,9 +32,9 @@ VARIABLE = "OFFBEAT_INVITATION"
 class Join(Command):
     """Train in the run of another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE."""
 
-    invitation: Positional[Annotated[str, arg(help_behavior_hint=f"(default: ${VARIABLE}, or a prompt)")]] = field(
-        default="", repr=False
-    )
+    invitation: Positional[
+        Annotated[str, arg(metavar="INVITATION", help_behavior_hint=f"(default: ${VARIABLE}, or a prompt)")]
+    ] = field(default="", repr=False)
     """The word that `offbeat launch --invite` or `offbeat server --invite` has printed. Other users of this machine can
     see a command's arguments, so leave it out if there are any."""
     workers: Annotated[int, arg(help_behavior_hint="(default: one for each GPU, or 1)")] = 1
@@ -90,6 +91,10 @@ class Join(Command):
         with usage_errors():
             if not self.script:
                 raise ValueError("no script: give the one that the host trains, as in offbeat join INVITATION train.py")
+            if any(re.search(rf"\b{PREFIX}[a-z2-7]{{40}}", word.lower()) for word in self.script):  # logs would have it
+                raise ValueError(
+                    "the invitation follows the script: put it before, as in offbeat join INVITATION train.py"
+                )
             own = [flag.strip().lstrip("-") for flag in self.own.split(",")]
             request, seconds = introduce(self.name, self.workers, checked(self.script), own), grace()
             invitation = self._read_invitation()

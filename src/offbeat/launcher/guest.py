@@ -13,10 +13,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
+from copy import copy
 from pathlib import Path
 from typing import Any
-
-import msgspec
 
 from .._base.files import whole_file
 from .._base.formats import OtherVersion
@@ -88,7 +87,7 @@ class Guest(Process):
         log: logging.Logger = LAUNCH,
     ) -> None:
         super().__init__(folder / "logs" / "launch.log")
-        self.address, self.token, self.request, self.folder = address, token, request, folder
+        self.address, self.token, self.request, self.folder = address, token, copy(request), folder
         self.patience, self.wants_model, self.logger = patience, wants_model, log
         self.result: f.Result | None = None
         """That of the run, once it is over and the model is here if it is wanted."""
@@ -105,13 +104,14 @@ class Guest(Process):
             raise
         self.first, self.name = self._news.first, self._news.name
         """The number of its first worker, and its name in the run."""
-        self.request = msgspec.structs.replace(request, name=self.name, first=self.first)
+        self.request.name, self.request.first = self.name, self.first
 
     def _ask(self) -> f.News:
         """Ask the host for news, on a new connection if there is none."""
         self._host = host = self._host or HostLink(self._network, self.address, "the host")
         began = time.monotonic()
-        host.send(msgspec.structs.replace(self.request, round_trip=min(self._round_trips, default=0.0)))
+        self.request.round_trip = min(self._round_trips, default=0.0)
+        host.send(self.request)
         host.network.wait(host.readable)
         if host.frames and isinstance(frame := host.frames[0][0], f.Refused) and frame.code == "refused":
             raise ValueError(f"this machine does not fit the run:\n{frame.reason}")
@@ -144,8 +144,8 @@ class Guest(Process):
                 if lost_at is None:
                     lost_at = time.monotonic()
                     self.logger.warning(
-                        f"the host is gone ({lost}): waiting for up to {self.patience:,g} s until it is back, as by "
-                        "--resume; Ctrl-C leaves"
+                        f"the host is gone: {str(lost).partition(';')[0]}. This machine waits for up to "
+                        f"{self.patience:,g} s until it is back or resumed; Ctrl-C leaves"
                     )
                 elif time.monotonic() - lost_at > self.patience:
                     raise LinkLost(f"the host has not come back within {self.patience:,g} s (--patience)") from None

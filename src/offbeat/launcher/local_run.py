@@ -138,7 +138,8 @@ class LocalRun:
         for text in lines:
             if name not in self._servers:
                 with contextlib.suppress(OSError):  # the terminal is closed
-                    self.on_line(int(name.split()[1]), _as_displayed(text))
+                    if not self._supervisor.is_cut_off(name):
+                        self.on_line(int(name.split()[1]), _as_displayed(text))
                 continue
             try:
                 content = json.loads(text)

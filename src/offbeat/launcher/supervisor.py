@@ -113,6 +113,10 @@ class Supervisor:
         """Whether all servers have written the last snapshot and the model, as their exit statuses say."""
         return all(server.code in (0, INCOMPLETE) for server in self.servers)
 
+    def is_cut_off(self, name: str) -> bool:
+        """Whether a guest's worker was asked to end while its host takes no workers. Its error then says only that."""
+        return self.is_guest and self.processes[name].terminated and bool(self._status.ending)
+
     def begin(self, now: float) -> list[Effect]:
         """Start the run. ``now`` is the monotonic time, here and below."""
         self._began = now
@@ -144,7 +148,7 @@ class Supervisor:
         p.code, p.lines, p.ended, p.deadline = event.code, event.lines, now, math.inf
         p.listening, was_listening, p.state = False, p.listening, ProcessState.ENDED
         if p.terminated or p.killed:
-            if not p.killed and (p.code > 0 or (p.is_server and p.code)):
+            if not (p.killed or self.is_cut_off(p.name)) and (p.code > 0 or (p.is_server and p.code)):
                 self._report(f"{p.name} {p.outcome} when it was asked to end:{p.output}")
         elif not p.is_server:
             p.state = ProcessState.DEAD if p.code else ProcessState.ENDED
