@@ -61,6 +61,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a model of a few dozen parameters count as large: it is kept in blocks, and sent in chunks."""
     monkeypatch.setattr("offbeat.kernels.blocks.BLOCK", 64)
     monkeypatch.setattr("offbeat.kernels.blocks.LARGE", 8)
+    monkeypatch.setattr("offbeat.kernels.devices.PIECE", 2)
 
 
 @pytest.fixture(params=["whole", "in blocks"])

@@ -358,7 +358,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize(("has_optimizer", "is_apples"), [(True, False), (False, False), (True, True)])
-def test_sparse_messages_are_encoded_on_the_device_chunk_by_chunk(
+def test_sparse_messages_are_encoded_on_the_device_several_chunks_at_once(
     has_optimizer: bool, is_apples: bool, small_blocks: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The method's state is in main memory. Chunks of Apple's GPUs go there too."""
@@ -378,7 +378,7 @@ def test_sparse_messages_are_encoded_on_the_device_chunk_by_chunk(
                 x, y = data(device, step)
                 (model(x) - y[:, None]).square().mean().backward()
                 replica.step()
-            assert seen == [(CPU if is_apples else device, size) for size in (32, 31)] * 3
+            assert seen == ([(CPU, 32), (CPU, 31)] if is_apples or device == CPU else [(device, 63)]) * 3
         return vector(model)
 
     monkeypatch.setattr("offbeat.core.compression.CHUNK", 32)

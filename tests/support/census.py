@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from offbeat.kernels import blocks, pages
+from offbeat.kernels import blocks, devices, pages
 from offbeat.kernels.vector import Vector
 from offbeat.runtime.io.connection import Connection
 
@@ -80,6 +80,7 @@ def use_small_blocks(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     """Treat small models like large ones, with blocks of ``size`` elements, which come from torch's allocator."""
     monkeypatch.setattr(blocks, "BLOCK", size)
     monkeypatch.setattr(blocks, "LARGE", 4 * size)
+    monkeypatch.setattr(devices, "PIECE", 2)
     monkeypatch.setattr(pages, "SMALL", pages.SLAB)
     monkeypatch.setattr("offbeat.runtime.host.host.MIN_STAGING", 0)
     monkeypatch.setattr("offbeat.runtime.io.staging.SLOW", float("inf"))  # on a busy machine, any connection is slow

@@ -6,14 +6,17 @@ are shifted by `ADDRESS_SHIFT` bytes: code that reads them as if they were on th
 GPU therefore fails here too: operands on different devices, ``Tensor.numpy``, a pointer passed to the CPU or to gloo.
 This holds in every thread, including autograd's.
 
-All operations are complete when they return. The device does not show errors that involve streams, random generators of
-the device, or CUDA kernels such as fused optimizers.
+A copy that does not block stays in a queue until something waits for the device. Until then the main memory that it
+writes is full of NaN, and a change of the memory that it reads is an error. All other operations are complete when they
+return. The device does not show errors that involve several streams, its random generators, or CUDA's own kernels.
 """
 
 from __future__ import annotations
 
 import ctypes
-from collections import Counter
+import threading
+from collections import Counter, deque
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -31,6 +34,8 @@ CPU, EXTENSION = 1, 12
 copies: Counter[str] = Counter()
 """The number of copies "to the device" and "to the host", including the values that ``Tensor.item`` reads, and the
 "numbers" that ``copy_`` has moved between the two."""
+asked: Counter[str] = Counter()
+"""The "launches" of kernels and copies, and the "waits" for the device."""
 seeds: list[int] = []
 """The seeds that ``torch.manual_seed`` has passed to the device's generators."""
 
@@ -60,6 +65,63 @@ def _on_host(t: Tensor) -> Tensor:
 
 def _on_device(t: Tensor) -> Tensor:
     return _alias(t, EXTENSION, ADDRESS_SHIFT)
+
+
+_queue: deque[Callable[[], object]] = deque()  # what remains to be done for each copy that has not ended
+_lock = threading.RLock()
+
+
+def _wait(until: object = None) -> None:
+    """End the copies in the queue, in their order, up to the entry ``until``."""
+    with _lock:
+        asked["waits"] += 1
+        while _queue if until is None else until in _queue:
+            _queue.popleft()()
+
+
+class Event:
+    """The counterpart of ``torch.cuda.Event``. The device is as slow as can be: nothing ends unless it is waited for."""
+
+    def __call__(self) -> None:
+        pass
+
+    def record(self, stream: object) -> None:
+        with _lock:
+            _queue.append(self)
+
+    def query(self) -> bool:
+        with _lock:
+            return self not in _queue
+
+    def synchronize(self) -> None:
+        _wait(self)
+
+
+class Stream:
+    """The device's only stream."""
+
+    def synchronize(self) -> None:
+        _wait()
+
+
+def _bytes(t: Tensor) -> Tensor:
+    return t.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
+
+
+def _enqueue(to: Tensor, source: Tensor) -> None:
+    """Begin a copy between the device and main memory."""
+    if to.is_cpu:
+        numbers = _on_host(source).clone()
+        to.fill_(torch.nan if to.is_floating_point() else 85)
+        _queue.append(lambda: to.copy_(numbers))
+        return
+    _on_host(to).copy_(source)  # all later work of the device comes after the copy
+    before = _bytes(source)
+
+    def end() -> None:
+        assert torch.equal(_bytes(source), before), "main memory was changed before its copy to the device had ended"
+
+    _queue.append(end)
 
 
 def _run_on_cpu(op: Any, *args: Any, **kwargs: Any) -> Any:
@@ -93,15 +155,25 @@ def _run_on_cpu(op: Any, *args: Any, **kwargs: Any) -> Any:
         if alias.shape != t.shape:  # the operation has resized its output
             t.data = _on_device(alias)
     copies["to the host"] += op is torch.ops.aten._local_scalar_dense.default
+    name = op.overloadpacket.__name__
+    if name in ("_local_scalar_dense", "nonzero", "equal"):
+        _wait()
+    asked["launches"] += not (op.is_view or any(word in name for word in ("empty", "view", "alias")))
     return tree_map(to_device, result)
 
 
 def _copy_(to: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     """``Tensor.copy_``, the only operation that takes operands on both devices."""
     to_device, from_device = (t.device.type == NAME for t in (to, source))
+    asked["launches"] += 1
     if to_device != from_device:
         copies["to the device" if to_device else "to the host"] += 1
         copies["numbers"] += source.numel()
+        if non_blocking:
+            with _lock, torch._C._DisableTorchDispatch():  # a test that counts memory is not to see the queue's
+                _enqueue(to, source)
+            return to
+        _wait()
     (_on_host(to) if to_device else to).copy_(_on_host(source) if from_device else source)
     return to
 
@@ -119,6 +191,12 @@ def install() -> torch.device:
 
         def is_available(self) -> bool:
             return False
+
+        def Event(self) -> Event:
+            return Event()
+
+        def current_stream(self, device: torch.device) -> Stream:
+            return Stream()
 
         def manual_seed_all(self, seed: int) -> None:
             seeds.append(seed)

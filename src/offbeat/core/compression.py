@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial, singledispatch
 from typing import NamedTuple
@@ -46,6 +46,11 @@ class Code(ABC):
     def decode(self, data: Tensor, n: int, dtype: torch.dtype) -> Tensor:
         """Decode ``data`` to a vector [n] of ``dtype``."""
 
+    def joins(self, n: int) -> bool:
+        """Whether the codes of vectors [n], one after the other, are the code of all their numbers. A GPU can then
+        encode many chunks at once."""
+        return False
+
     def entries(self, data: Tensor, n: int, dtype: torch.dtype) -> Entries:
         """What `decode` makes of each row of ``data`` [m, size(n)]. A code may leave out the numbers that it drops."""
         values = torch.stack([self.decode(row, n, dtype) for row in data])
@@ -68,11 +73,18 @@ def by_chunks(like: Tensor, chunk: Callable[[int, int], Tensor]) -> Tensor:
 
 @singledispatch
 def chunk_of(x: Tensor, start: int, stop: int) -> Tensor:
-    """``x[start:stop]`` as an ordinary tensor, which must not be changed.
-
-    If an engine keeps ``x`` in blocks, it is on the model's device whenever ``x`` is computed from numbers there.
-    """
+    """``x[start:stop]`` as an ordinary tensor, which must not be changed."""
     return x[start:stop]
+
+
+@singledispatch
+def each_chunk(x: Tensor, work: Callable[[Tensor], Tensor], joins: bool) -> Iterator[Tensor]:
+    """What ``work``, a pure function, makes of each of the `chunks` of ``x`` [n].
+
+    If the work ``joins``, an engine may give it several chunks as one, on the device that ``x`` is computed from.
+    """
+    for start, stop in chunks(len(x)):
+        yield work(x[start:stop].cpu() if x.device.type in ENCODED_ON_CPU else x[start:stop])
 
 
 def encoded_size(code: Code, n: int) -> int:
@@ -83,11 +95,10 @@ def encoded_size(code: Code, n: int) -> int:
 
 def encoded(code: Code, x: Tensor, serial: Tensor | int = 0) -> Tensor:
     """``x`` [n] as ``uint8 Tensor[encoded_size(code, n)]``, without a copy of ``x``. For ``serial`` see `Code.encode`."""
-    data = torch.empty(encoded_size(code, len(x)), dtype=torch.uint8, device=x.device)
-    for start, stop in chunks(len(x)):
-        chunk = chunk_of(x, start, stop)
-        chunk = chunk.cpu() if chunk.device.type in ENCODED_ON_CPU else chunk
-        data[encoded_size(code, start) : encoded_size(code, stop)] = code.encode(chunk, serial)
+    data, at = torch.empty(encoded_size(code, len(x)), dtype=torch.uint8, device=x.device), 0
+    for packed in each_chunk(x, lambda chunk: code.encode(chunk, serial), code.joins(CHUNK)):
+        data[at : at + len(packed)] = packed
+        at += len(packed)
     return data
 
 

@@ -90,7 +90,7 @@ def _square_sum(t: Tensor) -> float:
         return number * number  # number**2 would raise OverflowError
     if t.dim() > 1:
         return float(t.double().square().sum())
-    if t.numel() > MAX_DOT:
+    if t.numel() > MAX_DOT and type(t) is Tensor:  # an engine's vector is taken in parts anyway
         return sum(_square_sum(part) for part in torch.split(t, MAX_DOT))
     return float(torch.dot(t, t))
 

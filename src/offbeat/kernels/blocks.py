@@ -3,6 +3,8 @@
 The numbers of a block never change. When a block is computed, it drops its formula, and with it the blocks that it was
 computed from. Their memory serves the next block unless something else still refers to them. So a new state replaces
 the old one in place, and an old state that is still needed, by a snapshot or by a reply under way, stays intact.
+
+Blocks are in main memory, and are computed there. `devices` has what an accelerator does instead.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ class Block:
     def export(self) -> Tensor:
         """The numbers in contiguous main memory that will not change. [size]"""
         values = self.store()
-        return values if values.is_cpu and not is_constant(values) else copied(values)
+        return copied(values) if is_constant(values) else values
 
     def peek(self, seen: dict[Block, Tensor]) -> Tensor:
         """The numbers, without changing any block. ``seen`` collects those that were computed for it. [size]"""
@@ -67,9 +69,8 @@ class Block:
 
     @property
     def device(self) -> torch.device:
-        """Where its numbers are; the CPU if they have yet to be computed."""
-        content = self.content
-        return CPU if isinstance(content, Formula) else content.device
+        """The device from which it fetches its numbers."""
+        return CPU
 
     def same(self, other: Block) -> bool:
         """Whether two blocks are one, or have equal formulas. Other blocks may have equal numbers too."""
@@ -127,12 +128,19 @@ def _joined(spans: list[Span], size: int, dtype: torch.dtype) -> Block:
 def concatenated(parts: Sequence[Tensor], dtype: torch.dtype, device: torch.device = CPU) -> Tensor:
     """The numbers of ``parts``, which may have any shape, dtype and device, in new memory. [n]"""
     size = sum(part.numel() for part in parts)
-    out, at = pages.empty(size, dtype) if device == CPU else torch.empty(size, dtype=dtype, device=device), 0
-    for part in parts:
-        target = out[at : at + part.numel()]
-        (target if part.dim() == 1 else target.view(part.shape)).copy_(part)
-        at += part.numel()
+    out = pages.empty(size, dtype) if device == CPU else torch.empty(size, dtype=dtype, device=device)
+    for part, target in beside(parts, out):
+        target.copy_(part)
     return out
+
+
+def beside(parts: Iterable[Tensor], flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Each of ``parts``, with the next elements of ``flat`` [n] in its shape."""
+    at = 0
+    for part in parts:
+        own = flat[at : at + part.numel()]
+        yield part, own if part.dim() == 1 else own.reshape(part.shape)
+        at += part.numel()
 
 
 def copied(values: Tensor) -> Tensor:
@@ -141,15 +149,15 @@ def copied(values: Tensor) -> Tensor:
 
 
 def is_constant(values: Tensor) -> bool:
-    """Whether ``values`` [n] are one number that is repeated. They take no memory, and suit every device."""
+    """Whether ``values`` [n] are one number that is repeated. They take no memory."""
     return values.stride() == (0,)
 
 
 class Operation:
     """An elementwise operation of torch, with its scalar arguments. It is called with one block of each vector.
 
-    It runs on the device of these blocks if they share one, else in main memory. ``args`` have `VECTOR` in the place of
-    each vector. ``function`` accepts ``out`` if ``has_out``. ``dtype`` is that of the result.
+    ``args`` have `VECTOR` in the place of each vector. ``function`` accepts ``out`` if ``has_out``. ``dtype`` is that of
+    the result.
     """
 
     VECTOR: Any = object()
@@ -159,30 +167,20 @@ class Operation:
     ) -> None:
         self.function, self.kwargs, self.dtype, self.has_out = function, kwargs, dtype, has_out
         self.places = [k for k, arg in enumerate(args) if arg is self.VECTOR]
-        self.args = {CPU: list(args)}
+        self.args = list(args)
         self.key = function, kwargs, [(arg.dtype, arg.item()) if isinstance(arg, Tensor) else arg for arg in args]
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Operation) and self.key == other.key
 
     def __call__(self, *vectors: Tensor) -> Tensor:
-        size, devices = len(vectors[0]), {t.device for t in vectors if not is_constant(t)}
-        if not devices:
-            return self._run(CPU, [t[:1] for t in vectors]).expand(size)
-        device = devices.pop() if len(devices) == 1 else CPU
-        if device != CPU:
-            return self._run(device, [t[:1].to(device).expand(size) if t.is_cpu else t for t in vectors])
-        out = {"out": pages.empty(size, self.dtype)} if self.has_out else {}
-        return self._run(CPU, [t if t.is_cpu else copied(t) for t in vectors], **out)
+        size = len(vectors[0])
+        if all(map(is_constant, vectors)):
+            return self._run([t[:1] for t in vectors]).expand(size)
+        return self._run(vectors, out=pages.empty(size, self.dtype)) if self.has_out else self._run(vectors)
 
-    def _run(self, device: torch.device, vectors: Sequence[Tensor], **out: Tensor) -> Tensor:
-        if device not in self.args:  # which may have no float64; the operation would round its scalars in any case
-            wide = torch.promote_types(vectors[0].dtype, torch.promote_types(self.dtype, torch.float32))
-            self.args[device] = [
-                (arg.to(wide) if arg.is_floating_point() else arg).to(device) if isinstance(arg, Tensor) else arg
-                for arg in self.args[CPU]
-            ]
-        args = self.args[device].copy()
+    def _run(self, vectors: Sequence[Tensor], **out: Tensor) -> Tensor:
+        args = self.args.copy()
         for place, vector in zip(self.places, vectors, strict=True):
             args[place] = vector
         result: Tensor = self.function(*args, **self.kwargs, **out)

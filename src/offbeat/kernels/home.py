@@ -9,7 +9,7 @@ from __future__ import annotations
 import weakref
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial, reduce
 from itertools import accumulate
 from typing import Any
 
@@ -17,8 +17,9 @@ import torch
 from torch import Tensor
 
 from . import blocks as b
-from .blocks import Block, Formula, paced
-from .vector import Vector, settle, settling
+from .blocks import CPU, Block, Formula, paced
+from .devices import Downloads, Lender, Uploads, ranges
+from .vector import Vector, lender, pieces, settle, settling
 
 
 class LentBlock(Block):
@@ -43,15 +44,14 @@ class LentBlock(Block):
 
     @property
     def device(self) -> torch.device:
-        content = self.content
-        return content.device if isinstance(content, Tensor) else self.home.device(self.index)
+        return self.home.device
 
     def is_at(self, home: Home, index: int) -> bool:
         """Whether the block's numbers are those that ``home`` has in its block ``index``."""
         return self.home is home and self.index == index and isinstance(self.content, Formula)
 
 
-class Loan:
+class Loan(Lender):
     """The blocks of one vector of a home. They are made at their first use, so that an unused loan costs nothing."""
 
     def __init__(self, home: Home, vector: Vector) -> None:
@@ -62,6 +62,13 @@ class Loan:
         blocks = [LentBlock(self.home, k) for k in range(self.home.block_count)]
         self.blocks = [weakref.ref(block) for block in blocks]
         return list(blocks)
+
+    @property
+    def device(self) -> torch.device:
+        return self.home.device
+
+    def parts(self, start: int, stop: int) -> Iterator[Tensor]:
+        return self.home.parts(start, stop)
 
     def is_unused(self) -> bool:
         """Whether the vector exists, and nothing has asked for its blocks."""
@@ -89,6 +96,13 @@ class Home:
         self.loans: list[Loan] = []
         self.resident: Loan | None = None
         """The loan of the vector that has moved in. That vector changes with the tensors."""
+        self._ways: tuple[Downloads, Uploads] | None = None  # to and from a device, since the last `sync`
+        self._written: set[int] = set()  # the blocks that were put on that way
+
+    @cached_property
+    def device(self) -> torch.device:
+        """An accelerator that has one of the tensors; else the CPU."""
+        return next((t.device for t in self._tensors() if not t.is_cpu), CPU)
 
     @property
     def block_count(self) -> int:
@@ -96,6 +110,7 @@ class Home:
 
     def lend(self) -> Vector:
         """The present numbers of the tensors. The vector is valid until they change without a `recall` or `write`."""
+        self.sync()
         vector = Vector([], self.size, self.dtype)
         self._lend_to(vector)
         return vector
@@ -115,6 +130,7 @@ class Home:
             if loan.blocks or loan.is_unused():
                 for k in paced(range(self.block_count)):
                     loan.recall(k)
+        self.sync()
 
     def abandon(self) -> None:
         """End all loans without a copy: their vectors will not be read after the tensors change."""
@@ -126,6 +142,15 @@ class Home:
         With ``move``, ``x`` gives up its blocks, and is from now on whatever the tensors hold. ``state`` must then not
         contain it.
         """
+        self.sync()
+        if self.device != CPU and lender(x) is not None and not self.has_lent(x):
+            self.recall()
+            for (start, _), piece in zip(ranges(self.size), pieces(x, self.device), strict=True):
+                self.scatter(start, piece)
+            if move:
+                self.resident = self._lend_to(x)
+            settle(state)
+            return
         is_there, loans, self.loans, self.resident = self.has_lent(x), self.loans, [], None
         others = [loan for loan in loans if loan.blocks or (loan.is_unused() and loan is not x.source)]
         if move and is_there and not others:  # as after each step between exchanges
@@ -147,6 +172,7 @@ class Home:
                 self.put(k, values)
         for _ in paced(steps):
             pass
+        self.sync()
 
     def replace(self, index: int, values: Tensor) -> None:
         """Overwrite one block. The vector that has moved in changes with it, and other loans keep their numbers."""
@@ -156,24 +182,46 @@ class Home:
         self.put(index, values)
 
     def read(self, index: int, copy: bool = False) -> Tensor:
-        """The numbers of a block: on the device of their tensors, and perhaps in their memory; a ``copy`` is in main
-        memory."""
-        parts = list(self._parts(index))
+        """The numbers of a block in main memory. Unless they are a ``copy``, they are for immediate use."""
+        if self.device == CPU:
+            parts = list(self._block(index))
+        else:
+            if index in self._written:
+                self.sync()
+            parts = [self._way()[0].read(index)]
         if not copy and len(parts) == 1 and parts[0].dim() == 1 and parts[0].dtype == self.dtype:
             return parts[0]
-        return b.concatenated(parts, self.dtype, b.CPU if copy else parts[0].device)
-
-    def device(self, index: int) -> torch.device:
-        """The device on which `read` returns a block."""
-        return next(self._parts(index)).device
+        return b.concatenated(parts, self.dtype)
 
     def put(self, index: int, values: Tensor) -> None:
-        """Overwrite one block, without regard to loans."""
-        at = 0
-        for part in self._parts(index):
-            source = values[at : at + part.numel()]
-            part.copy_(source if part.dim() == 1 else source.reshape(part.shape))
-            at += part.numel()
+        """Overwrite one block, without regard to loans. A device has it after the next `sync`, at the latest."""
+        if self.device == CPU:
+            self.scatter(index * b.BLOCK, values)
+        else:
+            self._written.add(index)
+            self._way()[1].put(index * b.BLOCK, values)
+
+    def scatter(self, start: int, values: Tensor) -> None:
+        """Overwrite the elements from ``start`` on with ``values`` [n], from the tensors' own device."""
+        for part, source in b.beside(self.parts(start, start + len(values)), values):
+            part.copy_(source)
+
+    def sync(self) -> None:
+        """Complete the copies to a device, and drop those from it: the script is to use the tensors, or has done so."""
+        ways, self._ways = self._ways, None
+        if ways is not None:
+            self._written.clear()
+            ways[1].flush()
+
+    def _way(self) -> tuple[Downloads, Uploads]:
+        if (ways := self._ways) is None:
+            dtype = reduce(torch.promote_types, {t.dtype for t in self._tensors()})  # half precision travels as it is
+            where = partial(_parts, self.tensor, self.starts), self.size, dtype, self.device
+            ways = self._ways = Downloads(*where), Uploads(*where)
+        return ways
+
+    def _tensors(self) -> Iterator[Tensor]:
+        return map(self.tensor, range(len(self.starts) - 1))
 
     def _lend_to(self, vector: Vector) -> Loan:
         loan = Loan(self, vector)
@@ -181,15 +229,22 @@ class Home:
         self.loans.append(loan)
         return loan
 
-    def _parts(self, index: int) -> Iterator[Tensor]:
-        """The views of tensors that make up a block, in order."""
-        start, stop = index * b.BLOCK, min((index + 1) * b.BLOCK, self.size)
-        k = bisect_right(self.starts, start) - 1
-        while start < stop:
-            first, end = self.starts[k], min(stop, self.starts[k + 1])
-            if start < end:
-                yield from views(self.tensor(k), start - first, end - first)
-            start, k = end, k + 1
+    def parts(self, start: int, stop: int) -> Iterator[Tensor]:
+        """The views of tensors that make up the elements from ``start`` to ``stop``, in order."""
+        return _parts(self.tensor, self.starts, start, stop)
+
+    def _block(self, index: int) -> Iterator[Tensor]:
+        return self.parts(index * b.BLOCK, min((index + 1) * b.BLOCK, self.size))
+
+
+def _parts(tensor: Callable[[int], Tensor], starts: list[int], start: int, stop: int) -> Iterator[Tensor]:
+    """`Home.parts`. What refers to this does not keep a home, and with it a script's gradients, alive in a circle."""
+    k = bisect_right(starts, start) - 1
+    while start < stop:
+        first, end = starts[k], min(stop, starts[k + 1])
+        if start < end:
+            yield from views(tensor(k), start - first, end - first)
+        start, k = end, k + 1
 
 
 def views(t: Tensor, start: int, stop: int) -> Iterator[Tensor]:

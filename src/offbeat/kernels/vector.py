@@ -20,12 +20,14 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from ..core.compression import by_chunks, chunk_of, chunks
+from ..core import compression
+from ..core.compression import by_chunks, chunk_of, chunks, each_chunk
 from ..core.tree import leaves, rebuild
 from . import blocks as b
-from . import bounds
+from . import bounds, devices
 from .blocks import CPU, Block, Formula, Operation, Span, is_constant, paced
 from .bounds import Bounds
+from .devices import DeviceTensor, Lender, Uploads
 
 aten: Any = torch.ops.aten
 MAX_DEPTH = 100
@@ -33,7 +35,7 @@ MAX_DEPTH = 100
 
 
 class Vector(Tensor):
-    """A tensor [size] in blocks. Its device is the CPU, wherever its blocks are.
+    """A tensor [size] in blocks. Its device is the CPU, even if it is lent by tensors on another one.
 
     ``source`` is the list of its blocks, each of `BLOCK` elements except the last, or a function that returns them.
     """
@@ -68,6 +70,8 @@ class Vector(Tensor):
         """``t`` [d] as a vector, without a copy. ``t`` must not be changed afterwards."""
         if isinstance(t, Vector):
             return t
+        if not t.is_cpu:
+            return cls(DeviceTensor(t.detach()), len(t), t.dtype)
         return cls.stored(torch.split(t.detach(), b.BLOCK) if len(t) else (), t.dtype)
 
     @classmethod
@@ -121,7 +125,7 @@ class Vector(Tensor):
     def __getitem__(self, index: Any) -> Tensor:
         if isinstance(index, int) and -len(self) <= index < len(self) and self._viewed() is None:
             k, offset = divmod(index % len(self), b.BLOCK)
-            return self.blocks[k].peek({})[offset].to(CPU, copy=True)
+            return self.blocks[k].peek({})[offset].clone()
         if not isinstance(index, slice) or index.step not in (None, 1) or self._viewed() is not None:
             return super().__getitem__(index)
         start, stop, _ = index.indices(len(self))
@@ -196,8 +200,15 @@ def _chunk_of(x: Vector, start: int, stop: int) -> Tensor:
     first, size = start // b.BLOCK, b.BLOCK
     blocks = x.blocks[first : -(-stop // size)]
     parts = [block.peek({})[max(start - k * size, 0) : stop - k * size] for k, block in paced(enumerate(blocks, first))]
-    device = b.device_of(blocks)
-    return parts[0].to(device) if len(parts) == 1 else b.concatenated(parts, x.dtype, device)
+    return parts[0] if len(parts) == 1 else b.concatenated(parts, x.dtype)
+
+
+@each_chunk.register(Vector)
+def _each_chunk(x: Vector, work: Callable[[Tensor], Tensor], joins: bool) -> Iterator[Tensor]:
+    device = b.device_of(x.blocks[:1]) if joins else CPU
+    if device == CPU or device.type in compression.ENCODED_ON_CPU:
+        return (work(chunk_of(x, start, stop)) for start, stop in chunks(len(x)))
+    return map(work, pieces(x, device, max(1, devices.piece_size() // compression.CHUNK) * compression.CHUNK))
 
 
 # what an engine does with vectors
@@ -224,6 +235,21 @@ def dense(t: Tensor, device: torch.device = CPU) -> Tensor:
         return t.to(device)
     out: Tensor = _copy(aten.copy_.default, torch.empty(len(t), dtype=t.dtype, device=device), t)
     return out
+
+
+def lender(x: Tensor) -> Lender | None:
+    """Where an accelerator has the numbers of ``x``, if it has them and nothing has asked for their blocks."""
+    source = x.source if isinstance(x, Vector) else None
+    return source if isinstance(source, Lender) and source.device != CPU else None
+
+
+def pieces(x: Vector, device: torch.device, width: int = 0) -> Iterator[Tensor]:
+    """The numbers of ``x`` in each of its `devices.ranges`, on the accelerator ``device``. They must not be changed."""
+    for start, stop in paced(devices.ranges(len(x), width)):
+        if (source := lender(x)) is not None:
+            yield devices.gathered(source.parts(start, stop), x.dtype, device)
+        else:
+            yield dense(x[start:stop], device)
 
 
 def settle(tree: Any) -> None:
@@ -276,7 +302,7 @@ def sample(t: Tensor, count: int) -> Tensor:
     blocks = Vector.of(t).blocks
     chosen = blocks[:: math.ceil(len(blocks) / 16)]  # each has to be computed as a whole
     stride = math.ceil(sum(block.size for block in chosen) / count)
-    return torch.cat([block.peek({})[::stride].to(CPU, copy=True) for block in chosen])
+    return torch.cat([block.peek({})[::stride].clone() for block in chosen])
 
 
 # operations by blocks; each returns NotImplemented for arguments that it does not handle
@@ -383,8 +409,17 @@ def _cat(func: Any, parts: Sequence[Tensor], dim: int = 0) -> Any:
 def _copy(func: Any, target: Tensor, source: Tensor, non_blocking: bool = False) -> Any:
     if isinstance(target, Vector) or not isinstance(source, Vector) or target.shape != source.shape:
         return NotImplemented
-    for k, (values,) in enumerate(peeked(source)):
-        target[k * b.BLOCK : (k + 1) * b.BLOCK].copy_(values)
+    if target.is_cpu:
+        for k, (values,) in enumerate(peeked(source)):
+            target[k * b.BLOCK : (k + 1) * b.BLOCK].copy_(values)
+    elif (there := lender(source)) is not None:
+        for part, own in b.beside(there.parts(0, len(source)), target):
+            own.copy_(part)
+    else:
+        uploads = Uploads(lambda start, stop: [target[start:stop]], len(target), target.dtype, target.device)
+        for k, (values,) in enumerate(peeked(source)):
+            uploads.put(k * b.BLOCK, values)
+        uploads.send()
     return target
 
 
@@ -392,7 +427,7 @@ def _equal(func: Any, first: Tensor, second: Tensor) -> Any:
     if first.shape != second.shape:
         return False
     for ours, theirs in paced(zip(Vector.of(first).blocks, Vector.of(second).blocks, strict=True)):
-        if not ours.same(theirs) and not torch.equal(ours.peek({}).cpu(), theirs.peek({}).cpu()):
+        if not ours.same(theirs) and not torch.equal(ours.peek({}), theirs.peek({})):
             return False
     return True
 
@@ -403,14 +438,16 @@ def _reduction(combine: Callable[[Tensor, Tensor], Tensor]) -> Callable[..., Any
     def by_blocks(func: Any, *operands: Tensor, **options: Any) -> Any:
         if not _alike(operands) or not len(operands[0]):
             return NotImplemented
-        rows = peeked(*map(Vector.of, operands))
-        return reduce(combine, (func(*_on_one_device(row), **options).cpu() for row in rows))
+        x = Vector.of(operands[0])
+
+        def of_piece(piece: Tensor) -> Any:
+            return func(*[piece] * len(operands), **options)
+
+        if (source := lender(x)) is not None and all(t is operands[0] for t in operands):  # one wait in all
+            return reduce(combine, map(of_piece, pieces(x, source.device))).cpu()
+        return reduce(combine, (func(*row, **options) for row in peeked(*map(Vector.of, operands))))
 
     return by_blocks
-
-
-def _on_one_device(row: list[Tensor]) -> list[Tensor]:
-    return row if len({t.device for t in row}) == 1 else [t.cpu() for t in row]
 
 
 def _mean(func: Any, vector: Vector, **options: Any) -> Any:

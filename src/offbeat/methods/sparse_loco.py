@@ -115,6 +115,8 @@ def _tables(blocks: _Blocks, device: torch.device) -> _Tables:
 def _largest(blocks: Tensor, keep: int) -> Tensor:
     """The positions [rows, keep] that ``blocks.abs().topk`` finds, in any order, and in half its time."""
     sizes = blocks.abs()
+    if not sizes.is_cpu:  # the search for ties would wait for the device
+        return sizes.topk(keep, 1, sorted=False).indices
     positions = _tournament(sizes, keep)
     reached = sizes.ge_(sizes.gather(1, positions).amin(1, keepdim=True)).sum(1)  # a sum of booleans is much slower
     if len(tied := (reached != keep).nonzero().flatten()):
@@ -164,6 +166,9 @@ class SparseBins(Code):
 
     def size(self, n: int) -> int:
         return sum(blocks.bytes for blocks in self._blocks(n))
+
+    def joins(self, n: int) -> bool:
+        return not n % self.block
 
     def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
         kinds = self._blocks(len(x))

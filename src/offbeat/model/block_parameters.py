@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from ..kernels import heap
-from ..kernels.blocks import paced
+from ..kernels.blocks import CPU, paced
 from ..kernels.home import Home
 from ..kernels.vector import Vector, is_large
 from .layout import local
@@ -84,6 +84,7 @@ class BlockParameters(Parameters):
             self._recall_gradients()
 
     def touched(self) -> list[str]:
+        self.home.sync()
         if self._fingerprints is None:
             return []
         self._check_places()
@@ -96,12 +97,19 @@ class BlockParameters(Parameters):
         return [torch.empty(len(t), dtype=dtype, device=at).copy_(t).view(shape) for t, (dtype, at), shape in pieces]
 
     def gradient(self) -> Tensor:
-        zero = torch.zeros((), dtype=self.dtype)
+        rows = zip(self._dense_gradients(), self._places, self._sizes, strict=True)
         gradients = [
-            zero.expand(size) if g is None else g for g, size in zip(self._dense_gradients(), self._sizes, strict=True)
+            torch.zeros((), dtype=dtype, device=at).expand(size) if g is None else g for g, (dtype, at), size in rows
         ]
         self._gradients = Home(gradients.__getitem__, self._sizes, self.dtype)
         return self._gradients.lend()
+
+    def unscaled_gradient(self, scale: float) -> Tensor:
+        if self.home.device == CPU or not self.is_exact or not self.has_gradients():
+            return super().unscaled_gradient(scale)
+        gradients = [local(p.grad.detach()) for p in self.tensors if p.grad is not None]
+        torch._foreach_div_(gradients, scale)  # a quotient would be computed in main memory
+        return self.gradient()
 
     def joined(self, tensors: Sequence[Tensor]) -> Tensor:
         home = Home(tensors.__getitem__, [t.numel() for t in tensors], self.dtype)
@@ -114,6 +122,7 @@ class BlockParameters(Parameters):
         Home(self._gradient_targets().__getitem__, self._sizes, self.dtype).write(Vector.of(g))
 
     def spend_gradients(self) -> None:
+        self.home.sync()
         self._recall_gradients()
         super().spend_gradients()
 

@@ -136,6 +136,10 @@ class Parameters:
         pairs = zip(self._dense_gradients(), self._sizes, strict=True)
         return _flat([torch.zeros(size, dtype=self.dtype) if g is None else g for g, size in pairs])
 
+    def unscaled_gradient(self, scale: float) -> Tensor:
+        """`gradient`, divided by ``scale``. The gradients themselves may be divided, as a ``GradScaler`` does it."""
+        return self.gradient() / scale
+
     def has_finite_gradients(self) -> bool:
         """Whether the gradients after ``backward()`` are finite."""
         return has_finite_gradients(self.tensors)

@@ -402,8 +402,9 @@ class Replica(Optimizer):
 
     def _gradient(self, skip: bool, scale: float | None) -> Tensor:
         """The gradient [d] of the model, divided by ``scale``; 0 if the step is to be skipped."""
-        g = self.flat.gradient()
-        return torch.zeros_like(g) if skip else g if scale is None else g / scale
+        if skip:
+            return torch.zeros_like(self.flat.gradient())
+        return self.flat.gradient() if scale is None else self.flat.unscaled_gradient(scale)
 
     def count(self, tokens: float | Tensor) -> None:
         """Add ``tokens`` to the size of the next step's minibatch: a number of tokens or examples, at least 0.

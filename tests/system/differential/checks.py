@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from offbeat._base.log import WORKER
-from offbeat.kernels import blocks
+from offbeat.kernels import blocks, devices
 from offbeat.replica.exit import _process
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
@@ -68,6 +68,7 @@ def ported(d: Draw) -> Outcome:
     with contextlib.ExitStack() as stack:
         if d.in_blocks:
             stack.enter_context(mock.patch.multiple(blocks, BLOCK=32, LARGE=8))
+            stack.enter_context(mock.patch.object(devices, "PIECE", 2))
         stack.enter_context(mock.patch.multiple(WORKER, handlers=[LineCollector(outcome.log)], propagate=False))
         stack.enter_context(mock.patch.object(WORKER, "level", logging.WARNING))
         if d.path == "alone":

@@ -1,0 +1,212 @@
+"""Copies between an accelerator and main memory.
+
+A launch or a wait takes a GPU longer than a block does, so vectors travel in *pieces* of `PIECE` blocks. A piece passes
+through pinned memory without blocking: it travels while the processor sends or computes the one before. torch keeps
+pinned memory for the next piece, and does not hand it out again before its copies have ended.
+"""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from . import blocks as b
+from .blocks import Block
+
+PIECE = 64
+"""Blocks in a piece: 64 MiB of float32. A pass over a billion parameters then waits 60 times."""
+KEPT = 4
+"""The most pieces that one `Downloads` holds. A pass needs two, and a message may be read during another pass."""
+
+Parts = Callable[[int, int], Iterable[Tensor]]
+"""Returns the views of tensors that make up the elements of a vector from ``start`` to ``stop``."""
+
+
+def piece_size() -> int:
+    """Elements in a piece."""
+    return PIECE * b.BLOCK
+
+
+def ranges(size: int, width: int = 0) -> list[tuple[int, int]]:
+    """Where each piece of a vector [size] starts and stops. ``width``: another length than `piece_size`."""
+    width = width or piece_size()
+    return [(start, min(start + width, size)) for start in range(0, size, width)]
+
+
+def _streams(device: torch.device) -> Any:
+    """The counterpart of ``torch.cuda`` if copies of ``device`` need not block. Apple's GPUs share main memory, and
+    have neither streams nor a use for pinned memory."""
+    module = None if device.type == "cpu" else getattr(torch, device.type, None)
+    return module if hasattr(module, "current_stream") else None
+
+
+def pinned(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Uninitialised main memory [size] that ``device`` can read and write by itself."""
+    module = _streams(device)
+    return torch.empty(size, dtype=dtype, device=b.CPU, pin_memory=module is not None and module.is_available())
+
+
+def finish(device: torch.device) -> None:
+    """Wait until ``device`` has done the work that this thread has given it."""
+    if (module := _streams(device)) is not None:
+        module.current_stream(device).synchronize()
+    elif device.type == "mps":
+        torch.mps.synchronize()
+
+
+class Transfer:
+    """The copy of ``buffer`` [n], which is `pinned`, into ``parts``; if it goes ``down``, the other way. It begins here.
+    The buffer must not be used before `wait` has returned."""
+
+    def __init__(self, buffer: Tensor, parts: Iterable[Tensor], down: bool) -> None:
+        self.buffer, modules = buffer, {}
+        for part, own in b.beside(parts, buffer):
+            module = modules[part.device] = _streams(part.device)
+            (own if down else part).copy_(part if down else own, non_blocking=module is not None)
+        self._events = []
+        for device, module in modules.items():
+            if module is not None:
+                self._events.append(module.Event())
+                self._events[-1].record(module.current_stream(device))
+
+    def wait(self) -> Tensor:
+        """Wait for the end of the copy. Returns the buffer."""
+        for event in self._events:
+            if not event.query():
+                event.synchronize()
+        self._events = []
+        return self.buffer
+
+
+class Downloads:
+    """Reads the blocks of a vector [size] whose ``parts`` are on ``device``, and have numbers that fit into ``dtype``.
+
+    The first block that is asked of a piece comes alone, since it may be a sample. The second brings the piece. In the
+    middle of a piece the next one sets out, and the one before is dropped.
+    """
+
+    def __init__(self, parts: Parts, size: int, dtype: torch.dtype, device: torch.device) -> None:
+        self.parts, self.size, self.dtype, self.device = parts, size, dtype, device
+        self._pieces: dict[int, Transfer] = {}  # the one that was used last comes last
+        self._asked: set[int] = set()
+        self._lock = threading.Lock()
+
+    def read(self, index: int) -> Tensor:
+        """The numbers of a block, in pinned memory that is not to be kept. [n]"""
+        piece, place = divmod(index, PIECE)
+        with self._lock:
+            if piece not in self._asked:
+                self._asked.add(piece)
+                if piece - 1 not in self._pieces:
+                    return self._fetch(index * b.BLOCK, b.BLOCK).wait()
+            transfer = self._piece(piece)
+            if place == PIECE // 2:
+                self._pieces.pop(piece - 1, None)
+                if (piece + 1) * piece_size() < self.size:
+                    self._piece(piece + 1)
+                    self._asked.add(piece + 1)
+            return transfer.wait()[place * b.BLOCK : (place + 1) * b.BLOCK]
+
+    def _piece(self, piece: int) -> Transfer:
+        transfer = self._pieces.pop(piece, None)
+        if len(self._pieces) >= KEPT:
+            del self._pieces[next(iter(self._pieces))]
+        self._pieces[piece] = transfer = transfer or self._fetch(piece * piece_size(), piece_size())
+        return transfer
+
+    def _fetch(self, start: int, count: int) -> Transfer:
+        stop = min(start + count, self.size)
+        return Transfer(pinned(stop - start, self.dtype, self.device), self.parts(start, stop), down=True)
+
+
+class Uploads:
+    """Writes into a vector [size] whose ``parts`` are on ``device``, and have numbers that fit into ``dtype``.
+
+    Numbers are collected in one buffer, while the buffer before travels. They have arrived after `flush`.
+    """
+
+    def __init__(self, parts: Parts, size: int, dtype: torch.dtype, device: torch.device) -> None:
+        self.parts, self.size, self.dtype, self.device = parts, size, dtype, device
+        self._buffer: Tensor | None = None
+        self._filled = 0
+        self._runs: list[tuple[int, int]] = []  # where in the vector the numbers of the buffer belong
+        self._last: Transfer | None = None
+
+    def put(self, start: int, values: Tensor) -> None:
+        """Overwrite the elements from ``start`` on with ``values`` [n], at most a block."""
+        if self._buffer is not None and self._filled + len(values) > len(self._buffer):
+            self.send()
+        if self._buffer is None:
+            self._buffer = pinned(min(piece_size(), self.size), self.dtype, self.device)
+        self._buffer[self._filled : self._filled + len(values)].copy_(values)
+        self._filled += len(values)
+        first = self._runs.pop()[0] if self._runs and self._runs[-1][1] == start else start
+        self._runs.append((first, start + len(values)))
+
+    def send(self) -> None:
+        """Let the collected numbers set out. Later work on this thread's stream finds them."""
+        buffer, runs, before = self._buffer, self._runs, self._last
+        self._buffer, self._runs, self._filled = None, [], 0
+        if buffer is not None:
+            self._last = Transfer(buffer, [part for run in runs for part in self.parts(*run)], down=False)
+            if before is not None:
+                before.wait()  # else a busy device would let the whole vector pile up in pinned memory
+
+    def flush(self) -> None:
+        """Wait until all numbers have arrived."""
+        self.send()
+        last, self._last = self._last, None
+        if last is not None:
+            last.wait()
+
+
+class Lender(ABC):
+    """The source of a vector whose numbers lie in ordinary tensors, so that a device can use them without its blocks."""
+
+    @abstractmethod
+    def __call__(self) -> list[Block]:
+        """The blocks of the vector."""
+
+    @property
+    @abstractmethod
+    def device(self) -> torch.device:
+        """An accelerator that has one of the tensors; else the CPU."""
+
+    @abstractmethod
+    def parts(self, start: int, stop: int) -> Iterator[Tensor]:
+        """See `Parts`."""
+
+
+class DeviceTensor(Lender):
+    """A tensor [d] on an accelerator that does not change."""
+
+    def __init__(self, t: Tensor) -> None:
+        self.t = t
+
+    def __call__(self) -> list[Block]:
+        downloads = Downloads(self.parts, len(self.t), self.t.dtype, self.device)
+
+        def block(index: int, size: int) -> Block:
+            return Block(b.Formula(lambda: b.copied(downloads.read(index)), ()), size)
+
+        return [block(k, stop - start) for k, (start, stop) in enumerate(ranges(len(self.t), b.BLOCK))]
+
+    @property
+    def device(self) -> torch.device:
+        return self.t.device
+
+    def parts(self, start: int, stop: int) -> Iterator[Tensor]:
+        yield self.t[start:stop]
+
+
+def gathered(parts: Iterable[Tensor], dtype: torch.dtype, device: torch.device) -> Tensor:
+    """The numbers of ``parts`` in one tensor on ``device``, which may be their own memory. [n]"""
+    first, *rest = parts
+    if not rest and first.stride() == (1,) and first.dtype == dtype and first.device == device:
+        return first
+    return b.concatenated([first, *rest], dtype, device)

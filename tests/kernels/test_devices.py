@@ -1,0 +1,132 @@
+"""Vectors travel between a device and main memory in pieces, and no buffer is used before its copy has ended."""
+
+from __future__ import annotations
+
+import weakref
+
+import pytest
+import torch
+
+from offbeat.core.tree import finite
+from offbeat.kernels import devices
+from offbeat.kernels.home import Home
+from offbeat.kernels.vector import Vector, dense, sample
+from tests.kernels.test_vector import flat, home_of, odd_tensors, random
+from tests.support import fake_device
+
+DEVICE = fake_device.install()
+pytestmark = pytest.mark.skipif(not fake_device.AVAILABLE, reason=fake_device.WHY_NOT)
+BLOCK, PIECE, PIECES = 4, 8, 10
+D = BLOCK * PIECE * PIECES
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch):
+    monkeypatch.setattr("offbeat.kernels.blocks.BLOCK", BLOCK)
+    monkeypatch.setattr(devices, "PIECE", PIECE)
+
+
+def asked(act):
+    before = fake_device.asked.copy()
+    act()
+    return fake_device.asked - before
+
+
+def test_the_fake_device_shows_a_buffer_that_is_used_before_its_copy_has_ended():
+    t, buffer = torch.arange(4.0, device=DEVICE), torch.zeros(4)
+    transfer = devices.Transfer(buffer, [t], down=True)
+    assert buffer.isnan().all()
+    assert transfer.wait().tolist() == [0, 1, 2, 3]
+    transfer = devices.Transfer(buffer, [t], down=False)
+    buffer += 1
+    with pytest.raises(AssertionError, match="changed before its copy"):
+        transfer.wait()
+
+
+def test_a_home_on_a_device_has_tensors_of_any_dtype_strides_and_place():
+    tensors = [t if k == 3 else t.to(DEVICE) for k, t in enumerate(odd_tensors())]
+    home = home_of(tensors)
+    assert torch.equal(home.lend(), flat(odd_tensors()))
+    kept = home.lend() * 2
+    home.write(torch.cat(home.lend().split(150)[::-1]).bfloat16().float())
+    assert torch.equal(flat([t.cpu() for t in tensors]), flat(odd_tensors()).roll(150).bfloat16().float())
+    assert torch.equal(kept, flat(odd_tensors()) * 2)
+
+
+def test_a_pass_waits_once_for_each_piece_and_holds_two_buffers_each_way(monkeypatch):
+    home, buffers, most, pinned = home_of([t := random(0, D).to(DEVICE)]), weakref.WeakSet(), [], devices.pinned
+
+    def counted(*args):
+        buffers.add(buffer := pinned(*args))
+        most.append(len(buffers))
+        return buffer
+
+    monkeypatch.setattr(devices, "pinned", counted)
+    assert asked(lambda: dense(home.lend())) == {"launches": PIECES + 1, "waits": PIECES + 1}
+    assert asked(lambda: home.write(Vector.of(random(1, D)))) == {"launches": PIECES, "waits": PIECES}
+    assert max(most) == 2
+    assert asked(lambda: home.write(home.lend() + 1))["waits"] <= 2 * PIECES + 1
+    assert torch.equal(t.cpu(), random(1, D) + 1)
+
+
+def test_the_next_piece_travels_while_the_blocks_of_this_one_are_used():
+    blocks = home_of([random(0, D).to(DEVICE)]).lend().blocks
+    before = fake_device.copies["numbers"]
+    for block in blocks[:PIECE]:
+        block.export()
+    assert fake_device.copies["numbers"] - before == (1 + 2 * PIECE) * BLOCK
+    assert asked(blocks[PIECE].export) == {"waits": 1}
+
+
+def test_two_passes_at_once_do_not_displace_each_others_pieces():
+    blocks = home_of([random(0, D).to(DEVICE)]).lend().blocks
+    before, half = fake_device.copies["numbers"], len(blocks) // 2
+    pairs = [(blocks[k].export(), blocks[half + k].export()) for k in range(half)]
+    assert torch.equal(torch.cat([torch.cat(column) for column in zip(*pairs, strict=True)]), random(0, D))
+    assert fake_device.copies["numbers"] - before < 1.2 * D
+
+
+def test_a_sample_brings_no_pieces():
+    x, before = home_of([random(0, 4 * D).to(DEVICE)]).lend(), fake_device.copies["numbers"]
+    assert torch.equal(sample(x, 16), sample(random(0, 4 * D), 16))
+    assert fake_device.copies["numbers"] - before == 16 * BLOCK
+
+
+def test_what_was_read_ahead_does_not_outlive_a_change():
+    home = home_of([t := random(0, D).to(DEVICE)])
+    dense(home.lend())
+    t.add_(1)
+    home.write(x := home.lend(), move=True)
+    assert torch.equal(x, random(0, D) + 1)
+    home.replace(D // BLOCK - 1, torch.zeros(BLOCK))
+    assert x[-1] == 0
+
+
+def test_half_precision_travels_as_it_is(monkeypatch):
+    dtypes, pinned = set(), devices.pinned
+    monkeypatch.setattr(devices, "pinned", lambda *args: dtypes.add(args[1]) or pinned(*args))
+    home = home_of([t := random(0, D).bfloat16().to(DEVICE)])
+    home.write(home.lend() * 1.1)
+    assert torch.equal(t.cpu(), (random(0, D).bfloat16().float() * 1.1).bfloat16())
+    assert dtypes == {torch.bfloat16}
+
+
+@pytest.mark.parametrize(("last", "is_finite"), [(1.0, True), (1e30, True), (torch.inf, False), (torch.nan, False)])
+def test_a_check_is_reduced_on_the_device(last, is_finite):
+    home = home_of([random(0, D).to(DEVICE), torch.tensor([last]).to(DEVICE)])
+    assert finite(home.lend()) is is_finite
+    if last == 1:
+        before = fake_device.copies["numbers"]
+        assert asked(lambda: finite(home.lend()))["waits"] == 1
+        assert fake_device.copies["numbers"] - before == 1
+
+
+def test_a_vector_goes_from_one_home_to_another_without_leaving_the_device():
+    """As an average by NCCL does."""
+    home, total = home_of([t := torch.zeros(D, device=DEVICE)]), torch.empty(D, device=DEVICE)
+    source = Home([random(0, D).to(DEVICE)].__getitem__, [D], torch.float32)
+    before = fake_device.copies["numbers"]
+    home.write(Vector.of(total.copy_(source.lend())))
+    assert fake_device.copies["numbers"] == before
+    assert torch.equal(t.cpu(), random(0, D))
+    assert torch.equal(Vector.of(total) * 2, random(0, D) * 2)
