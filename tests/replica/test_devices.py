@@ -12,6 +12,7 @@ tests/replica/test_devices.py`` runs them on a GPU, which rounds in other ways, 
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import fields, replace
@@ -26,7 +27,10 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
 from offbeat.core.method import Local
+from offbeat.core.rates import local_rule, with_rule
 from offbeat.core.tree import leaves, rebuild
+from offbeat.kernels.vector import dense
+from offbeat.model.fused import FusedRule
 from offbeat.names import read
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.form import Form
@@ -63,6 +67,11 @@ def short(cls: type[Any]) -> Any:
 def same(a: Tensor, b: Tensor) -> bool:
     """Whether two vectors have the same bits, or on a real GPU are equal to rounding."""
     return torch.allclose(a.cpu(), b.cpu(), rtol=1e-4, atol=1e-6) if DEVICE_NAME else torch.equal(a, b)
+
+
+def close(a: Tensor, b: Tensor) -> bool:
+    """Whether two vectors of float64 are equal to rounding."""
+    return same(a, b) if DEVICE_NAME else torch.allclose(a, b, rtol=0, atol=1e-9)
 
 
 def take_steps(driver: Driver, count: int, device: torch.device = DEVICE) -> None:
@@ -327,8 +336,8 @@ def vector(model: nn.Module) -> Tensor:
 
 
 @pytest.mark.parametrize("method", [ob.methods.DanaZero(0.05), ob.methods.DiLoCo(period=2), ob.methods.SGP()])
-def test_a_script_on_the_device_equals_one_on_the_cpu(method: ob.Method) -> None:
-    """It trains without a run, clips gradients, and uses a scaler that skips a step."""
+def test_a_script_on_the_device_equals_one_on_the_cpu(method: ob.Method, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It trains without a run, clips gradients, and uses a scaler that skips a step. Only a fused rule rounds otherwise."""
 
     def trained(device: torch.device) -> Tensor:
         model = net(device)
@@ -348,7 +357,9 @@ def test_a_script_on_the_device_equals_one_on_the_cpu(method: ob.Method) -> None
 
     on_device, on_cpu = trained(DEVICE), trained(CPU)
     assert torch.isfinite(on_cpu).all()
-    assert same(on_device, on_cpu)
+    assert close(on_device, on_cpu)
+    monkeypatch.setattr("offbeat.model.fused.can_fuse", lambda rule, flat: False)
+    assert same(trained(DEVICE), on_cpu)
 
 
 OPTIMIZERS = {
@@ -412,6 +423,119 @@ def test_scripts_with_their_own_optimizers_equal_those_on_the_cpu(
         ends[device] = [vector(model) for model in models]
     for on_device, on_cpu in zip(ends[DEVICE], ends[CPU], strict=True):
         assert same(on_device, on_cpu)
+
+
+RULES = [
+    ob.SGD(0.05),
+    ob.SGD(ob.Warmup(4) * 0.05, momentum=0.9, weight_decay=0.1),
+    ob.SGD(0.05, momentum=0.9, nesterov=True),
+    ob.Adam(0.01, betas=(0.8, 0.9), eps=1e-3, weight_decay=0.1),
+    ob.AdamW(0.01, weight_decay=0.1),
+]
+STEPPING = [method for method in map(short, METHODS) if local_rule(method) is not None]
+
+
+def stepped(model: nn.Module, replica: ob.Replica, steps: int = 9, scale: float = 0.0) -> Tensor:
+    """The parameters after some steps, an edit among them. ``scale``: that of a scaler which leaves them scaled."""
+    weight = next(model.parameters())
+    scaler = torch.amp.GradScaler(weight.device.type, init_scale=scale or 1.0, enabled=bool(scale))
+    for step in range(steps):
+        x, y = data(weight.device, step, replica.id)
+        scaler.scale(nn.functional.cross_entropy(model(x.to(weight.dtype)), y)).backward()
+        scaler.step(replica)
+        scaler.update()
+        if step == 4 and not replica.worker.terms.method.has_one_model:
+            weight.data.mul_(0.5)
+    return vector(model)
+
+
+@pytest.mark.usefixtures("each_size")
+@pytest.mark.parametrize("rule", RULES, ids=repr)
+@pytest.mark.parametrize("buffering", ["maintain", "reset"])
+def test_a_fused_rule_takes_the_steps_of_the_rule(rule: Any, buffering: Any) -> None:
+    def trained(device: torch.device) -> tuple[Tensor, list[Tensor]]:
+        model = nn.Sequential(net(device), nn.Linear(3, 40).double().to(device))
+        with ob.Replica(model, ob.LocalSGD(Local(rule), period=4, buffering=buffering)) as replica:
+            assert isinstance(local_rule(replica.worker.node.method), FusedRule) == (device != CPU)
+            x, state = stepped(model, replica, 10, scale=8.0), replica.worker.node.state.inner.rule
+            return x, [dense(t) for t in state if not t.dim() or rule != ob.SGD(0.05)]  # which needs no slot
+
+    assert all(map(close, leaves(trained(DEVICE)), leaves(trained(CPU))))
+
+
+@pytest.mark.usefixtures("small_blocks")
+@pytest.mark.parametrize("method", STEPPING, ids=lambda method: method.name)
+def test_each_method_goes_on_from_the_steps_of_a_fused_rule(method: ob.Method) -> None:
+    def trained(device: torch.device) -> Tensor:
+        model = nn.Sequential(net(device), nn.Linear(3, 40).double().to(device))
+        with ob.Replica(model, with_rule(method, ob.AdamW(0.01, eps=1e-4))) as replica:
+            return stepped(model, replica)
+
+    assert close(trained(DEVICE), trained(CPU))
+
+
+@pytest.mark.usefixtures("each_size")
+@pytest.mark.parametrize(
+    "method",
+    [
+        ob.DiLoCo(Local(ob.SGD(1e-3)), period=50, outer_lr=1.0, outer_momentum=0.0),
+        ob.AddedMoves(ob.SGD(1e-3)),
+        ob.SGP(ob.SGD(1e-3)),
+    ],
+    ids=lambda method: method.name,
+)
+def test_a_fused_rule_keeps_steps_that_half_precision_would_round_off(method: ob.Method) -> None:
+    model = nn.Linear(100, 2, bias=False).to(DEVICE, torch.bfloat16)
+    nn.init.ones_(model.weight)
+    with ob.Replica(model, method) as replica:
+        for step in range(375):
+            if step == 125:
+                assert model.weight.unique().tolist() == [0.875]
+                model.weight.data.fill_(2)
+            model.weight.grad = torch.ones_like(model.weight)
+            replica.step()
+    assert model.weight.unique().tolist() == [1.75]
+
+
+@pytest.mark.usefixtures("small_blocks")
+def test_a_newcomer_on_the_cpu_gets_the_moments_of_a_fused_rule(start_on_device: Callable[..., DeviceRun]) -> None:
+    """Else the two would take different steps with the same gradients."""
+    run, ends = start_on_device(ob.AllReduce(ob.AdamW(0.01, eps=1e-4)), 1, None), list[Tensor]()
+    has_stepped, has_joined = threading.Event(), threading.Event()
+
+    def act(worker: int) -> None:
+        assert not worker or has_stepped.wait(60)
+        model = net(CPU if worker else DEVICE)
+        with ob.Replica(model, run.method, rendezvous=replace(run.rendezvous, worker=worker)) as replica:
+            if worker:
+                last.append(replica.worker.node.step + 5)
+                has_joined.set()
+            while not (run.errors or (has_joined.is_set() and replica.worker.node.step >= last[0])):
+                stepped(model, replica, 1)
+                has_stepped.set()
+            ends.append(vector(model))
+
+    last = list[int]()
+    run_both(run, act)
+    assert close(*ends)
+
+
+def test_a_step_by_the_clock_has_ended_on_the_device_when_it_is_timed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A round of so many steps does not wait: the script may prepare its next minibatch meanwhile."""
+
+    def events(method: ob.Method) -> list[str]:
+        model, seen = net(DEVICE), list[str]()
+        optimizer = OPTIMIZERS["SGD"](model.parameters())
+        optimizer.register_step_post_hook(lambda *_: seen.append("queued"))
+        monkeypatch.setattr("offbeat.replica.replica.finish", lambda device: seen.append(f"ended on {device}"))
+        with ob.Replica(model, method, optimizer=optimizer) as replica:
+            step = replica.worker.step
+            monkeypatch.setattr(replica.worker, "step", lambda *args: (seen.append("timed"), step(*args)))
+            stepped(model, replica, 1)
+        return seen
+
+    assert events(ob.DiLoCo(seconds=9.0)) == events(ob.AddedMoves()) == ["queued", f"ended on {DEVICE}", "timed"]
+    assert events(ob.DiLoCo(period=4)) == ["queued", "timed"]
 
 
 @fake

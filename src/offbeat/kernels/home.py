@@ -108,6 +108,13 @@ class Home:
     def block_count(self) -> int:
         return -(-self.size // b.BLOCK)
 
+    def empty_like(self) -> Home:
+        """A home of this size and dtype on this device, with a new tensor for each piece."""
+        sizes = [stop - start for start, stop in ranges(self.size)]
+        return Home(
+            [torch.empty(n, dtype=self.dtype, device=self.device) for n in sizes].__getitem__, sizes, self.dtype
+        )
+
     def lend(self) -> Vector:
         """The present numbers of the tensors. The vector is valid until they change without a `recall` or `write`."""
         self.sync()

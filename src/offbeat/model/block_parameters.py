@@ -38,6 +38,7 @@ class BlockParameters(Parameters):
         self._describe(module)
         self.home = Home(self._tensor, self._sizes, self.dtype)
         self.held = self.home.lend()
+        self._masters: Home | None = None  # see `exact_home`
         self._gradients: Home | None = None  # of the last `gradient`, until they are dropped
         self._heap_top: Tensor | None = None  # keeps the memory of dropped gradients for the next ones
         self._heap_end = 0  # when it was last trimmed
@@ -49,8 +50,19 @@ class BlockParameters(Parameters):
 
     @property
     def is_exact(self) -> bool:
-        """Whether the parameters hold a vector without rounding it."""
-        return all(dtype is self.dtype for dtype, _ in self._places)
+        """Whether a vector may `move_in` without being rounded."""
+        return self._masters is not None or not self._rounds
+
+    @property
+    def _rounds(self) -> bool:
+        return any(dtype is not self.dtype for dtype, _ in self._places)
+
+    def exact_home(self) -> Home:
+        """Where vectors `move_in` from now on, without being rounded. For parameters in half precision these are master
+        weights on their device, and the parameters follow them."""
+        if not self.is_exact:
+            self._masters = self.home.empty_like()
+        return self._masters or self.home
 
     def read(self) -> Tensor:
         self.held = self.home.lend()
@@ -64,14 +76,17 @@ class BlockParameters(Parameters):
 
     def alias(self, x: Tensor) -> Vector:
         """Another vector with the value of ``x`` [d], which may `move_in`."""
-        return self.home.lend() if self.home.has_lent(x) else Vector.of(x).alias()
+        home = next((home for home in (self.home, self._masters) if home and home.has_lent(x)), None)
+        return Vector.of(x).alias() if home is None else home.lend()
 
     def move_in(self, x: Tensor, state: Any = (), watch: bool = True) -> None:
         """`write` ``x``, which then gives up its memory, and changes with the parameters. Unless this is to ``watch``
         them, `touched` finds no changes."""
         assert isinstance(x, Vector)
         self.held = x
-        self.home.write(x, state, move=True)
+        (self._masters or self.home).write(x, state, move=True)
+        if self._masters is not None:
+            self.home.write(x)
         self._watch(watch)
 
     def release(self, x: Tensor, overwrite: bool) -> None:
@@ -105,7 +120,7 @@ class BlockParameters(Parameters):
         return self._gradients.lend()
 
     def unscaled_gradient(self, scale: float) -> Tensor:
-        if self.home.device == CPU or not self.is_exact or not self.has_gradients():
+        if self.home.device == CPU or self._rounds or not self.has_gradients():
             return super().unscaled_gradient(scale)
         gradients = [local(p.grad.detach()) for p in self.tensors if p.grad is not None]
         torch._foreach_div_(gradients, scale)  # a quotient would be computed in main memory

@@ -19,6 +19,8 @@ from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
+from ..core.periodic import is_timed
+from ..kernels.devices import finish
 from ..launcher.hosting import host
 from ..model.block_parameters import parameters_of
 from ..model.layout import unwrapped_name
@@ -455,7 +457,10 @@ class Replica(Optimizer):
     def _advance(self, gradient: Callable[[], Tensor] | None, loss: Loss | None) -> None:
         """Give the worker the result [d] of ``gradient``, and load its next parameters. None: the model has stepped."""
         number = float("nan") if loss is None else float(torch.as_tensor(loss).detach())
-        sync, passes = self._sync, self.passes
+        sync, passes, method = self._sync, self.passes, self.worker.terms.method
+        if isinstance(method, ClockedMethod) or is_timed(method):  # a device may only have queued the step
+            for device in {p.device for p in self.flat.tensors}:
+                finish(device)
         with self._guard.driving():
             sync.begin_step()
             self.worker.step(IN_MODEL if gradient is None else gradient(), number)

@@ -16,6 +16,7 @@ from ...core.method import Method
 from ...core.rates import Dial, dial_of, rate_of, with_rate
 from ...core.schedule import Schedule
 from ...core.server_optimizer import server_rule, with_server_rule
+from ...model.fused import with_fused_rule
 from ...model.optimizer import rule_of, settings_of
 from ...model.parameters import Parameters
 from ...runtime.worker.driver import Driver
@@ -115,7 +116,7 @@ class OptimizerBinding:
         if math.isnan(self.lr) and (lr := rate_of(method)) is not None:
             self.lr = float(lr(0)) if isinstance(lr, Schedule) else float(lr)
             self._dial = dial_of(method)
-        return method if self._dial is None else with_rate(method, self._dial)
+        return with_fused_rule(method if self._dial is None else with_rate(method, self._dial), self.flat)
 
     def _served_by(self, method: Method) -> Rule:
         """The rule by which the server of ``method`` steps. Raises ``ValueError`` unless it is the optimizer's."""
