@@ -49,8 +49,7 @@ test-clusters: install
 # On a machine with a GPU: see docs/gpus.md.
 test-gpu: install
 	@$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make test-gpu: torch finds no GPU')"
-	OFFBEAT_DEVICE=cuda $(BIN)/python -m pytest -m "not matrix" tests/replica/test_devices.py tests/runtime/io/test_collectives.py
-	$(BIN)/python -m benchmarks gpu
+	OFFBEAT_DEVICE=cuda $(BIN)/python -m benchmarks.gpu --report
 
 lint: install
 	$(BIN)/ruff check .

@@ -2,14 +2,18 @@
 
 The benchmark computes a few hundred gradients on random images of the same size, because the speed does not depend on
 the images. Without a GPU, its only row reports this. ``python -m benchmarks.gpu --whole`` trains for 160 epochs on the
-real images and prints the accuracy.
+real images and prints the accuracy. With ``--report`` it runs the tests for a GPU and the benchmark, and ends with a table
+in Markdown.
 """
 
 from __future__ import annotations
 
 import math
+import platform
+import subprocess
 import sys
 import time
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import torch
@@ -28,13 +32,24 @@ from .measure import Row, over, seconds
 WORKERS, GRADIENTS, REPEATS = 32, 400, 5
 IMAGES, EPOCHS = 50_000, 160
 MODELS = {"1 M": 1_000_000, "25 M": 25_000_000, "350 M": 350_000_000}
+LAYERS, WIDTH = 24, 2048
+"""The model whose steps are timed: 100 M parameters."""
+TESTS = "tests/replica/test_devices.py", "tests/runtime/io/test_collectives.py"
 
 
 def run() -> list[Row]:
     if not torch.cuda.is_available():
         return [Row("ResNet-20 on CIFAR-10, 32 workers", "images/s", (math.nan,), note="no GPU was found")]
     torch.backends.cudnn.benchmark = True
-    return training(problem("cuda"), WORKERS, GRADIENTS, REPEATS) + exchanges("cuda", MODELS)
+    return [row for part in parts("cuda").values() for row in part()]
+
+
+def parts(device: str) -> dict[str, Callable[[], list[Row]]]:
+    return {
+        "steps": lambda: steps(device, LAYERS, WIDTH),
+        "exchanges": lambda: exchanges(device, MODELS),
+        "training": lambda: training(problem(device), WORKERS, GRADIENTS, REPEATS),
+    }
 
 
 def problem(device: str, images: int = IMAGES, batch: int = 128) -> Supervised:
@@ -92,6 +107,30 @@ def training(problem: Supervised, workers: int, gradients: int, repeats: int) ->
     ]
 
 
+def steps(device: str, layers: int, width: int) -> list[Row]:
+    """Milliseconds of a step after its gradient, of torch's fused AdamW and of a worker that is alone."""
+    methods = {
+        "torch's fused AdamW": None,
+        "a method's own AdamW": ob.DiLoCo(period=1000),
+        "the same with an outer step of DiLoCo": ob.DiLoCo(period=1),
+        "the same with an exchange of SparseLoCo, and its server's work": ob.SparseLoCo(period=1, overlap=0),
+    }
+    group, rows = f"a step of {layers * width**2 / 1e6:.3g} M parameters", []
+    for name, method in methods.items():
+        model = nn.ParameterList(torch.randn(width, width, device=device) for _ in range(layers))
+        optimizer = ob.Replica(model, method) if method else torch.optim.AdamW(model.parameters(), fused=True)
+        times = []
+        for _ in range(2 + REPEATS):
+            for p in model:
+                p.grad = torch.randn_like(p)
+            synchronize(p.device)
+            times.append(1e3 * seconds(lambda: (optimizer.step(), synchronize(p.device))))  # noqa: B023
+        if isinstance(optimizer, ob.Replica):
+            optimizer.leave()
+        rows.append(Row(name, "ms", tuple(times[2:]), group, less=True, peer=method is None))
+    return rows
+
+
 def exchanges(device: str, models: dict[str, int]) -> list[Row]:
     """Milliseconds of a push and pull of a model on ``device``, with a server on the CPU and on ``device``.
 
@@ -127,6 +166,39 @@ def synchronize(device: torch.device) -> None:
         torch.cuda.synchronize()
 
 
+def tested() -> tuple[bool, str]:
+    """Run the `TESTS`. Returns whether they have passed, and the last line of their output."""
+    command, last = [sys.executable, "-m", "pytest", "-m", "not matrix", "-o", "addopts=", "-q", *TESTS], ""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        for line in process.stdout or ():
+            print(line, end="", flush=True)
+            last = line.strip() or last
+    return not process.returncode, last
+
+
+def table(machine: str, tests: str, measurements: dict[str, Callable[[], list[Row]]]) -> Iterator[str]:
+    """The lines of a report in Markdown. A measurement that fails, as on a small card, has its error in the table."""
+    yield from ("| what | result |", "|---|---|", f"| machine | {machine} |")
+    yield f"| versions | offbeat {ob.__version__}, torch {torch.__version__}, Python {platform.python_version()} |"
+    yield f"| tests | {tests} |"
+    for name, measure in measurements.items():
+        try:
+            yield from (f"| {row.group}: {row.what} | {row.median:,.2f} {row.unit} |" for row in measure())
+        except Exception as error:
+            yield f"| {name} | {type(error).__name__}: {' '.join(str(error).replace('|', '/').split())[:200]} |"
+
+
+def report() -> int:
+    """Test and measure the GPU, and print a table to paste. Returns the exit status."""
+    has_passed, summary = tested()
+    torch.backends.cudnn.benchmark = True
+    card = torch.cuda.get_device_properties(0)
+    machine = f"{torch.cuda.device_count()} x {card.name}, {card.total_memory / 2**30:.0f} GiB; {platform.platform()}"
+    print("measuring, which takes a few minutes", flush=True)
+    print("\nPlease paste this table into your report:\n", *table(machine, summary, parts("cuda")), sep="\n")
+    return int(not has_passed)
+
+
 def train_fully() -> None:
     """Train for 160 epochs on the real images, and print time and accuracy."""
     task = OnDevice(ob.tasks.Cifar10()).build()
@@ -140,11 +212,11 @@ def train_fully() -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] != ["--whole"]:
-        raise SystemExit(
-            "python -m benchmarks.gpu --whole trains 160 epochs; python -m benchmarks gpu is the benchmark"
-        )
+    if sys.argv[1:] not in (["--whole"], ["--report"]):
+        raise SystemExit("give --whole for 160 epochs, or --report; python -m benchmarks gpu is the benchmark")
     if not torch.cuda.is_available():
-        print("no GPU was found: 160 epochs would take days")
+        print("no GPU was found")
+    elif sys.argv[1] == "--report":
+        sys.exit(report())
     else:
         train_fully()

@@ -27,7 +27,7 @@ def main() -> None:
     args = parser.parse_args()
 
     torch.manual_seed(0)
-    accelerator = Accelerator(cpu=True, mixed_precision="bf16", gradient_accumulation_steps=2)
+    accelerator = Accelerator(mixed_precision="bf16", gradient_accumulation_steps=2)
     train, test = mnist(args.examples)
     loader = DataLoader(train, batch_size=32, shuffle=True, drop_last=True)  # not prepared: see `shard` below
     model, tests = accelerator.prepare(Net(), DataLoader(test, batch_size=1000))

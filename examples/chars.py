@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader, Subset
 
 import offbeat as ob
 
+DEVICE = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
+
 
 class Chars(nn.Module):
     def __init__(self, vocabulary: int, context: int, dim: int = 64, layers: int = 2) -> None:
@@ -33,6 +35,7 @@ class Chars(nn.Module):
 
 
 def loss_of(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+    x, y = x.to(DEVICE), y.to(DEVICE)
     with torch.autocast(x.device.type, dtype=torch.bfloat16):
         scores = model(x)
     return F.cross_entropy(scores.flatten(0, 1).float(), y.flatten())
@@ -52,7 +55,7 @@ def main() -> None:
     torch.manual_seed(0)
     train, test, vocabulary = shakespeare(context=64)
     loader = DataLoader(Subset(train, range(args.examples or len(train))), args.batch, shuffle=True, drop_last=True)
-    model = Chars(vocabulary, context=64)
+    model = Chars(vocabulary, context=64).to(DEVICE)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: min(1.0, (k + 1) / args.warmup))
     replica = ob.Replica(model, ob.methods.DiLoCo(period=args.period), optimizer=optimizer, scheduler=scheduler)

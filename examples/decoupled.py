@@ -16,6 +16,8 @@ from torch.nn import functional as F
 
 import offbeat as ob  # offbeat
 
+DEVICE = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
+
 
 class Block(nn.Module):
     def __init__(self, width: int, heads: int) -> None:
@@ -54,12 +56,13 @@ def main() -> None:
 
     torch.manual_seed(0)
     train, test, vocabulary = shakespeare(args.context)
-    model = GPT(vocabulary, args.context)
+    model = GPT(vocabulary, args.context).to(DEVICE)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3, betas=(0.9, 0.95), weight_decay=0.1)
     replica = ob.Replica(model, ob.methods.DecoupledDiLoCo(), optimizer=optimizer)  # offbeat
 
     def loss_of(data: torch.utils.data.TensorDataset, count: int) -> torch.Tensor:
-        return model(*data[torch.randint(len(data), (count,))])
+        x, y = data[torch.randint(len(data), (count,))]
+        return model(x.to(DEVICE), y.to(DEVICE))
 
     for step in replica.steps(args.steps):  # offbeat
         for group in optimizer.param_groups:  # the learning rate rises for 50 steps, and falls to a tenth

@@ -8,7 +8,8 @@ weights, with AdamW and a schedule that rises and falls. The picture demo.png ha
 those of a fast worker's own model, and at the end that of the run's result.
 
 The processes stand for four machines, but share the few cores of this one. So each gradient lasts at least
-``--seconds``, mostly by sleeping, and ``--slow`` times as long at worker 0. The machine alone is a fast one.
+``--seconds``, mostly by sleeping, and ``--slow`` times as long at worker 0. The machine alone is a fast one. All stay on
+the CPU, because a GPU would not shorten their sleep.
 
 The data are scikit-learn's digits, each at all 25 places of a larger image, which makes them slow to learn.
 """

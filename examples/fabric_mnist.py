@@ -26,7 +26,7 @@ def main() -> None:
     args = parser.parse_args()
 
     torch.manual_seed(0)
-    fabric = Fabric(accelerator="cpu", devices=1, precision="bf16-mixed")  # no strategy, no fabric.launch()
+    fabric = Fabric(devices=1, precision="bf16-mixed")  # no strategy, no fabric.launch()
     train, test = mnist(args.examples)
     loader = DataLoader(train, batch_size=64, shuffle=True, drop_last=True)  # not set up by Fabric
     tests = fabric.setup_dataloaders(DataLoader(test, batch_size=1000))

@@ -19,6 +19,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import offbeat as ob
 
+DEVICE = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
+
 
 def pieces(text: str, model: str, count: int, context: int) -> torch.Tensor:
     """The first ``count`` pieces of the text, as tokens. [count, context]"""
@@ -31,7 +33,7 @@ def pieces(text: str, model: str, count: int, context: int) -> torch.Tensor:
 @torch.no_grad()
 def validation_loss(model: nn.Module, tokens: torch.Tensor) -> float:
     model.eval()
-    loss = sum(float(model(x, labels=x).loss) for x in tokens.split(1)) / len(tokens)
+    loss = sum(float(model(x, labels=x).loss) for x in tokens.to(DEVICE).split(1)) / len(tokens)
     model.train()
     return loss
 
@@ -53,7 +55,7 @@ def main() -> None:
     text = args.text.read_text("utf-8") if args.text else shakespeare_text()
     train, valid = pieces(text, args.model, args.examples + args.validation, args.context).tensor_split([args.examples])
     loader = DataLoader(train, batch_size=args.batch, shuffle=True)
-    model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
+    model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32).to(DEVICE)
     if args.lora:
         from peft import LoraConfig, get_peft_model
 
@@ -65,6 +67,7 @@ def main() -> None:
     optimizer = ob.Replica(model, optimizer=optimizer, default=ob.methods.DiLoCo(period=4))
     for epoch in range(args.epochs):
         for x in optimizer.shard(loader):  # each minibatch goes to one of the workers
+            x = x.to(DEVICE)
             model(x, labels=x).loss.backward()
             optimizer.step()
             optimizer.zero_grad()

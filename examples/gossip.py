@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 import offbeat as ob
 
+DEVICE = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
 METHODS = {
     "sgp": ob.methods.SGP(),  # in rounds: each worker averages its model with one that it receives
     "ad-psgd": ob.methods.ADPSGD(),  # without rounds: a worker and another one average their models
@@ -33,17 +34,17 @@ def main() -> None:
     torch.manual_seed(0)
     train, test = digits()
     loader = DataLoader(train, batch_size=20, shuffle=True)
-    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)).to(DEVICE)
     optimizer = torch.optim.SGD(model.parameters(), args.lr, momentum=0.9, nesterov=True)
     replica = ob.Replica(model, METHODS[args.method], optimizer=optimizer)
     for epoch in range(args.epochs):
         for x, y in replica.shard(loader):  # each minibatch goes to one of the workers
-            loss = F.cross_entropy(model(x), y)
+            loss = F.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE))
             loss.backward()
             replica.step(loss)  # a step of the optimizer, and an exchange
         with torch.no_grad():
             x, y = test[:]
-            accuracy = (model(x).argmax(1) == y).double().mean()
+            accuracy = (model(x.to(DEVICE)).argmax(1).cpu() == y).double().mean()
         print(f"worker {replica.id}, epoch {epoch}: accuracy {accuracy:.2%}", flush=True)
 
 

@@ -15,6 +15,8 @@ from torch.utils.data import DataLoader
 
 import offbeat as ob
 
+DEVICE = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
+
 
 class Net(nn.Module):
     def __init__(self) -> None:
@@ -33,7 +35,7 @@ class Net(nn.Module):
 def accuracy(model: nn.Module, loader: DataLoader) -> float:
     model.eval()
     with torch.no_grad():
-        right = sum(int((model(x).argmax(1) == y).sum()) for x, y in loader)
+        right = sum(int((model(x.to(DEVICE)).argmax(1) == y.to(DEVICE)).sum()) for x, y in loader)
     model.train()
     return right / len(loader.dataset)
 
@@ -48,12 +50,12 @@ def main() -> None:
     torch.manual_seed(0)
     train, test = mnist(args.examples)
     loader = DataLoader(train, batch_size=64, shuffle=True, drop_last=True)
-    model = Net()
+    model = Net().to(DEVICE)
     optimizer = ob.Replica(model, ob.methods.DanaZero(args.lr, momentum=0.9))  # in place of torch.optim.SGD
     for epoch in range(args.epochs):
         for x, y in optimizer.shard(loader):  # each minibatch goes to one of the workers
             optimizer.zero_grad()
-            loss = F.cross_entropy(model(x), y)
+            loss = F.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE))
             loss.backward()
             optimizer.step()
         print(f"epoch {epoch}: accuracy {accuracy(model, DataLoader(test, batch_size=1000)):.2%}", flush=True)

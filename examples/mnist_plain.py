@@ -13,6 +13,8 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
+DEVICE = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
+
 
 class Net(nn.Module):
     def __init__(self) -> None:
@@ -31,7 +33,7 @@ class Net(nn.Module):
 def accuracy(model: nn.Module, loader: DataLoader) -> float:
     model.eval()
     with torch.no_grad():
-        right = sum(int((model(x).argmax(1) == y).sum()) for x, y in loader)
+        right = sum(int((model(x.to(DEVICE)).argmax(1) == y.to(DEVICE)).sum()) for x, y in loader)
     model.train()
     return right / len(loader.dataset)
 
@@ -46,12 +48,12 @@ def main() -> None:
     torch.manual_seed(0)
     train, test = mnist(args.examples)
     loader = DataLoader(train, batch_size=64, shuffle=True, drop_last=True)
-    model = Net()
+    model = Net().to(DEVICE)
     optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9, nesterov=True)
     for epoch in range(args.epochs):
         for x, y in loader:
             optimizer.zero_grad()
-            loss = F.cross_entropy(model(x), y)
+            loss = F.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE))
             loss.backward()
             optimizer.step()
         print(f"epoch {epoch}: accuracy {accuracy(model, DataLoader(test, batch_size=1000)):.2%}", flush=True)

@@ -14,6 +14,7 @@ parser.add_argument("--epochs", type=int, default=12)
 parser.add_argument("--lr", type=float, default=1e-3)
 parser.add_argument("--seed", type=int, default=999)
 args = parser.parse_args()
+device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
 nz, width = 16, 16
 
 images = torch.tensor(load_digits().images, dtype=torch.float32)[:, None] / 8 - 1
@@ -58,7 +59,7 @@ class Discriminator(nn.Module):
 def distance() -> float:
     """The Frechet distance between 1,024 generated images and the real ones, as normal distributions of pixels."""
     netG.eval()
-    fake, real = netG(torch.randn(1024, nz, 1, 1)).flatten(1).double(), images.flatten(1).double()
+    fake, real = netG(torch.randn(1024, nz, 1, 1).to(device)).flatten(1).cpu().double(), images.flatten(1).double()
     netG.train()
     a, b = torch.cov(fake.T), torch.cov(real.T)
     cross = torch.linalg.eigvals(a @ b).real.clamp(min=0).sqrt().sum()
@@ -66,19 +67,20 @@ def distance() -> float:
 
 
 torch.manual_seed(args.seed)
-netG, netD = Generator(), Discriminator()
+netG, netD = Generator().to(device), Discriminator().to(device)
 criterion = nn.BCEWithLogitsLoss()
 optimizerD = torch.optim.Adam(netD.parameters(), lr=args.lr, betas=(0.5, 0.999))
 optimizerG = torch.optim.Adam(netG.parameters(), lr=args.lr, betas=(0.5, 0.999))
 replica = ob.Replica([netD, netG], default=ob.methods.DiLoCo(period=5), optimizer=[optimizerD, optimizerG])
 for epoch in replica.epochs(args.epochs):
     for (real,) in replica.shard(loader):  # each minibatch goes to one of the workers
-        ones, zeros = torch.ones(len(real)), torch.zeros(len(real))
+        real = real.to(device)
+        ones, zeros = real.new_ones(len(real)), real.new_zeros(len(real))
         # update D: it must recognise real and generated images
         netD.zero_grad()
         errD_real = criterion(netD(real), ones)
         errD_real.backward()
-        fake = netG(torch.randn(len(real), nz, 1, 1))
+        fake = netG(torch.randn(len(real), nz, 1, 1, device=device))
         errD_fake = criterion(netD(fake.detach()), zeros)
         errD_fake.backward()
         optimizerD.step()

@@ -21,7 +21,6 @@ class Arguments(TrainingArguments):
     save_strategy: str = "epoch"
     save_total_limit: int = 1
     report_to: str = "none"
-    use_cpu: bool = True
 
 
 def sentences(count: int, seed: int) -> list[dict[str, torch.Tensor]]:

@@ -12,6 +12,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
 
+DEVICE = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
+
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--epochs", type=int, default=12)
 parser.add_argument("-b", "--batch-size", type=int, default=32)
@@ -66,6 +68,7 @@ def train(loader, model, criterion, optimizer, epoch) -> None:
     losses = AverageMeter()
     model.train()
     for i, (images, target) in enumerate(loader):
+        images, target = images.to(DEVICE), target.to(DEVICE)
         loss = criterion(model(images), target)
         losses.update(loss.item(), len(images))
         optimizer.zero_grad()
@@ -80,6 +83,7 @@ def validate(loader, model) -> float:
     model.eval()
     with torch.no_grad():
         for images, target in loader:
+            images, target = images.to(DEVICE), target.to(DEVICE)
             top1.update(100.0 * (model(images).argmax(1) == target).float().mean().item(), len(images))
     print(f" * Acc@1 {top1.avg:.3f}", flush=True)
     return top1.avg
@@ -100,7 +104,7 @@ def main() -> None:
     train_loader = DataLoader(TensorDataset(images[:1400], labels[:1400]), args.batch_size, shuffle=True)
     val_loader = DataLoader(TensorDataset(images[1400:], labels[1400:]), batch_size=200)
 
-    model = ResNet()
+    model = ResNet().to(DEVICE)
     criterion = nn.CrossEntropyLoss()
     optimizer = ob.Replica(model, default=ob.methods.DanaZero(args.lr, momentum=args.momentum, weight_decay=args.wd))
     scheduler = MultiStepLR(optimizer, milestones=[args.epochs // 2, args.epochs * 3 // 4], gamma=0.1)

@@ -10,6 +10,8 @@ from torch import nn
 from torch.optim.lr_scheduler import MultiStepLR
 from torch.utils.data import DataLoader, TensorDataset
 
+DEVICE = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
+
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--epochs", type=int, default=12)
 parser.add_argument("-b", "--batch-size", type=int, default=32)
@@ -64,6 +66,7 @@ def train(loader, model, criterion, optimizer, epoch) -> None:
     losses = AverageMeter()
     model.train()
     for i, (images, target) in enumerate(loader):
+        images, target = images.to(DEVICE), target.to(DEVICE)
         loss = criterion(model(images), target)
         losses.update(loss.item(), len(images))
         optimizer.zero_grad()
@@ -78,6 +81,7 @@ def validate(loader, model) -> float:
     model.eval()
     with torch.no_grad():
         for images, target in loader:
+            images, target = images.to(DEVICE), target.to(DEVICE)
             top1.update(100.0 * (model(images).argmax(1) == target).float().mean().item(), len(images))
     print(f" * Acc@1 {top1.avg:.3f}", flush=True)
     return top1.avg
@@ -98,7 +102,7 @@ def main() -> None:
     train_loader = DataLoader(TensorDataset(images[:1400], labels[:1400]), args.batch_size, shuffle=True)
     val_loader = DataLoader(TensorDataset(images[1400:], labels[1400:]), batch_size=200)
 
-    model = ResNet()
+    model = ResNet().to(DEVICE)
     criterion = nn.CrossEntropyLoss()
     optimizer = torch.optim.SGD(
         model.parameters(), args.lr, momentum=args.momentum, weight_decay=args.wd, nesterov=True

@@ -13,6 +13,7 @@ parser.add_argument("--updates", type=int, default=60)
 parser.add_argument("--lr", type=float, default=2.5e-3)
 parser.add_argument("--seed", type=int, default=1)
 args = parser.parse_args()
+device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
 num_envs, num_steps, epochs, minibatches = 4, 128, 4, 4
 gamma, gae_lambda, clip, entropy_weight = 0.98, 0.8, 0.2, 0.0
 
@@ -24,7 +25,8 @@ class Agent(nn.Module):
         self.actor = nn.Sequential(nn.Linear(4, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 2))
 
     def forward(self, x: torch.Tensor) -> tuple[Categorical, torch.Tensor]:
-        return Categorical(logits=self.actor(x)), self.critic(x).flatten()
+        x = x.to(device)  # the games and their records stay on the CPU
+        return Categorical(logits=self.actor(x).cpu()), self.critic(x).flatten().cpu()
 
 
 def evaluate(games: int = 20) -> float:
@@ -35,7 +37,7 @@ def evaluate(games: int = 20) -> float:
         length, over = 0, False
         while not over:
             with torch.no_grad():
-                action = int(agent.actor(torch.tensor(obs)).argmax())
+                action = int(agent.actor(torch.tensor(obs, device=device)).argmax())
             obs, _, terminated, truncated, _ = env.step(action)
             length, over = length + 1, terminated or truncated
         lengths.append(length)
@@ -44,7 +46,7 @@ def evaluate(games: int = 20) -> float:
 
 torch.manual_seed(args.seed)
 np.random.seed(args.seed)
-agent = Agent()
+agent = Agent().to(device)
 optimizer = torch.optim.Adam(agent.parameters(), lr=args.lr, eps=1e-5)
 envs = gym.make_vec("CartPole-v1", num_envs=num_envs)
 next_obs = torch.tensor(envs.reset(seed=int(np.random.randint(1 << 30)))[0])

@@ -15,6 +15,7 @@ parser.add_argument("--batch-size", type=int, default=16)
 parser.add_argument("--lr", type=float, default=3e-3)
 parser.add_argument("--seed", type=int, default=1337)
 args = parser.parse_args()
+device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
 block_size, warmup, eval_interval = 32, 20, 200
 
 
@@ -37,7 +38,7 @@ def get_batch(split: str) -> tuple[torch.Tensor, torch.Tensor]:
     ix = torch.randint(len(text) - block_size, (args.batch_size,))
     x = torch.stack([text[i : i + block_size] for i in ix])
     y = torch.stack([text[i + 1 : i + 1 + block_size] for i in ix])
-    return x, y
+    return x.to(device), y.to(device)
 
 
 class Block(nn.Module):
@@ -83,7 +84,7 @@ def get_lr(it: int) -> float:
 
 
 torch.manual_seed(args.seed)
-model = GPT()
+model = GPT().to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, weight_decay=0.1, betas=(0.9, 0.95))
 replica = ob.Replica(model, default=ob.methods.DiLoCo(period=10), optimizer=optimizer)
 for iter_num in replica.steps(args.iters):  # the workers share these steps

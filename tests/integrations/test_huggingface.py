@@ -520,3 +520,9 @@ def test_a_version_that_has_renamed_an_overridden_method_is_refused(
     monkeypatch.delattr(f"transformers.{name}")
     with pytest.raises(ValueError, match=f"of transformers {transformers.__version__} has no {name.split('.')[-1]}, "):
         distribute(worker, ob.methods.LocalSGD())
+
+
+def test_apples_gpu_is_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ours = trainer(tmp_path)
+    monkeypatch.setattr(type(ours.args), "device", torch.device("mps"))
+    assert distribute(ours, ob.methods.LocalSGD()).args.device.type == "mps"

@@ -513,15 +513,18 @@ def test_a_trainer_is_made_in_a_slurm_job_of_several_tasks(tmp_path: Path, monke
 def test_the_device_is_one_that_the_trainer_has_chosen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No GPU is needed: the Trainer only passes devices on, until it fits."""
     strategy = OffbeatStrategy()
-    make_trainer(tmp_path, strategy)
+    trainer = make_trainer(tmp_path, strategy)
     assert strategy.parallel_devices == [strategy.root_device] == [torch.device("cpu")]
     monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 2)
     for indices, chosen in ([1], 1), ([0, 1, 2], 2), ([1, 3], 1):
         strategy.parallel_devices = [torch.device("cuda", k) for k in indices]
         assert strategy.root_device == torch.device("cuda", chosen)
     strategy.parallel_devices = [torch.device("mps", 0)]
-    with pytest.raises(ValueError, match=r'mps, which has no float64: give it accelerator="cpu"'):
-        strategy.setup_environment()
+    monkeypatch.setattr(strategy.accelerator, "setup_device", (prepared := []).append)
+    strategy.connect(L.LightningModule())
+    strategy.lightning_module.trainer = trainer
+    strategy.setup_environment()
+    assert prepared == [torch.device("mps", 0)]
 
 
 def test_the_strategy_belongs_to_the_package_that_the_script_imports(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -200,6 +200,16 @@ def test_without_a_gpu_the_result_has_a_note(monkeypatch: pytest.MonkeyPatch) ->
     assert row.note == "no GPU was found"
 
 
+def test_the_gpu_report_is_a_table_even_if_a_measurement_fails() -> None:
+    def full() -> list[gpu.Row]:
+        raise gpu.torch.OutOfMemoryError("no | room\nleft")
+
+    lines = list(gpu.table("a card", "9 passed", {"large": full, "steps": lambda: gpu.steps("cpu", 2, 64)}))
+    assert {line.count("|") for line in lines} == {3}
+    assert lines[4:6] == ["| tests | 9 passed |", "| large | OutOfMemoryError: no / room left |"]
+    assert [line.endswith(" ms |") for line in lines[6:]] == [True] * 4
+
+
 def test_the_gpu_benchmark_measures_on_any_device() -> None:
     rows = gpu.training(gpu.problem("cpu", images=64, batch=4), workers=1, gradients=6, repeats=1)
     assert all(row.median > 0 for row in rows)

@@ -70,8 +70,6 @@ def distribute(
     if tuple(map(int, transformers.__version__.split(".")[:2])) < OLDEST:
         oldest = ".".join(map(str, OLDEST))
         raise ValueError(f"transformers {transformers.__version__} is too old: pip install 'transformers>={oldest}'")
-    if args.device.type == "mps":
-        raise ValueError("the Trainer has chosen the device mps, which has no float64: set use_cpu=True")
     if args.world_size > 1:
         raise ValueError(
             f"the Trainer has found {args.world_size} processes, which it would keep in lockstep: start the script "

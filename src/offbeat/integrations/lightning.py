@@ -118,8 +118,6 @@ class OffbeatStrategy(SingleDeviceStrategy):
     # the beginning
 
     def setup_environment(self) -> None:
-        if self.root_device.type == "mps":
-            raise ValueError('the Trainer has chosen the device mps, which has no float64: give it accelerator="cpu"')
         super().setup_environment()
         attach(self._trainer)
         kinds = [kind.__name__ for callback in self._trainer.callbacks for kind in type(callback).__mro__]
