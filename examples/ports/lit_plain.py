@@ -64,7 +64,9 @@ def main() -> None:
     best = L.pytorch.callbacks.ModelCheckpoint(
         "checkpoints", monitor="accuracy", mode="max", enable_version_counter=False
     )
-    trainer = L.Trainer(devices=1, max_epochs=args.epochs, callbacks=[best], logger=False, enable_progress_bar=False)
+    trainer = L.Trainer(
+        accelerator="auto", max_epochs=args.epochs, callbacks=[best], logger=False, enable_progress_bar=False
+    )
     trainer.fit(model, loader, validation)
     (figures,) = trainer.validate(model, validation, verbose=False)
     print(f"accuracy {figures['accuracy']:.2f}", flush=True)
