@@ -17,6 +17,7 @@ from torch import Tensor
 from ..core.descent import axpy
 from ..core.master import Correction, Master, MasterState, Number, WorkerState
 from ..core.schedule import Rate, rate
+from ..core.tree import unused
 from ..core.values import ByWorkers
 from .dc_asgd import DelayCompensation
 
@@ -85,7 +86,7 @@ class SlimWorker(NamedTuple):
     step: Tensor  # the master's step when they were sent, 0-dim
     v: Tensor  # momentum (v_i) [d]
     last: Tensor  # learning rate of the previous message, 0-dim
-    u: Tensor  # the message [d]
+    u: Tensor  # the message, until it is answered [d]
 
 
 @dataclass(frozen=True)
@@ -130,7 +131,7 @@ class DanaSlim(Master):
 
     def pull(self, w: SlimWorker, reply: tuple[Tensor, Tensor]) -> SlimWorker:  # type: ignore[override]
         x, step = reply
-        return w._replace(x=x, step=step)
+        return w._replace(x=x, step=step, u=unused(x))
 
     # master
 

@@ -76,7 +76,7 @@ class GapPenalty(Correction):
     def correct(self, memory: StepStatistics, mine: Tensor, stale: Stale) -> tuple[Tensor, StepStatistics, Tensor]:
         memory, step = self.expected_step(memory, mine, stale)
         gap = (stale.x - stale.sent).abs()
-        moves = (memory.square > 0) & (step > 0)  # C is 0 before the first step, and while the rate is 0
+        moves = torch.minimum(memory.square, step) > 0  # C is 0 before the first step, and while the rate is 0
         penalty = torch.where(moves, 1 + gap / step, 1.0)
         return (stale.g + stale.decay) / penalty, memory, mine + 1
 
