@@ -6,6 +6,7 @@ import contextlib
 import math
 import os
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +20,34 @@ def cpus(root: Path = Path("/")) -> int:
     affinity = getattr(os, "sched_getaffinity", None)  # exists on Linux
     count = len(affinity(0)) if affinity else os.cpu_count() or 1
     return max(1, min([count, *map(math.ceil, _quotas(root))]))
+
+
+class IdleCpus:
+    """Tells how many CPUs a thread may use now without taking one from another: its own, and the idle ones.
+
+    Linux counts the threads that are running. Elsewhere the load of the last minute stands for them.
+    """
+
+    EVERY = 0.02
+    """Seconds between two readings."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self._root, self._most = root, cpus(root)
+        self._readings, self._due = [1], 0.0
+
+    def __call__(self) -> int:
+        if self._most > 1 and (now := time.monotonic()) >= self._due:
+            self._readings, self._due = [*self._readings[-1:], self._read()], now + self.EVERY
+        return max(self._readings)  # one reading may have met a thread that was about to sleep
+
+    def _read(self) -> int:
+        fields = text_or_empty(self._root / "proc/loadavg").split()
+        running = fields[3].partition("/")[0] if len(fields) > 3 else ""
+        others = int(running) - 1 if running.isdigit() else math.inf
+        if others == math.inf:
+            with contextlib.suppress(AttributeError, OSError):  # a system without this figure
+                others = round(os.getloadavg()[0]) - 1
+        return int(max(1, min(self._most, (os.cpu_count() or 1) - others)))
 
 
 def memory(root: Path = Path("/")) -> float:

@@ -167,18 +167,19 @@ class Home:
         blocks: list[Any] = list(x.blocks)
         if move:
             self.resident = self._lend_to(x)
-        steps = settling(state)
-        for k in paced(range(len(blocks))):
-            is_there = isinstance(blocks[k], LentBlock) and blocks[k].is_at(self, k)
-            next(steps, None)
-            values = None if is_there else blocks[k].read() if move else blocks[k].peek({})
-            blocks[k] = None
-            for loan in loans:
+
+        def compute(k: int) -> Tensor | None:
+            block, blocks[k] = blocks[k], None
+            if isinstance(block, LentBlock) and block.home is self:  # its place may be overwritten before it is put
+                return None if block.is_at(self, k) else block.export()
+            values: Tensor = block.read() if move else block.peek({})
+            return values
+
+        for k, values in paced(enumerate(settling(state, compute, len(blocks)))):
+            for loan in loans if k < len(blocks) else ():
                 loan.recall(k)
             if values is not None:
                 self.put(k, values)
-        for _ in paced(steps):
-            pass
         self.sync()
 
     def replace(self, index: int, values: Tensor) -> None:

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, reduce
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -27,8 +27,10 @@ from . import blocks as b
 from . import bounds, devices
 from .blocks import CPU, Block, Formula, Operation, Span, is_constant, paced
 from .bounds import Bounds
+from .cores import together
 from .devices import DeviceTensor, Lender, Uploads
 
+T = TypeVar("T")
 aten: Any = torch.ops.aten
 MAX_DEPTH = 100
 """Operations in a row after which a vector is computed without being asked for, as each costs Python stack frames."""
@@ -205,9 +207,10 @@ def _chunk_of(x: Vector, start: int, stop: int) -> Tensor:
 
 @each_chunk.register(Vector)
 def _each_chunk(x: Vector, work: Callable[[Tensor], Tensor], joins: bool) -> Iterator[Tensor]:
-    device = b.device_of(x.blocks[:1]) if joins else CPU
+    first, edges = x.blocks[:1], chunks(len(x))  # the blocks are made here, and not by several threads
+    device = b.device_of(first) if joins else CPU
     if device == CPU or device.type in compression.ENCODED_ON_CPU:
-        return (work(chunk_of(x, start, stop)) for start, stop in chunks(len(x)))
+        return paced(together(lambda k: work(chunk_of(x, *edges[k])), len(edges)))
     return map(work, pieces(x, device, max(1, devices.piece_size() // compression.CHUNK) * compression.CHUNK))
 
 
@@ -258,38 +261,46 @@ def settle(tree: Any) -> None:
         pass
 
 
-def settling(tree: Any) -> Iterator[None]:
-    """`settle` in steps: each stores the next block of all vectors."""
+def settling(tree: Any, also: Callable[[int], T] | None = None, count: int = 0) -> Iterator[T | None]:
+    """`settle` in steps: each stores the next block of all vectors. The first ``count`` steps then yield what ``also``
+    makes of their index, while these blocks are in the cache."""
     due = [vector for vector in vectors(tree) if vector.depth]
     for vector in due:
         if (memory := vector._viewed()) is not None:
             vector.rebind(Vector.of(memory).blocks)
     columns = [vector.blocks for vector in due]
-    for k in range(max(map(len, columns), default=0)):
+
+    def store(k: int) -> T | None:
         for blocks in columns:
             if k < len(blocks):
                 blocks[k].store()
-        yield
+        return also(k) if also is not None and k < count else None
+
+    yield from together(store, max([count, *map(len, columns)]))
     for vector, blocks in zip(due, columns, strict=True):
         vector.rebind(blocks, 0, vector.bounds)
 
 
-def peeked(*parts: Vector) -> Iterator[list[Tensor]]:
-    """The numbers of the first block of all ``parts``, then of the second, and so on. Nothing is kept."""
+def peeked(work: Callable[..., T], *parts: Vector) -> Iterator[T]:
+    """What ``work`` makes of the numbers of the first block of all ``parts`` that have one, then of the second, and so
+    on. Nothing is kept."""
     columns = [part.blocks for part in parts]
-    for k in paced(range(max(map(len, columns), default=0))):
+
+    def of_row(k: int) -> T:
         seen: dict[Block, Tensor] = {}
-        yield [blocks[k].peek(seen) for blocks in columns if k < len(blocks)]
+        return work(*[blocks[k].peek(seen) for blocks in columns if k < len(blocks)])
+
+    return paced(together(of_row, max(map(len, columns), default=0)))
 
 
 def measure(parts: Sequence[Vector]) -> bool:
     """Whether all numbers of ``parts`` are finite. They are computed and dropped, and give the `Vector.bounds`."""
     parts = [part for part in parts if len(part)]
     extremes: list[list[float]] = [[] for _ in parts]
-    for k, row in enumerate(peeked(*parts)):
+    for k, row in enumerate(peeked(lambda *values: list(map(bounds.measured, values)), *parts)):
         reached = (found for part, found in zip(parts, extremes, strict=True) if k * b.BLOCK < len(part))
-        for found, values in zip(reached, row, strict=True):
-            found += bounds.measured(values)
+        for found, ends in zip(reached, row, strict=True):
+            found += ends
     for part, found in zip(parts, extremes, strict=True):
         part._bounds = bounds.around(found, part.dtype)
     return all(math.isfinite(number) for found in extremes for number in found)
@@ -410,14 +421,14 @@ def _copy(func: Any, target: Tensor, source: Tensor, non_blocking: bool = False)
     if isinstance(target, Vector) or not isinstance(source, Vector) or target.shape != source.shape:
         return NotImplemented
     if target.is_cpu:
-        for k, (values,) in enumerate(peeked(source)):
+        for k, values in enumerate(peeked(Tensor.detach, source)):
             target[k * b.BLOCK : (k + 1) * b.BLOCK].copy_(values)
     elif (there := lender(source)) is not None:
         for part, own in b.beside(there.parts(0, len(source)), target):
             own.copy_(part)
     else:
         uploads = Uploads(lambda start, stop: [target[start:stop]], len(target), target.dtype, target.device)
-        for k, (values,) in enumerate(peeked(source)):
+        for k, values in enumerate(peeked(Tensor.detach, source)):
             uploads.put(k * b.BLOCK, values)
         uploads.send()
     return target
@@ -445,7 +456,7 @@ def _reduction(combine: Callable[[Tensor, Tensor], Tensor]) -> Callable[..., Any
 
         if (source := lender(x)) is not None and all(t is operands[0] for t in operands):  # one wait in all
             return reduce(combine, map(of_piece, pieces(x, source.device))).cpu()
-        return reduce(combine, (func(*row, **options) for row in peeked(*map(Vector.of, operands))))
+        return reduce(combine, peeked(partial(func, **options), *map(Vector.of, operands)))
 
     return by_blocks
 

@@ -22,6 +22,8 @@ from functools import partial
 from itertools import count
 from typing import Any, Protocol
 
+from ..._base.cpus import IdleCpus
+from ...kernels import cores
 from ...kernels.blocks import pulse
 from ..protocol.events import DeadlinePassed, Event, Link
 from ..protocol.frames import Frame
@@ -59,6 +61,7 @@ class Reactor:
     other processes wait for answers. Otherwise it looks for frames every `BACKGROUND_INTERVAL` seconds."""
 
     def __init__(self, urgent: bool = False) -> None:
+        cores.available = IdleCpus()
         self.urgent = urgent
         self.lock = threading.RLock()
         self.selector = selectors.DefaultSelector()

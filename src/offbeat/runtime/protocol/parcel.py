@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ...kernels import blocks
 from ...kernels.blocks import Block
+from ...kernels.cores import together
 from ...kernels.vector import Vector, peeked
 
 Chunk = Tensor | int
@@ -35,10 +36,13 @@ class Parcel:
         return self.length
 
     def take(self) -> Iterator[Chunk]:
-        """The chunks. Each is computed when it is asked for."""
-        parts, self.parts = self.parts, self.parts.copy() if self.reusable else deque()
-        known = self.known
-        return (_chunk(parts.popleft(), known.get(k)) for k in range(len(parts)))
+        """The chunks. Each is computed when it is asked for, or with a few before it."""
+        parts, known = dict(enumerate(self.parts)), self.known
+        if not self.reusable:
+            self.parts = deque()
+        if not any(isinstance(part, Block) for part in parts.values()):  # it was received
+            return (_chunk(parts.pop(k), None) for k in range(len(parts)))
+        return together(lambda k: _chunk(parts.pop(k), known.get(k)), len(parts))
 
 
 Payload = Tensor | Parcel
@@ -78,4 +82,4 @@ def digest(values: Tensor) -> int:
 
 def digests(x: Tensor, always: bool = False) -> list[int]:
     """The `digest` of each block of a model ``x`` [d]; none for a model that is sent as a whole, unless ``always``."""
-    return [digest(values) for (values,) in peeked(Vector.of(x))] if always or x.nbytes > max_whole() else []
+    return list(peeked(digest, Vector.of(x))) if always or x.nbytes > max_whole() else []
