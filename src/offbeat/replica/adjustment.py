@@ -1,6 +1,6 @@
 """Changes the settings of a script's optimizer for the duration of a step, so that script and scheduler keep theirs.
 
-There are two reasons. A method may ask for a `Tempo`. And an adaptive optimizer that begins without a state in the middle
+A method may ask for a `Tempo`, and a step with few examples has a `Passes.weight`. And an adaptive optimizer that begins without a state in the middle
 of a run is warmed up: the first steps of Adam move each weight by the whole learning rate, however small its gradient is,
 which is a spike in the loss of a trained model. The state is not in the run, because it has twice the size of the model
 for each worker.
@@ -8,7 +8,7 @@ for each worker.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -29,8 +29,9 @@ because these keys may mean something else there."""
 class Adjustment:
     """Of one optimizer. It acts inside of `applied`, and by hooks also in the steps that the script takes itself."""
 
-    def __init__(self, optimizer: Any, passes: Passes) -> None:
-        self.optimizer, self.passes = optimizer, passes
+    def __init__(self, optimizer: Any, passes: Passes, steps_alone: Callable[[], bool]) -> None:
+        """``steps_alone`` returns whether the optimizer gets this worker's own gradients, and no mean of several."""
+        self.optimizer, self.passes, self.steps_alone = optimizer, passes, steps_alone
         self.warm_up, self.taken = 0, 0  # steps
         self._joins = 0  # those of the worker at its last step
         self._own: list[tuple[Group, Group]] = []  # groups, with the script's values of what is changed
@@ -86,6 +87,8 @@ class Adjustment:
         self.taken += 1
         method = worker.node.method
         tempo = method.tempo(worker.node.state) if isinstance(method, ClockedMethod) else Tempo()
+        if (weight := self.passes.weight) != 1 and self.steps_alone():  # the linear rule, or for Adam the square root
+            tempo = tempo._replace(rate=tempo.rate * (weight**0.5 if is_adaptive else weight))
         return tempo._replace(rate=tempo.rate * self.taken / self.warm_up) if self.taken < self.warm_up else tempo
 
     def _settings(self, group: Group, tempo: Tempo) -> Group:

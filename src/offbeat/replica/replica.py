@@ -224,7 +224,8 @@ class Replica(Optimizer):
         self.passes = Passes(self.worker, self.ranks, self._guard, self._sync, skips, not rendezvous.servers)
         self.worker.max_nonfinite, self.worker.hands_in = MAX_NONFINITE, True
         stepping = self._binding.optimizers if rendezvous.servers or isinstance(method, ClockedMethod) else ()
-        self._adjustments = [Adjustment(one, self.passes) for one in stepping]
+        binding = self._binding
+        self._adjustments = [Adjustment(one, self.passes, lambda: binding.direct is not None) for one in stepping]
         self._gauge = VitalsGauge(self.flat.tensors) if watchdog and rendezvous.servers else None
         self._rendezvous = rendezvous
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it
@@ -403,9 +404,11 @@ class Replica(Optimizer):
             return rule.take(None if closure is None else checked_closure)
 
     def _gradient(self, skip: bool, scale: float | None) -> Tensor:
-        """The gradient [d] of the model, divided by ``scale``; 0 if the step is to be skipped."""
+        """The gradient [d] of the model, divided by ``scale`` and with its `Passes.weight`; 0 if the step is to be skipped."""
         if skip:
             return torch.zeros_like(self.flat.gradient())
+        if self.passes.weight != 1:
+            scale = (scale or 1.0) / self.passes.weight
         return self.flat.gradient() if scale is None else self.flat.unscaled_gradient(scale)
 
     def count(self, tokens: float | Tensor) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Generator, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...core.seeds import derive
 from ...runtime.protocol.leases import Key, Lease, LeaseRequest, Opening
@@ -21,11 +21,21 @@ MAX_WAIT = 60.0
 """Seconds for which a worker that got nothing of a pass waits for the next pass to begin."""
 
 
+class Loading(NamedTuple):
+    """A minibatch that the loader has drawn, and that has not begun."""
+
+    joins: int  # of the worker, when it was leased
+    leases: list[Lease]  # that it uses up
+    indices: list[Any]
+    place: Lease  # its pass, and its index in the script's own loader
+
+
 class LeasedPass:
     """One worker's part of one pass. Iterating over it leases minibatches and yields their indices."""
 
-    def __init__(self, passes: Passes, source: DataSource, key: Key, plan: Plan) -> None:
-        self.passes, self.source, self.worker, self.plan = passes, source, passes.worker, plan
+    def __init__(self, passes: Passes, source: DataSource, key: Key, plan: Plan, weight: float = 1.0) -> None:
+        """``weight`` is the `Passes.weight` of its steps."""
+        self.passes, self.source, self.worker, self.plan, self.weight = passes, source, passes.worker, plan, weight
         self.order = self._order(key)
         self.opening = Opening(*key, source.length, source.digest(self.order))
         self.first = passes.first(plan) if source.length is None or plan.first is not None else key[1] * source.length
@@ -35,8 +45,7 @@ class LeasedPass:
         self.opening = self.opening._replace(first=self.first, limit=plan.limit(self.first))
         self.done = 0
         """Minibatches of the pass, up to the last one that this worker has begun."""
-        self.loading: deque[tuple[int, Lease, list[Any]]] = deque()
-        """Leases of minibatches that have not begun, each with the worker's `joins` at the time, and the indices."""
+        self.loading: deque[Loading] = deque()
         self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
         self._other: tuple[Key, Order | None] = key, self.order  # the pass of the last lease, which may be a later one
         self._served = False  # whether this loop has had a minibatch
@@ -80,7 +89,7 @@ class LeasedPass:
                 passes.request(LeaseRequest(open=self.opening, sample=sample))
             if (skip := max(skip, self.plan.start - self.first)) > 0:
                 passes.request(LeaseRequest(open=self.opening, skip=skip))
-            for minibatch in self.source.load(self):
+            for minibatch in self._load():
                 passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
                 if self._begin():
                     yield minibatch
@@ -90,7 +99,10 @@ class LeasedPass:
         finally:
             del passes.leased[self]
             worker.close_pass(self.opening, whole)
-            worker.unused.extend(lease for joins, lease, _ in self.loading if joins == worker.joins)
+            worker.unused.extend(lease for one in self.loading if one.joins == worker.joins for lease in one.leases)
+
+    def _load(self) -> Iterator[Any]:
+        return self.source.load(self)
 
     def has_more(self) -> bool:
         """Whether another minibatch follows. It is leased, but not loaded, since that may draw random numbers."""
@@ -107,7 +119,7 @@ class LeasedPass:
         while not self._exhausted and (leased := self._lease()) is not None:
             lease, indices = leased
             if not self.source.too_small(indices):
-                self.loading.append((self.worker.joins, lease, indices))
+                self.loading.append(Loading(self.worker.joins, [lease], indices, lease))
                 return indices
             self.worker.use(lease)
         self._exhausted = True
@@ -122,15 +134,21 @@ class LeasedPass:
                     "so they cannot be shared: shard a DataLoader that creates its iterator when a loop over it begins"
                 )
             return True  # the loader makes several minibatches from one lease
-        joins, lease, indices = self.loading.popleft()
+        joins, leases, indices, place = self.loading.popleft()
         if joins != self.worker.joins:
             return False
-        self.worker.use(lease, indices)
-        if lease.key == self.opening.key:
-            self.done = max(self.done, lease.minibatch + 1)
-        first = self.first + (lease.number - self.opening.number) * (self.opening.length or 0)
-        self.passes.count(lease, first + lease.minibatch + 1)
+        for lease in leases:
+            self.worker.use(lease, indices)
+        if place.key == self.opening.key:
+            self.done = max(self.done, place.minibatch + 1)
+        if self.passes.running == 1:  # a pass inside of another one is an evaluation
+            self.passes.weight = self.weight
+        self.passes.count(place, self._position(place))
         return True
+
+    def _position(self, place: Lease) -> int:
+        """The position of a minibatch among those of all passes, from 1 on."""
+        return self.first + (place.number - self.opening.number) * (self.opening.length or 0) + place.minibatch + 1
 
     def _lease(self) -> tuple[Lease, list[Any]] | None:
         """The next lease and its indices; None at the end."""

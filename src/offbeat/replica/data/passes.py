@@ -67,6 +67,8 @@ class Passes:
         """Number of minibatches that this worker has begun."""
         self.position = 0
         """The position of the last one among all minibatches of all passes in the run, from 1 on."""
+        self.weight = 1.0
+        """How much a step with the last minibatch counts, at most 1: see `resized_pass`."""
         self.reached = 0
         """The position at which the last complete pass has ended."""
         self.number = 0
@@ -160,6 +162,10 @@ class Passes:
     def note(self, name: str, text: str | None = None) -> str:
         """The run's note of this ``name``, after it was set to ``text`` if there is one: see `LeaseRequest.note`."""
         return self.request(LeaseRequest(note=(name, text))).note
+
+    def first_note(self, name: str, text: str | None) -> str:
+        """As `note`, but a text that the run has already stays."""
+        return self.request(LeaseRequest(note=(name, text), keeps_note=True)).note
 
     def request(self, request: LeaseRequest) -> Grant:
         """Send a request about passes to the host: see `LeaseRequest`. Raises ``ValueError`` if it refuses."""

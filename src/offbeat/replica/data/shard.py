@@ -13,6 +13,7 @@ from ...runtime.protocol.leases import Key
 from .leased_pass import LeasedPass
 from .loader_state import LoaderState
 from .passes import Passes, Plan
+from .resized_pass import sized_pass
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
 from .streamed_pass import StreamedPass
 
@@ -49,6 +50,7 @@ class Shard(Generic[T]):
         self._skip, self._plan = skip, plan or Plan()
         self._source = _source(data, accumulate, self._plan.minibatches, passes)
         self._is_watched = plan is None  # a Trainer takes a step for each item, unless its scaler skips that
+        self._may_differ = plan is None and passes.worker.terms.has_invitation  # a Trainer's plan counts steps
         is_copied = plan is None and isinstance(self._source, DataSource)
         self._state = LoaderState.of(data, passes) if is_copied else None
 
@@ -83,6 +85,8 @@ class Shard(Generic[T]):
             current: LeasedPass | StreamedPass
             if isinstance(source, StreamSource):
                 current = self.current_pass = StreamedPass(passes, source, key, self._plan)
+            elif self._may_differ:
+                current = self.current_pass = sized_pass(passes, source, key, self._plan)
             else:
                 current = self.current_pass = LeasedPass(passes, source, key, self._plan)
             with closing(current.items(skip)) as items:

@@ -13,11 +13,12 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
+from copy import copy
 from itertools import islice
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, Sampler, Subset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler, Subset
 
 from ...runtime.protocol.samples import Sample
 from ...runtime.worker.ranks import RankGroup
@@ -42,6 +43,16 @@ class DataSource(ABC):
     """Objects that may change while an order is listed: see `orders.preserved`."""
     data: Any
     """What the indices refer to."""
+    step_size = 0
+    """Examples in a step, if the same order can be cut into steps of any size; else 0."""
+
+    def resized(self, size: int) -> DataSource:
+        """The same order in minibatches of ``size`` examples. It needs a `step_size`."""
+        raise NotImplementedError
+
+    def step_of(self, examples: list[Any]) -> list[Any]:
+        """The item of `order` for up to `step_size` ``examples``, without those that the loader would drop."""
+        raise NotImplementedError
 
     def sample(self) -> Sample:
         """A sample of the `data`."""
@@ -121,6 +132,17 @@ class LoaderSource(DataSource):
         if self.length == 0:
             examples = len(loader.dataset)  # type: ignore[arg-type]
             raise ValueError(f"the loader has no minibatch ({examples} examples): choose a smaller batch")
+        if type(self.sampler) is BatchSampler and self.length is not None and isinstance(self.data, Sized):
+            self.step_size = self.sampler.batch_size
+
+    def resized(self, size: int) -> LoaderSource:
+        other = copy(self)
+        other.sampler = BatchSampler(self.sampler.sampler, size, self.sampler.drop_last)
+        other.length, other.step_size = len(other.sampler), size
+        return other
+
+    def step_of(self, examples: list[Any]) -> list[Any]:
+        return [] if self.sampler.drop_last and len(examples) < self.step_size else examples
 
     def order(self) -> Iterator[list[Any]]:
         if self.batched:
@@ -195,8 +217,16 @@ class AccumulatedSource(DataSource):
     def __init__(self, source: DataSource, count: int, most: int | None = None) -> None:
         """A pass has at ``most`` so many minibatches of ``source``."""
         self.source, self.count, self.most, self.owners, self.name = source, count, most, source.owners, source.name
-        self.data = source.data
+        self.data, self.step_size = source.data, count * source.step_size
         self.length = None if source.length is None else math.ceil(min(source.length, most or math.inf) / count)
+
+    def resized(self, size: int) -> DataSource:
+        return self.source.resized(size)
+
+    def step_of(self, examples: list[Any]) -> list[Any]:
+        size = self.source.step_size
+        minibatches = (self.source.step_of(examples[k : k + size]) for k in range(0, len(examples), size))
+        return [indices for indices in minibatches if indices and not self.source.too_small(indices)]
 
     def order(self) -> Iterator[list[Any]]:
         whole = islice((indices for indices in self.source.order() if not self.source.too_small(indices)), self.most)

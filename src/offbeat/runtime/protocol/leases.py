@@ -118,6 +118,8 @@ class LeaseRequest(NamedTuple):
     note: tuple[str, str | None] | None = None
     """The name of a note that it requests, instead of minibatches, and a new text for it or None. Notes are what
     restarted workers must know about the training, such as its best checkpoint. Snapshots have them."""
+    keeps_note: bool = False
+    """Whether the new text is dropped if that note has one."""
     ahead: bool = False
     """Whether the minibatches are a reserve. The worker then gets at most its share of what is left of its pass."""
     pace: float = 0.0
@@ -589,7 +591,8 @@ class Leases:
             self.skip(current.key, request.skip)
         self.stopped |= request.stop
         if request.note is not None:
-            return self._note(*request.note)
+            name, text = request.note
+            return self._note(name, None if request.keeps_note and name in self.notes else text)
         if request.epoch:
             if request.epochs > 0:  # the most count: a script that resumes from its own checkpoint reports fewer
                 self.epochs = max(request.epochs, self.epochs or 0)
@@ -747,7 +750,8 @@ def _mismatch(opening: Opening, pass_: Pass) -> str:
             f"shard: {name} has {opening.length} minibatches at this worker and {pass_.length} at others: all workers "
             "need the same data set, the same batch_size (a slower worker gets fewer minibatches anyway) and the same "
             "passes in the same order. With less memory, divide batch_size by a whole number n, and loop over "
-            "shard(loader, accumulate=n), without drop_last"
+            "shard(loader, accumulate=n), without drop_last. In a run with --invite, a plain DataLoader may have any "
+            "batch_size"
         )
     own_data = "If each worker has its own data, iterate over them without shard"
     if kind in ("sequence", "stream"):

@@ -76,6 +76,7 @@ class Driver(ABC):
         self.history = PassHistory()
         self.begun_leases: list[Lease] = []  # of minibatches that were begun since the last step
         self.step_leases: list[Lease] = []  # of the minibatches in the last step
+        self.leases_per_step: float | None = None  # if its steps have another size than the run's minibatches
         self.report = Progress()  # sent to the host with the next message
         self.examples: dict[Lease, list[Any]] = {}  # of the minibatches that were begun last, for messages
         self.drawn_order, self.may_get_more = "", False  # see `draw`

@@ -198,15 +198,15 @@ class Worker(Driver):
 
         No lease can arrive between a message and its reply. So those for these steps are fetched before the message.
         """
-        ahead, per_step = method.ahead(self.node.state), self._per_step
-        request = LeaseRequest(this_pass_only=True, ahead=True, pace=ahead.pace)
+        ahead, per_step = method.ahead(self.node.state), self.leases_per_step or self._per_step
+        request = LeaseRequest(this_pass_only=True, ahead=True, pace=ahead.pace * (self.leases_per_step or 1))
         if not pushes:
-            return request._replace(minibatches=max(1, ahead.rest * per_step))
+            return request._replace(minibatches=max(1, math.ceil(ahead.rest * per_step)))
         assert self.current_pass is not None
-        exchange, queue = ahead.exchange * per_step, self.leases.setdefault(self.current_pass.key, deque())
+        exchange, queue = math.ceil(ahead.exchange * per_step), self.leases.setdefault(self.current_pass.key, deque())
         if 3 * len(queue) < 2 * exchange:
             self._add_grant(self.exchange.request_leases(request._replace(minibatches=exchange - len(queue))))
-        wanted = ahead.round * per_step + exchange
+        wanted = math.ceil(ahead.round * per_step) + exchange
         while len(queue) > wanted:  # its rounds have become shorter, and others may need these
             self.unused.append(queue.pop())
         return request._replace(minibatches=wanted - len(queue))

@@ -1,0 +1,94 @@
+"""A pass of a worker whose steps have another number of examples than the run's minibatches.
+
+Machines that join by an invitation may have their own ``batch_size``. All of them list a pass in minibatches of one size,
+that of the first worker to ask, and lease those. A worker with another size cuts the leased examples into steps of its
+own. A lease counts as used with the step that has its last example, so a crash loses none.
+
+A smaller step than worker 0's has a `Passes.weight` below 1, so that an example counts the same on each machine. A larger
+step keeps the weight 1, because a higher learning rate than the script's might diverge.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Generator, Iterator
+from typing import Any
+
+from ...runtime.protocol.leases import Key, Lease
+from .leased_pass import LeasedPass, Loading
+from .passes import Passes, Plan
+from .sources import DataSource
+
+
+def sized_pass(passes: Passes, source: DataSource, key: Key, plan: Plan) -> LeasedPass:
+    """The pass over ``source`` in a run with an invitation. This settles the size of the run's minibatches."""
+    if not (own := source.step_size):
+        return LeasedPass(passes, source, key, plan)
+    data, is_first = f"{len(source.data)} examples", passes.worker.terms.worker == 0
+    size = int(passes.first_note(f"minibatch of {data}", str(own)) or own)
+    reference = int(passes.first_note(f"first step of {data}", str(own) if is_first else None) or own)
+    weight = 1.0 if is_first else min(1.0, own / reference)
+    if weight < 1:
+        passes.warn_once(
+            "weight",
+            f"shard: a step has {own} examples at this worker and {reference} at worker 0, so it counts {weight:.3g} times "
+            "as much: its gradient or its learning rate is scaled down",
+        )
+    if size == own:
+        return LeasedPass(passes, source, key, plan, weight)
+    return ResizedPass(passes, source, key, plan, weight, size)
+
+
+class ResizedPass(LeasedPass):
+    """Leases minibatches of ``size`` examples, and yields those of ``source``. Positions count the worker's own steps."""
+
+    def __init__(self, passes: Passes, source: DataSource, key: Key, plan: Plan, weight: float, size: int) -> None:
+        super().__init__(passes, source.resized(size), key, plan, weight)
+        self.own, self.size = source, size
+        self._examples: deque[tuple[Any, Lease, int]] = deque()  # leased, each with how many of its lease follow it
+        self._joins = self.worker.joins  # when they were leased
+
+    def items(self, skip: int) -> Generator[Any]:
+        self.worker.leases_per_step = self.own.step_size / self.size
+        try:
+            yield from super().items(skip * self.own.step_size // self.size)
+        finally:
+            self.worker.leases_per_step = None
+            self._forget_stale()
+            self.worker.unused.extend(lease for _, lease, rest in self._examples if not rest)
+
+    def _load(self) -> Iterator[Any]:
+        return self.own.load(self)
+
+    def _next(self) -> list[Any] | None:
+        count, examples = self.own.step_size, self._examples
+        self._forget_stale()
+        while len(examples) < count and not self._exhausted:
+            leased = self._lease()
+            self._forget_stale()
+            if leased is None:
+                self._exhausted = True
+            else:
+                lease, indices = leased
+                examples.extend((index, lease, len(indices) - 1 - k) for k, index in enumerate(indices))
+        taken = [examples.popleft() for _ in range(min(count, len(examples)))]
+        complete = [lease for _, lease, rest in taken if not rest]
+        indices = self.own.step_of([index for index, _, _ in taken])
+        if not indices or self.own.too_small(indices):
+            for lease in complete:
+                self.worker.use(lease)
+            return None
+        _, last, rest = taken[-1]
+        done = math.ceil((min((last.minibatch + 1) * self.size, len(self.own.data)) - rest) / count)
+        self.loading.append(Loading(self._joins, complete, indices, last._replace(minibatch=done - 1)))
+        return indices
+
+    def _forget_stale(self) -> None:
+        """Drop the examples of an earlier incarnation, whose leases the run has taken back."""
+        if self._joins != self.worker.joins:
+            self._joins = self.worker.joins
+            self._examples.clear()
+
+    def _position(self, place: Lease) -> int:
+        return place.number * (self.own.length or 0) + place.minibatch + 1
