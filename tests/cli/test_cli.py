@@ -90,7 +90,7 @@ def test_methods_lists_every_method_with_its_kind(capsys: pytest.CaptureFixture[
 def test_methods_describes_a_method_and_its_fields(capsys: pytest.CaptureFixture[str]) -> None:
     text = output(capsys, "methods", "gem")
     assert "arXiv:1805.08469" in text
-    assert "kappa 1.0 Bound of an update" in text
+    assert "kappa 1.0 Upper bound of an update" in text
     assert "weight_decay 0.0 L2 penalty" in text
 
 

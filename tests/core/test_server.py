@@ -125,7 +125,7 @@ def test_only_the_first_change_of_the_rate_makes_a_new_handler() -> None:
 @pytest.mark.parametrize("rate", [float("nan"), -1, True, "high", [0.1, None, []], float("inf")], ids=str)
 def test_a_rate_that_is_not_a_number_is_refused(rate: Any) -> None:
     server = ParameterServer.start(ob.methods.ASGD(0.5), X0)
-    with pytest.raises(ValueError, match=r"^the rate .*: must be a number, at least 0$"):
+    with pytest.raises(ValueError, match=r"^the learning rate .*: must be a number, at least 0$"):
         server.set_rate(rate)
     assert server.dial is None
     scheduled = ParameterServer.start(ob.methods.ASGD(0.1 * ob.Warmup(5)), X0)

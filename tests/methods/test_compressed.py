@@ -111,7 +111,7 @@ def test_replies_can_be_rounded_in_either_order(code: Levels | Largest) -> None:
 
 @pytest.mark.parametrize("method", [ob.methods.EASGD(), Compressed()], ids=lambda m: m.name)
 def test_only_differences_can_be_compressed(method: ob.ServerMethod) -> None:
-    with pytest.raises(ValueError, match=r"Compressed\.method = .*must send gradients or moves"):
+    with pytest.raises(ValueError, match=r"Compressed\.method = .*must send gradients or updates"):
         Compressed(method)
 
 

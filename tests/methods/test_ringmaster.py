@@ -41,5 +41,5 @@ def test_exactly_the_messages_at_the_bound_are_dropped(bound, effective):
 
 def test_a_method_that_waits_or_sends_models_is_refused():
     for inner in ob.SSP(), ob.EASGD(), ob.StreamingDiLoCo():
-        with pytest.raises(ValueError, match="must be gradients or moves that are applied at once"):
+        with pytest.raises(ValueError, match="must be gradients or updates that are applied at once"):
             ob.Ringmaster(inner)

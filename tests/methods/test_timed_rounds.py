@@ -140,8 +140,8 @@ def test_the_text_of_a_method_has_the_clock_only_if_it_is_used() -> None:
     [
         (lambda: LocalSGD(seconds=0), "seconds = 0: must be a finite number above 0"),
         (lambda: LocalSGD(seconds="30"), "seconds = '30': must be a finite number above 0"),
-        (lambda: LocalSGD(grace=1), "grace = 1: .* give seconds too"),
-        (lambda: SlowMo(SGP(), seconds=5), r"peers of SGP must take equal numbers of steps: give period"),
+        (lambda: LocalSGD(grace=1), "grace = 1: .* set seconds too"),
+        (lambda: SlowMo(SGP(), seconds=5), r"workers of SGP must take equal numbers of steps: give period"),
         (lambda: SlowMo(LocalSGD(seconds=5)), "give seconds to the outer method"),
         (lambda: PostLocalSGD(seconds=5), "give period, or take LocalSGD"),
         (lambda: SlowMoNoAverage(seconds=5), "give period, or take LocalSGD"),

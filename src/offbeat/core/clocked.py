@@ -14,7 +14,7 @@ Action = Literal["step", "overlap", "push", "wait"]
 
 
 class Ahead(NamedTuple):
-    """The steps that a worker expects to take."""
+    """The numbers of steps that a worker expects to take, so that it can get its minibatches in advance."""
 
     rest: int  # until its next message
     exchange: int  # from a message to its reply, with a margin
@@ -24,11 +24,12 @@ class Ahead(NamedTuple):
 
 @dataclass(frozen=True)
 class ClockedMethod(ServerMethod):
-    """Workers that take local steps in rounds by the clock, and may go on while their messages travel.
+    """A server method whose workers take local steps for a set time, and may keep training during an exchange.
 
-    The loop keeps nothing of its own: it does what `action` says, and an engine may replace it by a new one whenever it
-    waits for a gradient. `pull` gets None right after a push, and `arrived` gets the reply. The vectors of a message may
-    have any length, as long as the message is no larger than one whose vectors are all as long as the model.
+    The loop has no state of its own: it does what `action` returns. An engine may therefore replace the loop by a new
+    one whenever it waits for a gradient. `pull` is called with None right after a push, and `arrived` is called with
+    the reply. The vectors of a message may have any length, as long as the message is no larger than one whose vectors
+    are all as long as the model.
     """
 
     gated = timed = differences = hands_in = True
@@ -44,7 +45,7 @@ class ClockedMethod(ServerMethod):
 
     @abstractmethod
     def spent(self, w: Any, computed: float, waited: float) -> Any:
-        """The worker's state with the seconds of the gradient that `local` gets next, and of the wait before it."""
+        """The worker's state after it has ``computed`` its next gradient and ``waited`` before that, in seconds."""
 
     @abstractmethod
     def hurried(self, w: Any) -> Any:
@@ -56,8 +57,8 @@ class ClockedMethod(ServerMethod):
 
     @abstractmethod
     def ahead(self, w: Any) -> Ahead:
-        """The steps for which the worker needs minibatches."""
+        """The numbers of steps for which the worker will need minibatches."""
 
     @abstractmethod
     def tempo(self, w: Any) -> Tempo:
-        """How the worker's next step differs from one of its rule. An engine applies it to a script's optimizer."""
+        """How the worker's next step differs from a plain step of its rule. A script's optimizer follows it too."""

@@ -12,14 +12,14 @@ import torch
 from torch import Tensor
 
 CHUNK = 1 << 18
-"""Numbers of a vector that `encoded` and `decoded` handle at once. Each chunk is encoded by itself."""
+"""The number of elements that `encoded` and `decoded` handle at once. Each such chunk is encoded separately."""
 ENCODED_ON_CPU = {"mps"}
-"""Devices whose chunks are encoded in main memory. Depending on the versions of torch and macOS, Apple's lack some
-operations on integers, or take them in 32 bits."""
+"""Device types whose chunks are encoded on the CPU. Depending on the versions of torch and macOS, Apple's GPUs lack
+some integer operations, or compute them in 32 bits."""
 
 
 class Malformed(ValueError):
-    """Packed numbers have a length or a position that no encoder makes. No state has changed."""
+    """Encoded data has a length or a position that no encoder produces. No state has changed."""
 
 
 class Entries(NamedTuple):
@@ -31,7 +31,7 @@ class Entries(NamedTuple):
 
 @dataclass(frozen=True)
 class Code(ABC):
-    """A lossy code for vectors, as pure functions. A vector that is not finite is still not finite after decoding."""
+    """A lossy compression scheme for vectors. Its functions are pure, and they keep a non-finite vector non-finite."""
 
     @abstractmethod
     def size(self, n: int) -> int:
@@ -47,12 +47,12 @@ class Code(ABC):
         """Decode ``data`` to a vector [n] of ``dtype``."""
 
     def joins(self, n: int) -> bool:
-        """Whether the codes of vectors [n], one after the other, are the code of all their numbers. A GPU can then
-        encode many chunks at once."""
+        """Whether encoding several vectors [n] and concatenating the results equals encoding their concatenation. A GPU
+        can then encode many chunks at once."""
         return False
 
     def entries(self, data: Tensor, n: int, dtype: torch.dtype) -> Entries:
-        """What `decode` makes of each row of ``data`` [m, size(n)]. A code may leave out the numbers that it drops."""
+        """Decode each row of ``data`` [m, size(n)] to a sparse vector. A code may omit the elements that it drops."""
         values = torch.stack([self.decode(row, n, dtype) for row in data])
         return Entries(torch.arange(n, device=data.device).expand_as(values), values)
 
@@ -79,9 +79,9 @@ def chunk_of(x: Tensor, start: int, stop: int) -> Tensor:
 
 @singledispatch
 def each_chunk(x: Tensor, work: Callable[[Tensor], Tensor], joins: bool) -> Iterator[Tensor]:
-    """What ``work``, a pure function, makes of each of the `chunks` of ``x`` [n].
+    """The result of ``work``, a pure function, for each of the `chunks` of ``x`` [n].
 
-    If the work ``joins``, an engine may give it several chunks as one, on the device that ``x`` is computed from.
+    If ``joins`` is True (see `Code.joins`), an engine may pass several chunks as one, on the device of ``x``'s source.
     """
     for start, stop in chunks(len(x)):
         yield work(x[start:stop].cpu() if x.device.type in ENCODED_ON_CPU else x[start:stop])

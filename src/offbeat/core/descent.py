@@ -30,25 +30,26 @@ def axpy(a: float | Tensor, x: Tensor, y: Tensor) -> Tensor:
 
 
 class Tempo(NamedTuple):
-    """How the step of one worker among several differs from the step that it would take alone."""
+    """How a worker's step in a run with several workers differs from the step that it would take alone."""
 
     rate: float = 1.0
     """A factor for the learning rate."""
     size: float = 1.0
-    """The run's steps for each one of its fastest worker. Momentum forgets as much in a step as alone in so many."""
+    """The number of steps that all workers together take during one step of the fastest worker. In one step, momentum
+    decays as much as it would in ``size`` steps of a single worker."""
 
     def momentum(self, alone: float) -> float:
-        """The momentum, or the decay of Adam's first moment."""
+        """The momentum (or Adam's beta1) to use in place of ``alone``, which is the value for a single worker."""
         return alone if self.size == 1 else float(max(alone**self.size, min(alone, 1e-9)))  # Nesterov's must not be 0
 
     def momentum_rate(self, alone: float) -> float:
-        """`rate` for a rule that adds up gradients with the momentum ``alone``. A shorter sum needs a higher rate."""
+        """`rate` for SGD with the momentum ``alone``. It is raised to make up for the lower `momentum`."""
         return self.rate if self.size == 1 or alone >= 1 else self.rate * (1 - self.momentum(alone)) / (1 - alone)
 
 
 @dataclass(frozen=True)
 class Rule(OldNames, ABC):
-    """A descent rule. `init` makes its first state, and `step` applies one gradient.
+    """A descent rule: an optimizer as pure functions. `init` creates its state, and `step` applies one gradient.
 
     A state is a NamedTuple of tensors. It has the 0-dim fields ``step``, the number of steps taken, and ``rates``, the
     sum of their learning rates. It may have other 0-dim fields, and vectors [d], which are its *slots*.
@@ -59,7 +60,7 @@ class Rule(OldNames, ABC):
 
     @property
     def adaptive(self) -> bool:
-        """Whether it divides by the size of earlier gradients, so that its steps are small however steep the loss."""
+        """Whether the rule divides by the magnitude of earlier gradients, as Adam does, which keeps its steps small."""
         return False
 
     @abstractmethod
@@ -71,7 +72,7 @@ class Rule(OldNames, ABC):
         """The new state and parameters [d] after the gradient ``g`` [d], which was computed at ``x`` [d]."""
 
     def at_tempo(self, tempo: Tempo) -> Self:
-        """The rule with its numbers at this ``tempo``. It takes the same states."""
+        """The rule with its learning rate and momentum adjusted to ``tempo``. It works on the same states."""
         return self if tempo.rate == 1 else replace(self, lr=scaled(self.lr, tempo.rate))
 
     def slots(self, state: Any) -> tuple[Tensor, ...]:
@@ -90,7 +91,7 @@ class Rule(OldNames, ABC):
 
 class SGDState(NamedTuple):
     step: Tensor  # steps taken, 0-dim
-    rates: Tensor  # sum of their rates, 0-dim
+    rates: Tensor  # sum of their learning rates, 0-dim
     v: Tensor  # momentum buffer, without the learning rate [d]
 
 
@@ -141,7 +142,7 @@ class SGD(Rule):
 
 class AdamState(NamedTuple):
     step: Tensor  # steps taken, 0-dim
-    rates: Tensor  # sum of their rates, 0-dim
+    rates: Tensor  # sum of their learning rates, 0-dim
     age: Tensor  # gradients in the moments, 0-dim; fewer than `step` after a `restart`
     m: Tensor  # first moment [d]
     v: Tensor  # second moment [d]
@@ -162,7 +163,7 @@ class Adam(Rule):
     """Learning rate (alpha), above 0, or a schedule of the steps taken."""
     _: KW_ONLY
     betas: tuple[float, float] = (0.9, 0.999)
-    """Decay of the two moments, each in [0, 1)."""
+    """Decay rates of the first and second moment, each in [0, 1)."""
     eps: float = 1e-8
     """Added to the denominator, above 0."""
     weight_decay: float = 0.0
@@ -170,7 +171,9 @@ class Adam(Rule):
 
     def __post_init__(self) -> None:
         require_rate(self, "lr")
-        require(self, "betas", len(self.betas) == 2 and all(0 <= b < 1 for b in self.betas), "must be two in [0, 1)")
+        require(
+            self, "betas", len(self.betas) == 2 and all(0 <= b < 1 for b in self.betas), "must be two numbers in [0, 1)"
+        )
         require(self, "eps", self.eps > 0, "must be above 0")
         require_nonnegative(self, "weight_decay")
 

@@ -1,7 +1,7 @@
 """Fragments: the parts of a model that are exchanged in turn. Each is a vector that consists of pieces of tensors.
 
-If several servers hold the model, each has a *share* of it: a slice of every fragment. A model that is not exchanged in
-fragments counts as one fragment.
+If the model is divided among several servers, each holds a *share* of it: a slice of every fragment. A model that is
+not exchanged in fragments counts as one fragment.
 """
 
 from __future__ import annotations
@@ -42,13 +42,16 @@ class Fragmentation(ABC):
 
     @abstractmethod
     def divide(self, tensors: Sequence[Piece], count: int) -> Fragments:
-        """``count`` fragments that together have each element of ``tensors`` once. Workers and servers call this by
-        themselves, so it must depend on its arguments only. Raises ``ValueError`` if the model does not suit it."""
+        """Divide ``tensors`` into ``count`` fragments that together contain each element exactly once.
+
+        Workers and servers call this independently, so the result must depend only on the arguments. Raises
+        ``ValueError`` if the model cannot be divided in this way.
+        """
 
 
 @dataclass(frozen=True)
 class Contiguous(Fragmentation):
-    """Consecutive parts of the flat vector, of equal length except at its end. Tensors at their borders are cut.
+    """Consecutive slices of the flat vector, of equal length except at its end. A tensor may span several slices.
 
     Examples:
         >>> ob.StreamingDiLoCo(fragments=2, fragmentation=ob.Contiguous()).divide(10).sizes
@@ -62,7 +65,7 @@ class Contiguous(Fragmentation):
 
 @dataclass(frozen=True, repr=False)
 class Fragments(Fragmentation):
-    """The P fragments of one model of d parameters. As a rule, they divide this model in the same way again.
+    """The P fragments of one model with d parameters. Used as a `Fragmentation`, it returns these same fragments.
 
     Examples:
         >>> fragments = ob.Fragments.of([[("bias", 4, 2)], [("weight", 0, 4)]])
@@ -114,11 +117,11 @@ class Fragments(Fragmentation):
     # several servers
 
     def slices(self, server: int, servers: int) -> list[slice]:
-        """The slice of each fragment that number ``server`` of ``servers`` servers has."""
+        """The slice of each fragment that is held by the server with index ``server``, out of ``servers``."""
         return [slice(*boundaries(size, servers)[server : server + 2]) for size in self.sizes]
 
     def share(self, x: Tensor, server: int, servers: int) -> Tensor:
-        """The vector that a server has of ``x`` [d]: its `slices`, one after the other."""
+        """A server's share of ``x`` [d]: its `slices`, concatenated."""
         return _concatenated([self.cut(x, k)[part] for k, part in enumerate(self.slices(server, servers))])
 
     def of_share(self, server: int, servers: int) -> Fragments:

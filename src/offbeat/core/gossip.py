@@ -1,10 +1,10 @@
-"""Gossip methods: peers exchange messages with a few others, without a server. The kinds differ in when a peer waits.
+"""Gossip methods: workers exchange messages with a few others, without a server. The kinds differ in when they wait.
 
-A peer takes steps by its own descent `Rule`, and mixes its model with those of its neighbours in a `Topology`. Momentum
-and other buffers stay at the peer. A peer that dies is missing from the topology from the next round on. A newcomer
-starts from the model of a living peer, with empty buffers (`welcome`). A peer that leaves in good order can hand over
-what must not be lost (`inherit`). After all peers have left, newcomers start from the model of the last one, also by
-`welcome`; the rest of its state may be lost.
+Each worker, also called a peer, takes steps with its own descent `Rule`, and mixes its model with those of its
+neighbours in a `Topology`. Momentum and other optimizer state are not exchanged. A worker that dies is removed from the
+topology from the next round on. A new worker starts from the model of a running one, with an empty optimizer state
+(`welcome`). A worker that leaves cleanly can hand over state that must not be lost (`inherit`). If all workers have
+left, new ones start from the model of the last one, also through `welcome`; the rest of its state may be lost.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from .values import require_count, require_kind
 
 @dataclass(frozen=True)
 class GossipMethod(RuleMethod):
-    """Peers that take steps by ``rule``, and exchange messages with their neighbours every ``period`` steps."""
+    """Workers that take steps by ``rule``, and exchange messages with their neighbours every ``period`` steps."""
 
     _: KW_ONLY
     topology: Topology = RandomPeer()
-    """Which peers exchange messages in which round."""
+    """Which workers exchange messages in which round."""
     period: int = 1
     """Local steps between two exchanges, at least 1."""
 
@@ -41,18 +41,18 @@ class GossipMethod(RuleMethod):
         self.topology.check(n)
 
     def exchanges(self, step: int, draw: float) -> bool:
-        """Whether the peer exchanges messages in its step number ``step``.
+        """Whether the worker exchanges messages in its step number ``step``.
 
-        ``draw`` is a new random number from [0, 1) for each peer and step. For a `RoundGossipMethod` it is always 0.
+        ``draw`` is a new random number from [0, 1) for each worker and step. For a `RoundGossipMethod` it is always 0.
         """
         return (step + 1) % self.period == 0
 
     def welcome(self, w: Any) -> tuple[Any, Any]:
-        """Return the new state of the donor, which had ``w``, and the newcomer's first state."""
+        """Called when a new worker joins. Return the new state of its donor, which had ``w``, and its first state."""
         return w, self.restart(w)
 
     def inherit(self, w: Any, gone: Any) -> Any:
-        """The state of a peer with ``w`` after it has taken over ``gone``, that of a peer that left in good order."""
+        """The state ``w`` after taking over ``gone``, the state of a worker that has left cleanly."""
         return w
 
     def returned(self, w: Any, msg: Message) -> Any:
@@ -62,24 +62,24 @@ class GossipMethod(RuleMethod):
 
 @dataclass(frozen=True)
 class RoundGossipMethod(GossipMethod):
-    """Peers that proceed in rounds. Each sends to its neighbours of the round, and waits for the peers that send to it.
+    """Workers that proceed in rounds. Each sends to its neighbours of the round, and waits for those that send to it.
 
-    The topology gives two sets of weights, and a method uses one of them. The first says how a peer divides its mass:
-    it keeps the share ``keep`` and sends ``out[j]`` to peer j. The second says how a peer averages: its own message has
-    the weight ``own``, and that of peer i has ``into[i]``. The weights of each set sum to 1. In a doubly stochastic
-    topology, a message has the same weight in both.
+    The topology gives two sets of weights, and a method uses one of them. The first says how a worker divides its mass:
+    it keeps the share ``keep`` and sends ``out[j]`` to worker j. The second says how a worker averages: its own message
+    has the weight ``own``, and that of worker i has ``into[i]``. The weights of each set sum to 1. In a doubly
+    stochastic topology, a message has the same weight in both.
     """
 
     overlaps: ClassVar[bool] = False
-    """Whether the messages of a round are merged one round later, so that no peer waits for a transfer."""
+    """Whether the messages of a round are merged one round later, so that no worker waits for a transfer."""
 
     @abstractmethod
     def send(self, w: Any, out: Mapping[int, float], keep: float) -> tuple[Any, dict[int, Message]]:
-        """Return the peer's state after sending, and the message for each peer in ``out``."""
+        """Return the worker's state after sending, and the message for each worker in ``out``."""
 
     @abstractmethod
     def merge(self, w: Any, inbox: Mapping[int, Message], into: Mapping[int, float], own: float) -> Any:
-        """The peer's state after it has merged the messages of a round, which ``inbox`` has by sender.
+        """The worker's state after it has merged the messages of a round, which ``inbox`` has by sender.
 
         A neighbour that died during the round is missing from ``inbox``, but not from ``into``.
         """
@@ -87,7 +87,7 @@ class RoundGossipMethod(GossipMethod):
 
 @dataclass(frozen=True)
 class AveragingGossipMethod(RoundGossipMethod):
-    """Rounds after which each peer has the weighted mean of its own model and the received ones."""
+    """Rounds after which each worker has the weighted mean of its own model and the received ones."""
 
     def send(self, w: Descending, out: Mapping[int, float], keep: float) -> tuple[Descending, dict[int, Tensor]]:
         return w, dict.fromkeys(out, w.x)
@@ -104,26 +104,26 @@ class AveragingGossipMethod(RoundGossipMethod):
 
 @dataclass(frozen=True)
 class PushGossipMethod(GossipMethod):
-    """Peers that push messages to each other and never wait.
+    """Workers that push messages to each other and never wait.
 
-    In each step a peer merges the messages that have arrived, applies a gradient, and may send a message.
+    In each step a worker merges the messages that have arrived, applies a gradient, and may send a message.
     """
 
     @abstractmethod
     def send(self, w: Any) -> tuple[Any, Message]:
-        """Return the peer's state after sending, and the message for one neighbour."""
+        """Return the worker's state after sending, and the message for one neighbour."""
 
     @abstractmethod
     def receive(self, w: Any, msg: Message) -> Any:
-        """The peer's state after it has merged the message ``msg``."""
+        """The worker's state after it has merged the message ``msg``."""
 
 
 @dataclass(frozen=True)
 class PairGossipMethod(GossipMethod):
-    """Peers that visit each other in pairs, while their gradients are computed.
+    """Workers that visit each other in pairs, while their gradients are computed.
 
-    A peer applies its gradient after the visit, to the parameters that result from it. The visited peer handles the
-    visit atomically, and its own gradient continues. A peer that leaves in good order makes a last visit, so that its
+    A worker applies its gradient after the visit, to the parameters that result from it. The visited worker handles the
+    visit atomically, and its own gradient continues. A worker that leaves cleanly makes a last visit, so that its
     steps since the one before are not lost.
     """
 
@@ -133,11 +133,11 @@ class PairGossipMethod(GossipMethod):
 
     @abstractmethod
     def meet(self, w: Any, msg: Message) -> tuple[Any, Message]:
-        """Handle a visit with the message ``msg``. Return the visited peer's new state, and the reply."""
+        """Handle a visit with the message ``msg``. Return the visited worker's new state, and the reply."""
 
     @abstractmethod
     def settle(self, w: Any, reply: Message) -> Any:
-        """The visitor's state after the ``reply``. Since `offer`, other peers may have visited it and changed ``w``."""
+        """The visitor's state after the ``reply``. Since `offer`, others may have visited it and changed ``w``."""
 
     def inherit(self, w: Any, gone: Any) -> Any:
         return self.meet(w, self.offer(gone))[0]

@@ -33,11 +33,12 @@ class Grouped(Rule):
     """
 
     lr: Rate = 1.0
-    """A factor for the rates of all groups, above 0, or a schedule of the steps taken."""
+    """A factor for the learning rates of all groups, above 0, or a schedule of the steps taken."""
     groups: tuple[SGD | Adam, ...] = (SGD(),)
     """The rule of each group. All are of one class, and either all or none have Nesterov momentum."""
     spans: tuple[tuple[int, int], ...] = ()
-    """The size and the group of each run of parameters, in their order in the vector; (): all are in the first."""
+    """Pairs of (size, group index) for consecutive ranges of the parameter vector. If empty, all parameters are in the
+    first group."""
 
     def __post_init__(self) -> None:
         require_rate(self, "lr")
@@ -91,7 +92,9 @@ class Grouped(Rule):
     def require_size(self, d: int) -> None:
         """Raise ``ValueError`` unless the rule is for a model of ``d`` parameters."""
         if self.spans and (total := sum(size for size, _ in self.spans)) != d:
-            raise ValueError(f"Grouped.spans have {total:,} parameters, the model has {d:,}: make them for this model")
+            raise ValueError(
+                f"Grouped.spans have {total:,} parameters, the model has {d:,}: create them for this model"
+            )
 
     def _spans(self, d: int) -> list[Span]:
         self.require_size(d)
@@ -104,7 +107,7 @@ def grouped(rule: Rule) -> Grouped:
 
 
 class Settings(NamedTuple):
-    """The numbers of one group. A scheduler may change each of them."""
+    """The hyper-parameters of one group. A scheduler may change each of them."""
 
     lr: float
     momentum: float  # beta1 of Adam
@@ -121,7 +124,7 @@ class Settings(NamedTuple):
         return cls(lr, rule.momentum, 0.0, 0.0, rule.weight_decay)
 
     def put_into(self, rule: SGD | Adam) -> SGD | Adam:
-        """``rule`` with these numbers. Raises ``ValueError`` if one is out of its range."""
+        """``rule`` with these settings. Raises ``ValueError`` if one is out of its range."""
         lr = self.lr or Constant(0.0)  # where a schedule begins or ends
         if isinstance(rule, Adam):
             return replace(rule, lr=lr, betas=(self.momentum, self.beta2), eps=self.eps, weight_decay=self.weight_decay)
@@ -129,7 +132,7 @@ class Settings(NamedTuple):
 
 
 def with_settings(rule: Rule, settings: Sequence[Sequence[float]]) -> Rule:
-    """``rule`` with other `Settings` for each group. Raises ``ValueError`` unless they only change its numbers."""
+    """``rule`` with other `Settings` for each group. Raises ``ValueError`` unless they only change hyper-parameters."""
     old = grouped(rule)
     if len(settings) != len(old.groups) or any(len(row) != len(Settings._fields) for row in settings):
         raise ValueError(f"settings for {len(settings)} groups: the run's optimizer has {len(old.groups)}")

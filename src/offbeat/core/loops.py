@@ -32,7 +32,7 @@ class Gradient(NamedTuple):
 
     x: Tensor
     free: bool = True
-    """Whether the results of all earlier gradients are delivered, so that nothing is lost if the worker leaves here."""
+    """Whether all earlier gradients have been sent or applied, so that nothing is lost if the worker leaves here."""
 
 
 class Begin(NamedTuple):
@@ -100,11 +100,11 @@ class Reduce(NamedTuple):
 
 
 class StepFits(NamedTuple):
-    """After each step of a round by the clock. Answer: whether another step fits into the round."""
+    """After each step of a timed round. Answer: whether another step fits into the round."""
 
 
 class EndRound(NamedTuple):
-    """Wait until all members have ended their steps of a round by the clock, or are late. Answer: those in time.
+    """Wait until all members have ended their steps of a timed round, or are late. Answer: those in time.
 
     A worker that is late gets no answer. The engine ends its loop, and lets it begin a later round as a newcomer.
     """
@@ -123,7 +123,7 @@ class Node:
     state: Any = None
     step: int = 0
     """The number of steps that the worker has completed, with their messages. It is the number of its present round.
-    A round by the clock counts as one step."""
+    A timed round counts as one step."""
     first_round: int = 0
     """The round with which the worker began."""
     seed: int = 0
@@ -133,7 +133,7 @@ class Node:
     due: tuple[int, Mapping[int, float]] | None = None
     """The round whose messages the node has yet to receive and merge, and their weights by sender; None: no round."""
     surplus: int = 0
-    """What `gradient` exceeds `step` by. It is 0 unless rounds go by the clock."""
+    """The difference between `gradient` and `step`. It is 0 unless rounds are timed."""
 
     @property
     def gradient(self) -> int:
@@ -148,7 +148,7 @@ class Node:
         return state is not None
 
     def clock(self, computed: float, waited: float) -> None:
-        """Count the seconds of the gradient that the loop gets next, and of the wait before it."""
+        """Record the seconds spent on the gradient that the loop gets next, and on the wait before it."""
         if isinstance(self.method, ClockedMethod):
             self.state = self.method.spent(self.state, computed, waited)
 
@@ -217,7 +217,7 @@ def _clocked_loop(method: ClockedMethod, node: Node) -> Loop:
 
 
 def hurried_loop(method: ClockedMethod, node: Node) -> Loop:
-    """A loop in place of one that waits for a gradient. It ends the worker's round before its next step."""
+    """Replaces a loop that is waiting for a gradient. It ends the worker's round before the next step."""
     node.state = method.hurried(node.state)
     return loop(method, node)
 
@@ -282,7 +282,7 @@ def _visit(method: PairGossipMethod, node: Node) -> Loop:
 @loop.register(PeriodicMethod)
 def _round_loop(method: RoundGossipMethod | PeriodicMethod, node: Node) -> Loop:
     while True:
-        yield from _timed_round(method, node) if is_timed(method) else _step_or_block(method, node, node)
+        yield from _timed_round(method, node) if is_timed(method) else _step_or_period(method, node, node)
 
 
 class HasState(Protocol):
@@ -312,12 +312,12 @@ def _step(method: Method, holder: HasState, free: bool = True) -> Loop:
     holder.state = method.local(holder.state, g)
 
 
-def _step_or_block(method: Method, holder: HasState, node: Node, free: bool = True) -> Loop:
-    """Run one step of a method with rounds, including its messages. For an `OuterMethod`, run one block."""
+def _step_or_period(method: Method, holder: HasState, node: Node, free: bool = True) -> Loop:
+    """Run one step of a method with rounds, including its messages. For an `OuterMethod`, run one period."""
     if isinstance(method, OuterMethod):
         inner_holder = _InnerState(holder)
         for k in range(method.length(node.step)):
-            yield from _step_or_block(method.inner, inner_holder, node, free and k == 0)
+            yield from _step_or_period(method.inner, inner_holder, node, free and k == 0)
         if isinstance(method.inner, RoundGossipMethod):
             yield from _merge_due(method.inner, inner_holder, node)
     else:
@@ -330,7 +330,7 @@ def _step_or_block(method: Method, holder: HasState, node: Node, free: bool = Tr
 
 
 def _timed_round(method: Method, node: Node) -> Loop:
-    """Run one round by the clock: the steps that fit, and the average of the peers that are in time."""
+    """Run one timed round: the steps that fit, and the average of the peers that are in time."""
     assert isinstance(method, OuterMethod)
     inner_holder, free = _InnerState(node), True
     while free or (yield StepFits()):
@@ -342,7 +342,7 @@ def _timed_round(method: Method, node: Node) -> Loop:
 
 
 def _average(method: PeriodicMethod, holder: HasState, node: Node, members: Callable[[], Members]) -> Loop:
-    """End a block. Its ``members`` are asked for only if there is something to average."""
+    """End a period with an average. ``members`` is called only if there is something to average."""
     mean = method.contribute(holder.state)
     if mean is not None:
         mean = yield Reduce(mean, method.group(node.id, members()), node.step)

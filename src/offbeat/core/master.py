@@ -1,9 +1,9 @@
-"""Asynchronous SGD as two independent choices: how a stale gradient is corrected, and how the master then moves.
+"""Asynchronous SGD as two independent choices: how to correct a stale gradient, and how to update the model with it.
 
-The master is the server's model. Some papers correct the gradients that reach it (Staleness-Aware, Gap-Aware, delay
-compensation): each is a `Correction`. Others choose how the master moves and what workers are sent (ASGD, NAG-ASGD,
-LWP, DANA, Adam): each is a subclass of `Master`. Every correction works with every master. The pairs that papers use
-have the papers' names.
+The papers call the parameter server the *master*. Some of them correct the gradients that reach it (Staleness-Aware,
+Gap-Aware, delay compensation): each of these is a `Correction`. Others define how the server updates its model and
+which parameters it sends to workers (ASGD, NAG-ASGD, LWP, DANA, Adam): each of these is a subclass of `Master`. Every
+correction works with every `Master`. The combinations that appear in papers have the papers' names.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class Stale(NamedTuple):
     """A gradient that has arrived at the server, with everything that a correction may use."""
 
     g: Tensor  # the gradient, computed at `sent` [d]
-    decay: Number  # weight decay at the master's point, weight_decay * x [d]; 0.0 if there is none
-    x: Tensor  # the master's present point (theta) [d]
+    decay: Number  # weight_decay * x, for the server's parameters [d]; 0.0 if there is none
+    x: Tensor  # the server's current parameters (theta) [d]
     sent: Any  # the parameters that the worker was sent (w_i) [d]; () unless the correction `compares`
-    step: Tensor  # updates of the master so far, 0-dim
-    at: Tensor  # updates of the master before `sent` was sent, 0-dim
-    lr: Number  # the present learning rate (eta)
+    step: Tensor  # updates of the server's model so far, 0-dim
+    at: Tensor  # updates of the server's model before `sent` was sent, 0-dim
+    lr: Number  # the current learning rate (eta)
     velocity: Callable[[], Tensor]  # returns `Master.velocity` for this worker (v_i) [d]
     sums: tuple[Tensor, ...] = ()  # the correction's `sums` over the whole model, 0-dim each
     velocity_per_worker: bool = False  # `Master.velocity_per_worker`
@@ -47,27 +47,27 @@ class Stale(NamedTuple):
 
     @property
     def lag(self) -> Tensor:
-        """The number of updates of the master since `sent` was sent (tau), 0-dim."""
+        """The number of updates of the server's model since `sent` was sent (tau), 0-dim."""
         return self.step - self.at
 
 
 @dataclass(frozen=True)
 class Correction(OldNames, ABC):
-    """How a stale gradient is corrected before the master moves.
+    """How a stale gradient is corrected before the server applies it.
 
-    A correction may keep a memory for all workers together (``memory``) and one for each worker (``mine``). Its
-    handlers compute each element of the vectors by itself, except `sums`.
+    A correction may keep one state for all workers together (``memory``) and one for each worker (``mine``). Its
+    handlers must be elementwise, except for `sums`.
     """
 
     compares: ClassVar[bool] = False
     """Whether `correct` needs ``stale.sent``. The server then keeps a copy of these parameters [d] for each worker."""
 
     def begin(self, x: Tensor) -> Any:
-        """The memory for all workers, at the start of a run at ``x`` [d]."""
+        """The initial ``memory``, for a run that starts from the parameters ``x`` [d]."""
         return ()
 
     def begin_worker(self, memory: Any, x: Tensor) -> Any:
-        """The memory for one worker, which joins when the master is at ``x`` [d]."""
+        """The initial ``mine`` of a worker that joins when the server has the parameters ``x`` [d]."""
         return ()
 
     def sums(self, memory: Any, mine: Any, stale: Stale) -> tuple[Tensor, ...]:
@@ -93,7 +93,7 @@ class Uncorrected(Correction):
 
 
 class MasterState(NamedTuple):
-    x: Tensor  # the master's point (theta) [d]
+    x: Tensor  # the server's parameters (theta) [d]
     step: Tensor  # gradients applied so far, 0-dim
     mover: Any  # what the subclass of `Master` keeps for all workers (`Master.begin`)
     memory: Any  # what the correction keeps for all workers
@@ -108,13 +108,15 @@ class WorkerState(NamedTuple):
 
 @dataclass(frozen=True)
 class Master(GradientServer):
-    """A server whose model, the master's point, moves by corrected gradients.
+    """Base class for asynchronous methods in which the server (the "master") applies each gradient as it arrives.
 
-    A subclass defines `move`. If it keeps a state such as momentum, it also defines `begin` for the part that all
-    workers share (``shared``), and `add_worker` and `remove_worker` for the part of each worker (``mine``).
+    A subclass defines `move`, the parameter update. If it keeps a state such as momentum, it also defines `begin` for
+    the part that all workers share (``shared``), and `add_worker` and `remove_worker` for the part of each worker
+    (``mine``).
 
-    Weight decay is ``weight_decay * x`` at the master's point. It is added to the gradient before momentum, and a
-    correction that scales the gradient scales it too. Evaluation uses the master's point, never a look-ahead.
+    Weight decay is ``weight_decay * x``, where ``x`` are the server's parameters. It is added to the gradient before
+    momentum, and a correction that scales the gradient scales it too. Evaluation uses the server's parameters, never a
+    look-ahead.
     """
 
     lr: Rate = 0.05
@@ -123,7 +125,7 @@ class Master(GradientServer):
     weight_decay: float = 0.0
     """L2 penalty (wd), at least 0."""
     correction: Correction = Uncorrected()
-    """How a stale gradient is corrected before the master moves."""
+    """How a stale gradient is corrected before the server applies it."""
 
     def __post_init__(self) -> None:
         require_rate(self, "lr")
@@ -135,10 +137,10 @@ class Master(GradientServer):
             require(self, "momentum", 0 <= self.momentum < 1, "must be in [0, 1)")
 
     velocity_per_worker: ClassVar[bool] = False
-    """Whether `velocity` belongs to each worker alone, so that it is 0 until the worker's first gradient."""
+    """Whether each worker has its own `velocity`, which is then 0 until the worker's first gradient."""
 
     looks_ahead: ClassVar[bool] = False
-    """Whether `sends` is the look-ahead of Nesterov momentum, from which `remove_worker` takes a worker's share."""
+    """Whether `sends` returns the look-ahead of Nesterov momentum. `remove_worker` removes a worker's part of it."""
 
     # what a subclass defines
 
@@ -147,7 +149,7 @@ class Master(GradientServer):
         return ()
 
     def add_worker(self, x: Tensor, shared: Any) -> tuple[Any, Any]:
-        """Add a worker while the master is at ``x`` [d]. Return the new ``shared`` and the worker's ``mine``."""
+        """Add a worker while the parameters are ``x`` [d]. Return the new ``shared`` and the worker's ``mine``."""
         return shared, ()
 
     def remove_worker(self, shared: Any, mine: Any) -> Any:
@@ -156,17 +158,17 @@ class Master(GradientServer):
 
     @abstractmethod
     def move(self, x: Tensor, shared: Any, mine: Any, d: Tensor, lr: Number) -> tuple[Tensor, Any, Any]:
-        """Move the master from ``x`` [d] along the corrected direction ``d`` [d], at the learning rate ``lr``.
+        """Update the parameters ``x`` [d] with the corrected gradient ``d`` [d] and the learning rate ``lr``.
 
-        Return the new point, ``shared`` and ``mine``.
+        Return the new parameters, ``shared`` and ``mine``.
         """
 
     def sends(self, x: Tensor, shared: Any, lr: Number) -> Tensor:
-        """The parameters [d] that a worker is sent when the master is at ``x`` [d]: ``x`` itself, or a look-ahead."""
+        """The parameters [d] to send to a worker: the server's own, ``x`` [d], or a look-ahead."""
         return x
 
     def velocity(self, shared: Any, mine: Any, g: Tensor) -> Tensor:
-        """The direction [d] of the master's last move for this worker, not multiplied by the learning rate.
+        """The direction [d] of the server's last update for this worker, not multiplied by the learning rate.
 
         If the subclass does not keep it, the gradient ``g`` [d] takes its place.
         """
@@ -192,7 +194,7 @@ class Master(GradientServer):
         return sent
 
     def rate_for(self, s: MasterState, own: WorkerState) -> Number:
-        """The learning rate for this visit: that of the present step."""
+        """The learning rate for this worker's gradient. By default it is that of the current step."""
         return rate(self.lr, s.step)
 
     def decay(self, s: MasterState) -> Number:
@@ -213,7 +215,7 @@ class Master(GradientServer):
         return s._replace(mover=self.remove_worker(s.mover, own.mover))
 
     def stale(self, s: MasterState, own: WorkerState, msg: Tensor) -> Stale:
-        """The gradient ``msg`` [d], as a correction gets it."""
+        """The gradient ``msg`` [d] with its context, as it is passed to a correction."""
         lr = self.rate_for(s, own)
         velocity = partial(self.velocity, s.mover, own.mover, msg)
         return Stale(

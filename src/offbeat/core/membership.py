@@ -106,7 +106,7 @@ class Membership(ABC, Generic[P]):
         return newcomers
 
     def heir(self) -> P | None:
-        """The member that takes over what a leaving peer hands on; None if there are no members."""
+        """The member that takes over the state of a peer that leaves; None if there are no members."""
         return self.participants[min(self.participants)] if self.participants else None
 
 

@@ -1,4 +1,4 @@
-"""How a server merges the changes of several workers into one."""
+"""How a server merges the updates of several workers into one."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ class Offers(NamedTuple):
 
 @dataclass(frozen=True)
 class Merge(ABC):
-    """How the changes that workers offer become one. Each of the model's P fragments is merged by itself.
+    """How the updates of several workers are merged into one. Each of the model's P fragments is merged separately.
 
-    An offer is a vector [d / P]: the parameters that the worker last received, minus its present ones.
+    An *offer* is one worker's update [d / P]: the parameters that it last received, minus its current ones.
     """
 
     def begin(self, x: Tensor, sizes: Tensor) -> Offers:
-        """No offers, for a fragment ``x`` [d / P] whose T tensors have ``sizes`` elements [T]."""
+        """The empty state for a fragment ``x`` [d / P] whose T tensors have ``sizes`` elements [T]."""
         return Offers(torch.zeros_like(x), count(x), count(x), sizes)
 
     @abstractmethod
     def add(self, offers: Offers, delta: Tensor, weight: Tensor) -> Offers:
-        """``offers`` with one more, ``delta`` [d / P]. Its ``weight`` (0-dim) counts the steps that led to it."""
+        """Add the offer ``delta`` [d / P] to ``offers``. Its ``weight`` (0-dim) counts the steps that led to it."""
 
     @abstractmethod
     def mean(self, offers: Offers) -> Tensor:
-        """The one offer [d / P] that replaces all of ``offers``."""
+        """The merged update [d / P] of all ``offers``."""
 
     def of_entries(self, offers: Entries, n: int) -> Tensor:
         """The `mean` [n] of sparse ``offers`` of equal weight, for one tensor [n]. An override may be faster."""
@@ -48,6 +48,6 @@ class Merge(ABC):
         return self.mean(merged)
 
     def clear(self, offers: Offers) -> Offers:
-        """No offers, after a merge. An override may keep figures such as ``length``."""
+        """The empty state after a merge. An override may keep statistics such as ``length``."""
         zeros = torch.zeros_like
         return Offers(zeros(offers.sum), zeros(offers.weight), zeros(offers.length), offers.sizes)

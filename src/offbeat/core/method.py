@@ -3,7 +3,7 @@
 A method is a frozen dataclass of hyper-parameters with a few pure handlers. A handler gets states and messages and
 returns new ones; it never changes its arguments. It uses no clock, process, file, device or random number generator. A
 state is a NamedTuple of tensors, and may contain other such tuples. A message is a tensor or a tuple of tensors.
-`protocol` has the loop that calls the handlers of each kind.
+`loops` has the loop that calls the handlers of each kind.
 
 In the signatures ``w`` is a worker's state, ``s`` the state that a server shares among all workers, and ``own`` the
 state that it keeps for one worker. [d] marks a vector with one element for each parameter of the model.
@@ -35,16 +35,16 @@ _DECLARED: dict[str, tuple[tuple[str, ...], bool | None]] = {
     "passes_gradient": (("local",), None),
     "averages_all": (("contribute", "group"), False),
 }
-"""What methods declare about their handlers: the handlers, and the value in a subclass that overrides one of them
-without a new declaration."""
+"""The flags that methods declare about their handlers. Each entry has the handlers that the flag describes, and the
+value that it gets in a subclass that overrides one of them without declaring the flag again."""
 
 
 @dataclass(frozen=True)
 class Method(OldNames, ABC):
-    """The base of all kinds. Workers of every kind have the handlers `init`, `params` and `local`."""
+    """The base class of all methods. Every method has the worker's handlers `init`, `params` and `local`."""
 
     name: ClassVar[str]
-    """The name on the command line. It follows from the class name, as ``dana-zero`` from ``DanaZero``, unless the
+    """The name on the command line. It is derived from the class name (``DanaZero`` becomes ``dana-zero``), unless the
     class sets it: ``class NAGASGD(Master, name="nag-asgd")``."""
     in_place: ClassVar[bool] = False
     """Whether the handlers never use the parameters or the gradient that they have given to the rule's ``step``. A
@@ -54,7 +54,7 @@ class Method(OldNames, ABC):
     """Whether ``local`` gives the gradient to its rule's ``step`` unchanged, and does not keep it. A script's optimizer then
     steps with the gradients that are in the model. None, as in a subclass with its own ``local``: a trial step decides."""
     has_one_model: ClassVar[bool] = False
-    """Whether all workers take each gradient at the same parameters, which they never exchange. A real run checks that."""
+    """Whether all workers always have the same parameters, without exchanging them. A real run checks that they do."""
 
     def __init_subclass__(cls, name: str = "", **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -65,21 +65,22 @@ class Method(OldNames, ABC):
                 setattr(cls, fact, otherwise)
 
     def horizon(self, gradients: int, workers: int) -> int:
-        """The number of schedule steps in a run. ``gradients`` is the total that ``workers`` workers compute in it."""
+        """The length of a run in steps of its schedules, if ``workers`` workers compute ``gradients`` in total."""
         return max(1, gradients // workers)
 
     def check(self, n: int) -> None:
         """Raise ``ValueError`` if the method cannot run with ``n`` workers."""
 
     def for_model(self, d: int, shapes: Shapes) -> Self:
-        """The method for a model [d] with tensors of ``shapes``. Raises ``ValueError`` if they do not suit it."""
+        """The method, set up for a model [d] with tensors of ``shapes``. Raises ``ValueError`` if it does not fit."""
         return self
 
     def moved(self, w: Any, x: Tensor, begins: bool) -> Any | None:
         """The worker's state after its script has set the parameters to ``x`` [d], for example to load or clip weights.
 
-        ``begins`` is True if the next gradient is the first of a block, so that all workers may have made the same
-        change. Return None if the method cannot continue from ``x``, for example because the server owns the model.
+        ``begins`` is True if the next gradient is the first after an average, so that all workers may have made the
+        same change. Return None if the method cannot continue from ``x``, for example because the server owns the
+        model.
         """
         return None
 
@@ -117,7 +118,7 @@ class Averageable(Method):
 
     @abstractmethod
     def pace(self, w: Any) -> tuple[Tensor, Tensor]:
-        """The number of steps that the worker has taken, and the sum of their learning rates; 0-dim each."""
+        """The number of steps that the worker has taken, and the sum of their learning rates; both 0-dim."""
 
     @abstractmethod
     def slots(self, w: Any) -> tuple[Tensor, ...]:
@@ -137,16 +138,16 @@ class Averageable(Method):
 
     @abstractmethod
     def average(self, mean: Message) -> Tensor:
-        """The parameters [d] that belong to ``mean``, the mean of the workers' contributions from `share`."""
+        """The averaged parameters [d], given the ``mean`` of the workers' contributions from `share`."""
 
     @abstractmethod
     def load(self, w: Any, x: Tensor) -> Any:
-        """The state with the parameters ``x`` [d], when all workers get the same ones."""
+        """The state with the parameters ``x`` [d]. Used when all workers get the same parameters."""
 
     def shift(self, w: Any, x: Tensor) -> Any:
-        """The state with the parameters ``x`` [d], when only this worker gets them.
+        """The state with the parameters ``x`` [d]. Used when only this worker gets them.
 
-        A number whose sum over all peers is conserved, such as the weight of push-sum, must stay as it is.
+        A number whose sum over all workers is conserved, such as the weight of push-sum, must stay as it is.
         """
         return self.load(w, x)
 
@@ -223,11 +224,11 @@ class Local(RuleMethod):
 class ServerMethod(Method):
     """Workers that exchange messages with one parameter server, each at its own pace.
 
-    A worker computes gradients, sends the message of `push`, and gets a reply for `pull`. The server handles one
-    message at a time. It keeps a state ``s`` that all workers share and a state ``own`` for each worker; a handler gets
-    ``s`` and the ``own`` of the worker that it serves. Schedules count the gradients of all workers, even if the
-    workers apply the rate, so that slow workers and newcomers use the same rate as the others. Methods that count
-    otherwise override `horizon`.
+    A worker computes gradients, sends the message from `push`, and passes the reply to `pull`. One such exchange is a
+    *visit*. The server handles one message at a time. It keeps a state ``s`` that all workers share, and a state
+    ``own`` for each worker; a handler gets ``s`` and the ``own`` of the visiting worker. Schedules count the gradients
+    of all workers, even if the workers apply the learning rate themselves, so that slow and new workers use the same
+    learning rate as the others. Methods that count differently override `horizon`.
     """
 
     period: ClassVar[int] = 1
@@ -250,7 +251,7 @@ class ServerMethod(Method):
         return fragments
 
     def with_fragments(self, fragments: Fragments) -> Self:
-        """The method for a model of these ``fragments``: see `fragmentation`."""
+        """The method, set up for a model that is divided into ``fragments``: see `fragmentation`."""
         has_field = any(field.name == "fragmentation" for field in fields(self))
         return replace(self, fragmentation=fragments) if has_field else self  # type: ignore[call-arg]
 
@@ -258,7 +259,7 @@ class ServerMethod(Method):
         return self.with_fragments(self.divide(d, shapes))
 
     def for_probe(self, d: int) -> Self:
-        """The method for a small vector [d] without tensors. Its first states have the structure of those of any model."""
+        """The method for a small test vector [d] without named tensors. Its states are structured as for any model."""
         method = replaced(self, Grouped, lambda rule: replace(rule, spans=()))
         return method.with_fragments(Contiguous().divide(tensors_of(UNNAMED, d), self.fragments))
 
@@ -271,7 +272,7 @@ class ServerMethod(Method):
     lossy code drops from such a message can be added to the next one."""
 
     def packed(self, size: int) -> int:
-        """The length of each vector in a worker's message about ``size`` parameters. Compression changes it."""
+        """The length of each vector in a worker's message for ``size`` parameters. Compression changes it."""
         return size
 
     @property
@@ -280,20 +281,24 @@ class ServerMethod(Method):
         return self.packed(1001) != 1001  # some codes keep even lengths
 
     differences: ClassVar[bool] = False
-    """Whether a reply may have changes to what the worker holds, in place of parameters. All replies have the structure
-    and dtypes of the first one, but their vectors may have any length, and are not rounded on the way."""
+    """Whether a reply may contain changes to the parameters that the worker holds, instead of the parameters
+    themselves. All replies have the structure and dtypes of the first one, but their vectors may have any length, and
+    are not rounded in transit."""
 
     def held(self, w: Any) -> tuple[int, Tensor] | None:
-        """The version of the server's point that the worker has, and that point [d]; None if it is of no use when the
-        worker joins again or asks for the `master`, which must be that point. Version 0 is the run's first point."""
+        """The version of the server's model that the worker holds, and that model [d]; None if it holds no usable one.
+
+        A worker that joins again, or asks for the `master`, then gets only the changes since that version. The model
+        must be what `master` returned at that version. Version 0 is the initial model.
+        """
         return None
 
     def shortened(self, s: Any, reply: Message, version: int) -> Message:
-        """The first ``reply``, for a worker that has this ``version`` of the server's point: see `held`."""
+        """The first ``reply``, shortened for a worker that holds this ``version`` of the server's model: see `held`."""
         return reply
 
     def completed(self, reply: Message, x: Tensor) -> Message:
-        """The first reply that was `shortened` to ``reply``, for a worker that has ``x`` [d]."""
+        """Undo `shortened`: the full first reply, from the short ``reply`` and the model ``x`` [d] of the worker."""
         return reply
 
     @property
@@ -315,7 +320,7 @@ class ServerMethod(Method):
         return self.period // self.fragments
 
     def counted(self, w: Any, tokens: float) -> Any | None:
-        """The worker's state with ``tokens`` more tokens or examples, those of the gradient that `local` gets next.
+        """The worker's state after counting ``tokens``, the tokens or examples of the gradient that `local` gets next.
 
         It is called only if the script or the problem counts them. Return None if the method has no use for them.
         """
@@ -330,8 +335,8 @@ class ServerMethod(Method):
         """The worker's state after it has received the server's ``reply``, which is None if the method is `late`."""
 
     def pull_after(self, w: Any, msg: Message, reply: Message) -> Any:
-        """`pull`, as the loop calls it: with the ``msg`` that `push` has made of ``w``, so that a method which needs
-        its message again does not have to compute it twice."""
+        """The form of `pull` that the loop calls. It also gets the ``msg`` that `push` made from ``w``, so that a
+        method that needs its message again does not have to compute it twice."""
         return self.pull(w, reply)
 
     @abstractmethod
@@ -353,7 +358,8 @@ class ServerMethod(Method):
     def serve(self, s: Any, own: Any, msg: Message) -> tuple[Any, Any, Message]:
         """Handle a worker's message ``msg``. Return the new shared state, the worker's new ``own``, and the reply.
 
-        If the method is `elementwise`, this must compute each element of the vectors by itself, except with `sums`.
+        If the method is `elementwise`, each element of the results may depend only on that element of the inputs and on
+        `sums`.
         """
 
     def sums(self, s: Any, own: Any, msg: Message) -> tuple[Tensor, ...]:
@@ -372,11 +378,11 @@ class ServerMethod(Method):
 
     late: ClassVar[int] = 0
     """Number of gradients that a worker computes before it uses a reply, so that computation and exchange overlap. If
-    it is above 0, `pull` gets None right after the push, and `arrived` gets the reply after so many gradients, but
+    it is above 0, `pull` gets None right after the push, and `arrived` gets the reply after ``late`` gradients, but
     always before the next push."""
     overtime: ClassVar[int] = 0
-    """The most gradients that a worker computes in addition, instead of waiting for a `late` reply that is overdue. Its
-    next push then comes later by as many gradients."""
+    """The maximum number of extra gradients that a worker computes instead of waiting for an overdue `late` reply. Its
+    next push is postponed by the same number of gradients."""
 
     def arrived(self, w: Any, reply: Message) -> Any:
         """The worker's state after a `late` reply has arrived, for which `pull` got None."""
@@ -401,7 +407,7 @@ class ServerMethod(Method):
         return True
 
     def refresh(self, s: Any, own: Any, reply: Message) -> tuple[Any, Message]:
-        """Renew a ``reply`` that was held back. Return the worker's new ``own`` and the reply to send.
+        """Update a ``reply`` that was held back. Return the worker's new ``own`` and the reply to send.
 
         It is called just before the reply is sent, if the shared state may have changed since the reply was made.
         """
@@ -411,7 +417,7 @@ class ServerMethod(Method):
     """Whether the shared state also changes with time, by `due` and `elapse`."""
 
     def due(self, s: Any) -> float:
-        """When the shared state changes next if no worker visits, in seconds since the start of the run; inf: never."""
+        """The time at which the shared state changes next without a visit, in seconds since the start; inf: never."""
         return math.inf
 
     def elapse(self, s: Any, seconds: float) -> Any:
@@ -426,7 +432,7 @@ class ServerMethod(Method):
         """The model [d] that is evaluated and saved: the server's own parameters, without any look-ahead."""
 
     def measure(self, s: Any, own: Any, msg: Message) -> dict[str, Tensor]:
-        """The method's own figures for the trace, by name; 0-dim each. It is called before `serve` handles ``msg``."""
+        """The method's own metrics for the trace, by name; 0-dim each. It is called before `serve` handles ``msg``."""
         return {}
 
 
@@ -437,7 +443,7 @@ class Oracle(NamedTuple):
 
 @dataclass(frozen=True)
 class GradientServer(ServerMethod):
-    """A server method whose workers only compute gradients. A subclass defines the server's handlers alone."""
+    """A server method whose workers only compute gradients. A subclass defines only the server's handlers."""
 
     additive = True
 
@@ -460,10 +466,10 @@ class GradientServer(ServerMethod):
         """The method that `ServerOptimizer` runs with the settings of ``rule``; usually this one.
 
         It is a `Master`, or has the fields ``lr``, ``momentum`` and ``weight_decay``, and a shared state with ``x`` and
-        ``step``. Raises ``ValueError``, with a method that fits, if the two have no meaning together.
+        ``step``. Raises ``ValueError`` if the method cannot use ``rule``; the message names one that can.
         """
         raise ValueError(
-            f"{type(self).__name__} steps by equations that take no optimizer: leave the optimizer out, or take DanaGA"
+            f"{type(self).__name__} has its own update rule and takes no optimizer: leave it out, or take DanaGA"
         )
 
 

@@ -1,8 +1,9 @@
-"""Plans a round of `AddedMoves` from measured times: its length, the code of its messages, and whether steps overlap them.
+"""Plans a round of `AddedMoves` from measured times: its length, its compression, and whether steps overlap exchanges.
 
-Each plan has a *worth*: the work that it gets done, in units of the fastest worker alone, times what that work is worth
-to training. Long rounds and overlap delay what the workers learn from each other. The cost of a delay is taken to be
-proportional to the minibatches that the others take meanwhile, and that of a lossy code to their number.
+Each plan has a *worth*, its expected speed-up: the steps that it gets done, relative to the fastest worker alone, times
+how useful these steps are for training. With long rounds or overlap, workers learn later what the others have learned.
+The cost of this delay is assumed to be proportional to the minibatches that the others process meanwhile, and the cost
+of lossy compression to the number of other workers.
 `docs/decisions/automatic.md` has the reasons for the constants.
 """
 
@@ -14,39 +15,40 @@ from statistics import median_low
 from typing import NamedTuple
 
 DELAY_COST = 0.008
-"""By this share a run needs more minibatches for each one that other workers take during a worker's delay."""
+"""The fraction of extra minibatches that a run needs, per minibatch that others process during a worker's delay."""
 OVERLAP_DELAY = 2.0
 """The delay that a step during an exchange adds, in steps."""
 OVERLAP_ROUNDS = 2.5
-"""A round with overlap lasts at least so many exchanges. Momentum that arrives a whole round late makes a run swing."""
+"""The minimum length of a round with overlap, in exchanges. Momentum that is a whole round late causes oscillation."""
 FEW_OTHERS = 0.25
-"""Rounds are planned as if the others did at least this share of the fastest worker's work. So they stay short enough
-for a worker that joins."""
+"""Rounds are planned as if the other workers did at least this fraction of the fastest worker's work. That keeps rounds
+short enough for a worker that joins."""
 ALONE_COST, ALONE_SECONDS, ALONE_DENSE = 0.01, 300.0, 5.0
-"""If the others do less, rounds grow until exchanges take this share of them, or they last so many seconds. The only
-worker sends its model whole if that takes at most so many seconds."""
+"""If the others do less than `FEW_OTHERS`, rounds grow until exchanges take only `ALONE_COST` of the time, or until
+they last `ALONE_SECONDS`. A single worker sends its model uncompressed if that takes at most `ALONE_DENSE` seconds."""
 TRIAL_SECONDS, TRIAL_SHARE = 1.0, 0.02
-"""A finer code is tried for one round if that can cost at most so many seconds and this share of the run so far."""
+"""Weaker compression is tried for a round if that costs at most `TRIAL_SECONDS` plus `TRIAL_SHARE` of the run so far."""
 SLACK, STALE = 0.15, 0.4
-"""A step is planned if all but this share of it fits into the round. Steps that end in a later round count so much."""
+"""A step is planned if it overruns the round by at most the fraction `SLACK`. Steps that arrive in a later round count
+with the weight `STALE`."""
 QUEUE = 2.5
-"""The last worker in the queue at the host needs at most so many times the usual seconds for an exchange."""
+"""The last worker in the queue at the host needs at most this multiple of the usual time for an exchange."""
 COARSER = 1.01
-"""Each coarser code must promise so many times the worth."""
+"""The factor by which each stronger compression level must raise the worth in order to be chosen."""
 
 
 class Rung(NamedTuple):
-    """One of the codes among which a plan chooses. The first is dense, and each has fewer bytes than the one before."""
+    """A compression level that a plan can choose. The first is uncompressed, and each later one has fewer bytes."""
 
     bytes: int  # of a message
-    cost: float  # by this share its errors make a run need more minibatches, for each further worker
+    cost: float  # the fraction of extra minibatches that its errors cost, per additional worker
 
 
 class Pace(NamedTuple):
-    """What was measured of a worker, in seconds. Tuples have a number for each rung; 0: not measured."""
+    """The measured times of a worker, in seconds. Sequences have one number for each rung; 0: not measured."""
 
     step: float
-    exchange: Sequence[float]  # a reply's way to it and a message's way back
+    exchange: Sequence[float]  # to receive a reply and to deliver a message
     blocked: Sequence[float]  # the part of that in which it could not compute, although it overlapped
     is_near: bool = False  # whether it shares memory with the server
 
@@ -65,7 +67,7 @@ class Plan(NamedTuple):
     rung: int
     overlaps: bool
     seconds: float
-    size: float  # the steps of all workers over those of the one that takes the most
+    size: float  # the steps of all workers, divided by those of the worker that takes the most
     worth: float  # the expected speed-up over the fastest worker alone; 0: not known yet
     turns: Sequence[Turn]  # of each worker
 
@@ -87,16 +89,16 @@ class _Costs(NamedTuple):
 
 
 def smoothed(usual: float, measured: float) -> float:
-    """The usual seconds after another measurement. One long one, such as a step that compiles, counts little."""
+    """Update the ``usual`` time with a measurement. A single long one, such as a step that compiles, counts little."""
     measured = max(measured, 1e-9)
     return measured if not usual or measured < usual / 2 else usual + 0.3 * (min(measured, 3 * usual) - usual)
 
 
 def estimate(measured: Sequence[float], rungs: Sequence[Rung], rung: int) -> float:
-    """The seconds of an exchange with ``rung``: as ``measured``, or on the line through the nearest two measurements.
+    """The seconds of an exchange with ``rung``: as ``measured``, or estimated from the two nearest measured rungs.
 
-    With a single one, or for a finer code than all, the nearest is scaled by the bytes. That is the worst case for a
-    finer code. Without any measurement it is 0.
+    With only one measurement, or for weaker compression than any that was measured, the nearest measurement is scaled
+    by the bytes. That is the worst case for weaker compression. Without any measurement the result is 0.
     """
     known = sorted((k for k, seconds in enumerate(measured) if seconds), key=lambda k: abs(k - rung))
     if not known or known[0] == rung:
@@ -110,7 +112,7 @@ def estimate(measured: Sequence[float], rungs: Sequence[Rung], rung: int) -> flo
 
 
 class Planner(NamedTuple):
-    """Plans for workers with these ``paces``, who have been the same for ``settled`` seconds."""
+    """Plans rounds for workers with these ``paces``. The set of workers has not changed for ``settled`` seconds."""
 
     paces: Sequence[Pace]
     rungs: Sequence[Rung]
@@ -128,8 +130,8 @@ class Planner(NamedTuple):
         return any(any(pace.exchange) for pace in self.paces if not pace.is_near)
 
     def best_rung(self, present: int, is_exact: bool) -> int:
-        """The rung with the highest worth, in a run that has the ``present`` one. If it ``is_exact``, it has had one
-        worker only, and ends with that worker's model to the bit if the messages are dense."""
+        """The rung with the highest worth, for a run that now uses ``present``. ``is_exact`` means that the run has had
+        only one worker, so that with uncompressed messages it ends with exactly that worker's model."""
         if self.fixed.keeps_rung or not self.knows_link:
             return present
         if is_exact and len(self.paces) == 1 and self._exchanges(0)[0] <= ALONE_DENSE:
@@ -138,9 +140,9 @@ class Planner(NamedTuple):
         return worths.index(max(worths))
 
     def trial(self, best: int, age: float) -> int:
-        """The finest rung that a run of this ``age`` in seconds can afford to try instead of its ``best`` one.
+        """The least compressed rung that a run of ``age`` seconds can afford to try instead of its ``best`` one.
 
-        Only a trial shows whether an exchange takes its time for bytes, or for latency and for encoding.
+        Only a trial shows whether the time of an exchange is due to its bytes, or to latency and encoding.
         """
         if self.fixed.keeps_rung or not self.knows_link:
             return best
@@ -184,7 +186,7 @@ class Planner(NamedTuple):
         return seconds
 
     def _evaluate(self, rung: int, overlaps: bool, costs: Sequence[_Costs], seconds: float, whole: bool = True) -> Plan:
-        """The plan for a round of so many ``seconds``. Unless ``whole``, parts of steps count as work."""
+        """The plan for a round that lasts ``seconds``. Unless ``whole``, fractions of steps count as work."""
         fitting = [max(0, math.floor((seconds - cost.exchange) / cost.step + SLACK)) for cost in costs]
         if whole and any(fitting):  # the round ends with its last message
             last = max(cost.exchange + n * cost.step for cost, n in zip(costs, fitting, strict=True) if n)
@@ -208,8 +210,8 @@ class Planner(NamedTuple):
     def _exchanges(self, rung: int) -> list[float]:
         """The seconds of each worker's exchange.
 
-        Workers queue at the host's link, in an order that changes. So all count with the longest time that is not far
-        above the usual one, and only a worker with a slow link of its own counts with more.
+        Workers queue at the host's link in a changing order. So every worker is given the longest time that is not far
+        above the median. Only a worker whose own link is slow is given more.
         """
         seconds = [estimate(pace.exchange, self.rungs, rung) for pace in self.paces]
         usual = median_low([each for each in seconds if each] or [0.0])

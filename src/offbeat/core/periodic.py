@@ -1,9 +1,10 @@
-"""Methods with periodic averages: peers take a block of steps on their own, then an exact average of all peers.
+"""Methods with periodic averages: workers take some steps on their own, and then all of them are averaged exactly.
 
 Synchronous SGD (which averages each gradient), local SGD, SlowMo, BMUF and DiLoCo are of this kind, `PeriodicMethod`.
-An `OuterMethod` is composed of an inner method, which moves each peer between two averages, and a slow state, which
-changes at each average. The inner method may be a `Local`, a `RoundGossipMethod`, or again a `PeriodicMethod`.
-Its blocks have a number of steps, or are rounds by the clock, in which each peer takes the steps that fit.
+A *period* is the training between two averages. An `OuterMethod` consists of an inner method, which each worker runs
+during a period, and a slow state, which changes at each average. The inner method may be a `Local`, a
+`RoundGossipMethod`, or another `PeriodicMethod`. A period has a fixed number of steps, or is a timed round, in which
+each worker takes as many steps as fit.
 """
 
 from __future__ import annotations
@@ -25,26 +26,26 @@ from .values import require, require_count
 
 @dataclass(frozen=True)
 class PeriodicMethod(Averageable):
-    """Peers that take a block of steps on their own, and then wait for each other's contribution to an average.
+    """Workers that train on their own for a period, and then wait for each other's contribution to an average.
 
-    A peer that dies is missing from the present average and all later ones. A newcomer begins after the next average,
-    with the state that all peers have then (`welcome`).
+    A worker that dies is missing from the present average and all later ones. A newcomer begins after the next average,
+    with the state that all workers have then (`welcome`).
     """
 
     averages_all: ClassVar[bool] = False
-    """Whether each block ends with an average of all peers, so that a snapshot needs the model of only one. A subclass
-    with its own `contribute` or `group` does not inherit this, and may declare it again."""
+    """Whether each period ends with an average of all workers, so that a checkpoint needs the model of only one. A
+    subclass with its own `contribute` or `group` does not inherit this, and may declare it again."""
 
     def length(self, done: int) -> int:
-        """The number of steps in the block that begins after ``done`` gradients of this peer.
+        """The number of steps in the period that begins after ``done`` gradients of this worker.
 
-        Only an `OuterMethod` may have more than 1. Its steps are those of the inner method, or whole blocks if that is
+        Only an `OuterMethod` may have more than 1. Its steps are those of the inner method, or whole periods if that is
         periodic too.
         """
         return 1
 
     def boundary(self, step: int) -> int:
-        """The first gradient number, from ``step`` on, at which a block of this method begins."""
+        """The first gradient number, from ``step`` on, at which a period of this method begins."""
         begin = 0
         while begin < min(step, self.span_constant_from):
             begin += self.span(begin)
@@ -57,7 +58,7 @@ class PeriodicMethod(Averageable):
     def length_constant_from(self) -> float:
         """The gradient number from which `length` is constant.
 
-        By default it is infinite if the method overrides `length`. Then `boundary` must add up all blocks from the
+        By default it is infinite if the method overrides `length`. Then `boundary` must add up all periods from the
         start, so such a method should override this too.
         """
         return 0 if type(self).length in (PeriodicMethod.length, OuterMethod.length) else math.inf
@@ -68,26 +69,26 @@ class PeriodicMethod(Averageable):
         return self.length_constant_from
 
     def span(self, done: int) -> int:
-        """The number of gradients of this peer in the block that begins after ``done`` of them.
+        """The number of gradients of this worker in the period that begins after ``done`` of them.
 
-        A round by the clock counts as one, however many it has.
+        A timed round counts as one, regardless of its number of gradients.
         """
         return self.length(done)
 
     def group(self, node: int, members: Members) -> Members:
-        """The peers with which ``node`` averages, itself included: all ``members``, unless the method has groups."""
+        """The workers with which ``node`` averages, itself included: all ``members``, unless the method has groups."""
         return members
 
     @abstractmethod
     def contribute(self, w: Any) -> Message | None:
-        """The peer's contribution to the average. None: no average is taken, and no peer waits."""
+        """The worker's contribution to the average. None: no average is taken, and no worker waits."""
 
     @abstractmethod
     def absorb(self, w: Any, mean: Message | None) -> Any:
-        """The peer's state after ``mean``, the mean of all contributions. It is None if `contribute` returned None."""
+        """The worker's state after ``mean``, the mean of all contributions, which is None if `contribute` gave None."""
 
     def welcome(self, w: Any) -> tuple[Any, Any]:
-        """Like `Method.welcome`. It is called after an average, when all peers have states like ``w``."""
+        """Like `Method.welcome`. It is called after an average, when all workers have states like ``w``."""
         return w, w
 
 
@@ -97,36 +98,37 @@ class Nested(NamedTuple):
 
 
 InnerMethod = Local | RoundGossipMethod | PeriodicMethod
-"""The possible inner methods. Their exact mean can be taken, because none of their messages is in transit then."""
+"""The possible inner methods. They can be averaged exactly, because no message is in transit at an average."""
 
 
 @dataclass(frozen=True)
 class OuterMethod(PeriodicMethod):
-    """Blocks of ``period`` steps of ``inner``. After each, the peers are averaged exactly, and the slow state changes.
+    """Runs ``inner`` for ``period`` steps, then averages all workers exactly and updates a slow state, and repeats.
 
     A subclass defines `outer`, and if it keeps a slow state also `begin` and `rebase`.
 
-    With ``seconds``, a block is a round by the clock. Each peer takes the steps that fit, and at least one, so none waits
-    for a slow one, and all moves begin at the same point. The moves have equal weights, so that each gradient counts
-    alike. The peers also average their numbers of steps and their sums of rates. So all follow one schedule of the
-    inner rate, and a slow state that depends on these numbers stays the same everywhere.
+    With ``seconds``, a period is a timed round. Each worker takes as many steps as fit, and at least one, so none waits
+    for a slow one, and all updates start from the same parameters. The updates have equal weights, so that every
+    gradient counts equally. The workers also average their step counts and their sums of learning rates. They therefore
+    all follow one schedule for the inner learning rate, and a slow state that depends on these numbers stays the same
+    everywhere.
     """
 
     averages_all = True
     inner: InnerMethod = Local()
-    """The method that moves each peer between two averages."""
+    """The method that each worker runs between two averages."""
     _: KW_ONLY
     period: int = 12
     """Steps of ``inner`` between two averages (tau, H), at least 1."""
     buffering: Literal["maintain", "reset", "average"] = "maintain"
-    """What an average does to the inner rule's slots (momentum): keep them, empty them, or average them too."""
+    """What an average does to the inner optimizer's state (momentum): keep it, reset it, or average it too."""
     seconds: float | None = None
-    """Seconds between two averages, above 0, in place of ``period``; None: blocks have ``period`` steps. A round lasts
-    longer if the usual step of a peer does."""
+    """Seconds between two averages, above 0, instead of ``period``; None: average every ``period`` steps. A round lasts
+    longer if a typical step of some worker takes longer than this."""
     grace: float | None = None
-    """Seconds for which the others wait for a peer that is late for a round, at least 0; None: half a round. A peer is
-    not late within the time of two of its usual steps. After the grace its steps of the round are dropped, and it
-    continues from a later average, like a newcomer."""
+    """Seconds that the others wait for a worker that is late for a round, at least 0; None: half a round. A worker
+    always gets the time for two of its typical steps. After the grace period its steps of that round are dropped, and
+    it continues from a later average, like a new worker."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -134,7 +136,7 @@ class OuterMethod(PeriodicMethod):
             cls.__repr__ = cls.__repr__  # type: ignore[method-assign]
 
     def __repr__(self) -> str:
-        """Without the settings of a clock that is not used: stored runs are recognised by this text."""
+        """Omits ``seconds`` and ``grace`` unless they are used, because stored runs are recognised by this text."""
         unused = ("seconds", "grace") if self.seconds is None else ()
         shown = (f.name for f in fields(self) if f.repr and f.name not in unused)
         return f"{type(self).__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
@@ -142,7 +144,7 @@ class OuterMethod(PeriodicMethod):
     def __post_init__(self) -> None:
         if isinstance(self.inner, PushGossipMethod | PairGossipMethod):
             raise TypeError(
-                f"{type(self).__name__}.inner = {self.inner!r}: its messages may be in transit, or its peers visited, "
+                f"{type(self).__name__}.inner = {self.inner!r}: its messages may be in transit, or its workers visited, "
                 "during an average, so the mean would not be exact; "
                 "take a Local or a round gossip method (SGP, OSGP, DPSGD)"
             )
@@ -160,7 +162,7 @@ class OuterMethod(PeriodicMethod):
         if self.grace is not None:
             valid = _is_number(self.grace) and 0 <= self.grace < math.inf
             require(self, "grace", valid, "must be a finite number of at least 0, or None")
-            require(self, "grace", self.seconds is not None, "only rounds by the clock have a grace: give seconds too")
+            require(self, "grace", self.seconds is not None, "only timed rounds have a grace period: set seconds too")
         if self.seconds is not None:
             self._check_clock(self.seconds)
 
@@ -168,23 +170,23 @@ class OuterMethod(PeriodicMethod):
         valid = _is_number(seconds) and 0 < seconds < math.inf
         require(self, "seconds", valid, "must be a finite number above 0, or None")
         cure = (
-            f"peers of {type(self.inner).__name__} must take equal numbers of steps: give period, or inner=Local(...)"
+            f"workers of {type(self.inner).__name__} must take equal numbers of steps: give period, or inner=Local(...)"
         )
         require(self, "seconds", isinstance(self.inner, Local), cure)
         is_plain = all(getattr(type(self), name) is getattr(OuterMethod, name) for name in ("length", "contribute"))
-        cure = "this method has its own rule for when or what peers average: give period, or take LocalSGD or SlowMo"
+        cure = "this method has its own rule for when or what workers average: give period, or take LocalSGD or SlowMo"
         require(self, "seconds", is_plain, cure)
 
     # what a subclass defines
 
     def begin(self, x: Tensor, inner: Any) -> Any:
-        """The slow state before the first block, which starts at ``x`` [d] with the inner method's state ``inner``."""
+        """The slow state before the first period, which starts at ``x`` [d] with the inner method's state ``inner``."""
         return ()
 
     def outer(self, slow: Any, inner: Any, x: Tensor) -> tuple[Any, Tensor]:
-        """Apply the average ``x`` [d] after a block. ``inner`` is the inner method's state at the end of the block.
+        """Apply the average ``x`` [d] after a period. ``inner`` is the inner method's state at the end of the period.
 
-        Return the new slow state, and the parameters [d] from which the peer continues: ``x`` by default.
+        Return the new slow state, and the parameters [d] from which the worker continues: ``x`` by default.
         """
         return slow, x
 
@@ -259,12 +261,12 @@ class OuterMethod(PeriodicMethod):
         return Nested(inner, slow)
 
     def welcome(self, w: Nested) -> tuple[Nested, Nested]:
-        if self.buffering == "average":  # all peers have the same slots now
+        if self.buffering == "average":  # all workers have the same slots now
             return w, w
         return w, w._replace(inner=self.inner.restart(w.inner))
 
     def moved(self, w: Nested, x: Tensor, begins: bool) -> Nested | None:
-        """At the start of a block, the block begins at ``x``. Later, the change counts as a part of the block."""
+        """A change at the start of a period makes ``x`` its starting point. A later one counts like a step."""
         inner = self.inner.moved(w.inner, x, begins)
         return None if inner is None else Nested(inner, self.rebase(w.slow, x) if begins else w.slow)
 
@@ -296,7 +298,7 @@ class OuterMethod(PeriodicMethod):
 
 
 def is_timed(method: Method) -> bool:
-    """Whether ``method`` has rounds by the clock."""
+    """Whether ``method`` has timed rounds."""
     return isinstance(method, OuterMethod) and method.seconds is not None
 
 

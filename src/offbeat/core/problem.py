@@ -44,7 +44,7 @@ class Problem(Protocol):
         ...
 
     def evaluate(self, x: Tensor) -> dict[str, float]:
-        """Figures of merit at ``x`` by name, for instance ``{"loss": ..., "accuracy": ...}`` on held-out data."""
+        """Evaluation metrics at ``x`` by name, for instance ``{"loss": ..., "accuracy": ...}`` on held-out data."""
         ...
 
 

@@ -1,4 +1,4 @@
-"""The learning rate and the rule of a method, and a rate that can be set during a run."""
+"""Reading and replacing a method's learning rate and rule, and a learning rate that can change during a run."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class Dial(Schedule):
     """A learning rate that a script's own scheduler can set at any time. It does not depend on the step.
 
     Unlike other schedules it can change, so two dials are equal only if they are the same object. Until it is set to
-    another rate, a method with a dial computes the same bits as one with the number.
+    another learning rate, a method with a dial computes the same bits as one with the number.
     """
 
     value: float | Tensor
-    """The rate, at least 0; a tensor is 0-dim."""
+    """The learning rate, at least 0; a tensor is 0-dim."""
 
     def __init__(self, value: float | Tensor) -> None:
         self.value = value
@@ -35,7 +35,7 @@ class Dial(Schedule):
         return self.value
 
     def __repr__(self) -> str:
-        return repr(self.value)  # so that the repr of a method shows the present rate
+        return repr(self.value)  # so that the repr of a method shows the present learning rate
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -58,7 +58,7 @@ def rate_of(method: Method) -> Rate | None:
 
 
 def dial_of(method: Method) -> Dial | None:
-    """A dial with the learning rate of ``method``; None if the rate is a schedule, or if there is none."""
+    """A dial with the learning rate of ``method``; None if the learning rate is a schedule, or if there is none."""
     lr = rate_of(method)
     return None if lr is None or isinstance(lr, Schedule) else Dial(lr)
 
@@ -91,5 +91,5 @@ def with_rule(method: Method, rule: Rule) -> Method | None:
 
 
 def among(method: M, workers: int) -> M:
-    """``method`` with the number that each `ByWorkers` in it has for so many ``workers``."""
+    """``method`` with each `ByWorkers` replaced by its value for this number of ``workers``."""
     return replaced(method, ByWorkers, lambda lr: lr.among(workers))

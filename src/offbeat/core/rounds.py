@@ -1,4 +1,4 @@
-"""Rounds by the clock: when a round ends, which steps fit into it, and which peers are late for it.
+"""Timed rounds: when a round ends, which steps fit into it, and which peers are late for it.
 
 The simulator and the coordinator of a real run both use this code. It has no clock: callers pass the time in seconds.
 """
@@ -32,7 +32,7 @@ class StepTimes:
         return median_low(self._seconds) if len(self._seconds) > 1 else 0.0
 
     def fits(self, seconds: float) -> bool:
-        """Whether another step is expected to take at most so many ``seconds``. There must have been one."""
+        """Whether another step is expected to take at most ``seconds``. At least one step must have been added."""
         return median_low(self._seconds) <= seconds + TOLERANCE
 
 
@@ -41,8 +41,8 @@ class RoundClock:
 
     A round begins when its first member does. It lasts at least as long as the usual step of its slowest member, so
     that each one can contribute. A member is *due* at the end of the round, but not before it has had the time of two
-    usual steps: it may have got its state late. It is *late* if it has not arrived a grace after it was due, and after
-    the first member has arrived. So a pause of all members, for example to evaluate, makes none of them late.
+    usual steps: it may have got its state late. It is *late* if it has not arrived ``grace`` seconds after it was due,
+    and after the first member has arrived. So a pause of all members, for example to evaluate, makes none of them late.
     """
 
     def __init__(self, seconds: float, grace: float | None) -> None:

@@ -1,8 +1,9 @@
 """Learning-rate schedules: frozen values that are pure functions of a step.
 
-What counts as a step depends on where the rate is used. For a server method, steps are the gradients of all workers
-together. For a descent rule at a worker, they are that worker's own steps. `Method.horizon` is the number of steps in a
-run. Schedules use tensor operations only, so that a compiled handler need not be compiled again for each step.
+What counts as a step depends on where the learning rate is used. For a server method, steps are the gradients of all
+workers together. For a descent rule at a worker, they are that worker's own steps. `Method.horizon` is the number of
+steps in a run. Schedules use tensor operations only, so that a compiled handler need not be compiled again for each
+step.
 
     0.1 * Warmup(500) * MultiStep((8000, 12000), factor=0.1)
 """
@@ -27,15 +28,15 @@ class Schedule(ABC):
     __array_ufunc__ = None  # so that a product with a NumPy number also uses `__rmul__`
 
     def __call__(self, step: int | float | Tensor) -> Tensor:
-        """The rate at ``step`` (counted from 0), a 0-dim float64 tensor."""
+        """The learning rate at ``step`` (counted from 0), a 0-dim float64 tensor."""
         return self.at(torch.as_tensor(step, dtype=torch.float64))
 
     @abstractmethod
     def at(self, step: Tensor) -> Tensor:
-        """The rate at ``step``, a 0-dim float64 tensor."""
+        """The learning rate at ``step``, a 0-dim float64 tensor."""
 
     def number(self) -> float | Tensor:
-        """The rate, if it does not depend on the step. Raises ``TypeError`` if it does."""
+        """The learning rate, if it does not depend on the step. Raises ``TypeError`` if it does."""
         raise TypeError(
             f"the learning rate is used as a number, and it contains the schedule {self!r}: write rate(self.lr, step) "
             "in place of self.lr, after `from offbeat.core.schedule import rate`"
@@ -68,7 +69,7 @@ def rate(lr: Rate, step: Tensor) -> float | Tensor:
 
 
 def scaled(lr: Rate, factor: Rate) -> Rate:
-    """The product of two rates."""
+    """The product of two learning rates."""
     return lr if factor == 1 else lr * factor
 
 
@@ -81,7 +82,7 @@ def require_rate(owner: object, field: str) -> None:
 
 @dataclass(frozen=True)
 class Constant(Schedule):
-    """The same rate at every step.
+    """The same learning rate at every step.
 
     Examples:
         >>> schedule = ob.Constant(0.1)
@@ -90,7 +91,7 @@ class Constant(Schedule):
     """
 
     value: float
-    """The rate; finite."""
+    """The learning rate; must be finite."""
 
     def __post_init__(self) -> None:
         require(self, "value", math.isfinite(self.value), "must be finite")
@@ -138,7 +139,7 @@ class MultiStep(Schedule):
     """
 
     milestones: tuple[int, ...]
-    """Steps at which the rate changes, in ascending order."""
+    """Steps at which the learning rate changes, in ascending order."""
     factor: float = 0.1
     """Factor for each milestone, above 0."""
 
@@ -202,7 +203,7 @@ class Product(Schedule):
 
 @dataclass(frozen=True)
 class Sequence(Schedule):
-    """``first`` for ``steps`` steps, and then ``then``, whose steps count from there.
+    """Follows ``first`` for ``steps`` steps, and then ``then``, which starts at its own step 0.
 
     Examples:
         >>> schedule = ob.Sequence(ob.Constant(1.0), 2, ob.Cosine(steps=2))
@@ -227,7 +228,7 @@ class Sequence(Schedule):
 
 @dataclass(frozen=True)
 class Table(Schedule):
-    """A rate for each step. The last one stays.
+    """A table with the learning rate of each step. After its end, the last entry applies.
 
     Examples:
         >>> schedule = ob.Table((0.3, 0.2, 0.1))
@@ -236,7 +237,7 @@ class Table(Schedule):
     """
 
     rates: tuple[float, ...]
-    """The rates from step 0 on; finite, and at least one."""
+    """The learning rates from step 0 on; finite, and at least one."""
 
     def __post_init__(self) -> None:
         require(self, "rates", bool(self.rates) and all(map(math.isfinite, self.rates)), "must be finite numbers")
@@ -247,7 +248,7 @@ class Table(Schedule):
 
 @dataclass(frozen=True)
 class Paced(Schedule):
-    """``schedule`` from its step ``start`` on, of which ``stride`` pass in each step."""
+    """``schedule``, starting at its step ``start`` and advancing by ``stride`` steps at a time."""
 
     schedule: Schedule
     start: int

@@ -28,8 +28,8 @@ Handler = Callable[..., tuple[Any, Any, Message]]
 """Takes the shared state, the visiting worker's state, its message and any totals of `ServerMethod.sums`; returns both
 new states and the reply."""
 
-BLOCK = 1 << 17
-"""Elements in a block of `ParameterServer.gap`, which converts one block at a time to float64."""
+SLICE = 1 << 17
+"""The number of elements that `ParameterServer.gap` converts to float64 at a time."""
 
 
 class NotFinite(ArithmeticError):
@@ -55,7 +55,7 @@ def transaction(method: ServerMethod) -> Handler:
 
 
 def made(results: Any, arguments: Any) -> list[Tensor]:
-    """The tensors that a handler has made: those of ``results`` that are none of its ``arguments``, each once."""
+    """The new tensors that a handler has returned: those of ``results`` that are not ``arguments``, each once."""
     given = {id(t) for t in leaves(arguments)}
     return list({id(t): t for t in leaves(results) if id(t) not in given}.values())
 
@@ -73,13 +73,13 @@ class ParameterServer:
     """The number of visits served."""
     handler: Callable[[ServerMethod], Handler] = transaction
     """Returns the function that serves the messages of a method. It is called at the start, and again whenever the
-    method's numbers change. If the function raises, all states stay as they were."""
+    method's hyper-parameters change. If the function raises, all states stay as they were."""
     own: dict[int, Any] = field(default_factory=dict)
     """The state ``own`` of each worker that has joined. The keys are worker numbers, as in the dictionaries below."""
     base_version: dict[int, int] = field(default_factory=dict)
     """The version of the parameters on which each worker's next message is based."""
     reply_version: dict[int, int] = field(default_factory=dict)
-    """For a `late` method, the version of the last reply to each worker. Its next message but one is based on it."""
+    """For a `late` method, the version of the last reply to each worker. Its message after next is based on it."""
     clock: dict[int, int] = field(default_factory=dict)
     """The number of visits of each worker, for `ready`. A newcomer to a `gated` method starts with the least number."""
     seconds: float = 0.0
@@ -87,7 +87,7 @@ class ParameterServer:
     waiting: dict[int, tuple[int, Message]] = field(default_factory=dict)
     """Replies that are held back, each with the version at which it was made; -1: it must be renewed in any case."""
     dial: Dial | None = None
-    """The learning rate for the next visit. None: no script has set a rate, so the method's own applies."""
+    """The learning rate for the next visit. None: no script has set a learning rate, so the method's own applies."""
     base: float | Tensor = math.nan
     """The method's own learning rate, once `dial` has taken its place."""
 
@@ -96,7 +96,7 @@ class ParameterServer:
         self._use(self.method)
 
     def _use(self, method: ServerMethod) -> None:
-        """Serve by ``method`` from now on, with its rates for the workers that are present."""
+        """Serve by ``method`` from now on, with its learning rates for the workers that are present."""
         self._given, self.method = method, among(method, len(self.own))
         self.handle = self.handler(self.method)
 
@@ -144,7 +144,7 @@ class ParameterServer:
         return self.release()
 
     def _count_workers(self) -> None:
-        if self.method is not self._given:  # else no rate depends on their number
+        if self.method is not self._given:  # else no learning rate depends on their number
             self._use(self._given)
 
     def set_settings(self, settings: Sequence[Sequence[float]]) -> None:
@@ -162,12 +162,13 @@ class ParameterServer:
         """Set the learning rate for the next visit to ``lr``, which the visiting worker's script has set.
 
         ``lr`` is a number, or a list with one number for each gradient, of which the server uses the last. None means
-        that the script has set no rate, so that the method's own applies. The first rate replaces `method` by a copy
-        with a `Dial`. Raises ``ValueError`` if ``lr`` is no number of at least 0, or if the method's own is a schedule.
+        that the script has set no learning rate, so that the method's own applies. The first learning rate replaces
+        `method` by a copy with a `Dial`. Raises ``ValueError`` if ``lr`` is no number of at least 0, or if the method's
+        own is a schedule.
         """
         lr = lr[-1] if isinstance(lr, list) and lr else lr
         if lr is not None and (isinstance(lr, bool) or not isinstance(lr, int | float) or not 0 <= lr < math.inf):
-            raise ValueError(f"the rate {str(lr)[:40]}: must be a number, at least 0")
+            raise ValueError(f"the learning rate {str(lr)[:40]}: must be a number, at least 0")
         if lr is not None and self.dial is None:
             dial = dial_of(self._given)
             if dial is None:
@@ -241,9 +242,10 @@ class ParameterServer:
     def unblock(self, stamps: Mapping[int, int]) -> dict[int, Message]:
         """For one of several servers: stop waiting for workers that may themselves wait at another server.
 
-        ``stamps`` has a number for the last message of each worker, the same at all servers; -1 if it has sent none.
-        Once all workers have sent a message, those with the least number wait no longer. If all workers wait, all
-        servers agree on these, so that they get all their replies. Returns the replies that may be sent, like `visit`.
+        ``stamps`` has a sequence number for the last message of each worker, the same at all servers; -1 if it has sent
+        none. Once all workers have sent a message, those with the lowest number stop waiting. If all workers wait, all
+        servers agree on who these are, so these workers get all their replies. Returns the replies that may be sent,
+        like `visit`.
         """
         least = min(stamps.values(), default=-1)
         blocked = [worker for worker in self.waiting if stamps[worker] == least]
@@ -286,9 +288,9 @@ class ParameterServer:
     def gap(self, point: Tensor) -> float:
         """The root-mean-square difference between the model and ``point`` [d], at which a gradient was computed."""
         x = self.x()
-        is_small = x.numel() <= BLOCK  # then the number of tensor operations decides the time
-        blocks = [(x, point)] if is_small else zip(torch.split(x, BLOCK), torch.split(point, BLOCK), strict=True)
-        differences = ((a - b).double() for a, b in blocks)
+        is_small = x.numel() <= SLICE  # then the number of tensor operations decides the time
+        slices = [(x, point)] if is_small else zip(torch.split(x, SLICE), torch.split(point, SLICE), strict=True)
+        differences = ((a - b).double() for a, b in slices)
         try:
             squares = math.fsum(float(torch.dot(d, d)) for d in differences)
         except OverflowError:  # of finite terms
@@ -296,7 +298,7 @@ class ParameterServer:
         return math.sqrt(squares / x.numel())
 
     def figures(self, worker: int, msg: Message) -> dict[str, float]:
-        """The method's own figures for the trace (`ServerMethod.measure`), before ``msg`` is served."""
+        """The method's own metrics for the trace (`ServerMethod.measure`), before ``msg`` is served."""
         measured = self.method.measure(self.state, self.own[worker], msg)
         return {name: float(value) for name, value in measured.items()}
 

@@ -4,7 +4,7 @@ Adam is momentum SGD with a learning rate for each parameter, and so are paramet
 
     n <- beta2 n + (1 - beta2) g^2                                     one for all workers, of uncorrected gradients
     eta = lr / ((1 - beta1^k) (sqrt(n / (1 - beta2^k)) + eps))         [d]
-    the method corrects (1 - beta1) g, and moves with the momentum beta1 at the rates eta
+    the method corrects (1 - beta1) g, and updates with momentum beta1 and learning rates eta
 
 So every method keeps its own idea: DANA has a first moment for each worker and looks ahead over them, and Gap-Aware
 measures the gap in steps of Adam.
@@ -40,9 +40,9 @@ class OptimizerState(NamedTuple):
 class _Step(NamedTuple):
     """The settings of all parameters for one step."""
 
-    method: Any  # the method with the rate `lr` and the optimizer's momentum, and without weight decay
-    lr: float  # the largest rate of a group
-    share: Numbers  # the rate of each parameter's group, over `lr`
+    method: Any  # the method with the learning rate `lr` and the optimizer's momentum, and without weight decay
+    lr: float  # the largest learning rate of any group
+    share: Numbers  # the learning rate of each parameter's group, divided by `lr`
     momentum: Numbers
     beta2: Numbers
     eps: Numbers
@@ -51,14 +51,15 @@ class _Step(NamedTuple):
 
 @dataclass(frozen=True)
 class ServerOptimizer(GradientServer):
-    """``method`` with the rate, momentum, second moment and weight decay of ``rule`` in place of its own.
+    """Runs ``method`` with the learning rate, momentum, second moment and weight decay of ``rule`` instead of its own.
 
-    A `Replica` with ``optimizer=`` and `simulate` make it by themselves. Name it to give a ``gain``.
+    `Replica` and `simulate` create it for you when you pass an optimizer. Use it directly to set a ``gain``.
 
-    With one worker it equals the optimizer of torch for ASGD, Multi-ASGD, Gap-Aware, Staleness-Aware and DC-ASGD, and
-    for DANA-Zero, DANA-GA and DANA-DC without Nesterov momentum. In that case DANA looks ahead over the momenta of the
-    other workers only. With Nesterov momentum DANA keeps its own law. GEM gets Adam's scaled gradient, and has no such
-    law. Decoupled weight decay is corrected like the gradient, so a penalty does not change the balance of the two.
+    With one worker it equals the PyTorch optimizer for ASGD, Multi-ASGD, Gap-Aware, Staleness-Aware and DC-ASGD. The
+    same holds for DANA-Zero, DANA-GA and DANA-DC without Nesterov momentum: DANA then looks ahead over the momenta of
+    the other workers only. With Nesterov momentum, DANA keeps its own equations. GEM gets Adam's scaled gradient, and
+    does not equal the optimizer. Decoupled weight decay is corrected like the gradient, so a penalty does not change
+    the balance between the two.
     A parameter without a gradient counts as one with a gradient of 0.
 
     Examples:
@@ -74,10 +75,11 @@ class ServerOptimizer(GradientServer):
     """The settings: SGD, Adam, AdamW, or Grouped. Schedules count the gradients of all workers."""
     _: KW_ONLY
     gain: float = 1.0
-    """A factor for all rates, above 0. ``ByWorkers(1.0, 8)`` makes it fall with the number of workers from 8 on."""
+    """A factor for all learning rates, above 0. ``ByWorkers(1.0, 8)`` makes it fall with the number of workers from 8
+    on."""
     warmup: int = 0
-    """Gradients over which the gain rises from 0, at least 0. The first gradients of all workers are taken at one point,
-    and no correction knows yet how long a step is."""
+    """The number of gradients over which the gain rises from 0, at least 0. A warm-up helps because all workers compute
+    their first gradients at the same parameters, and the corrections do not know the typical step size yet."""
 
     def __post_init__(self) -> None:
         require_kind(self, "method", GradientServer, "DanaGA()")
@@ -101,7 +103,7 @@ class ServerOptimizer(GradientServer):
         return _Step(method, lr, share, momentum, *rest)
 
     def _scale(self, step: _Step, square: Any, count: Tensor) -> Numbers:
-        """The rate of each parameter over ``step.lr``, with ``count`` gradients in the second moment ``square``."""
+        """The learning rate of each parameter divided by ``step.lr``, after ``count`` gradients in ``square``."""
         if not isinstance(self._first, Adam):
             return step.share
         k = max(1.0, float(count))
@@ -171,7 +173,7 @@ class ServerOptimizer(GradientServer):
     def _move(
         self, step: _Step, s: MasterState, own: WorkerState, stale: Stale, rates: Numbers
     ) -> tuple[MasterState, WorkerState, Message]:
-        """`Master.serve` at a rate for each parameter."""
+        """`Master.serve` with a separate learning rate for each parameter."""
         master, x = step.method, s.x
         stale = stale._replace(sums=stale.sums or master.correction.sums(s.memory, own.memory, stale))
         d, memory, own_memory = master.correction.correct(s.memory, own.memory, stale)
@@ -195,7 +197,7 @@ class ServerOptimizer(GradientServer):
 
 
 def _stale(master: Master, s: MasterState, own: WorkerState, g: Tensor, penalty: Number, scale: Numbers) -> Stale:
-    """The gradient as a correction gets it. The ``scale`` of the rates is a part of the velocity."""
+    """The gradient as it is passed to a correction. The velocity includes the ``scale`` of the learning rates."""
     stale = master.stale(s, own, g)
     if isinstance(scale, float) and scale == 1:
         return stale._replace(decay=penalty)
@@ -211,7 +213,7 @@ def _plus(g: Tensor, penalty: Number) -> Tensor:
 
 
 def server_rule(method: Method) -> Rule | None:
-    """The rule by which the server of ``method`` steps; None if it has none, or steps by equations of its own."""
+    """The rule that the server of ``method`` steps with; None if it has no server, or its own update equations."""
     parts = [getattr(method, f.name) for f in fields(method)]
     if isinstance(method, GradientServer):
         return next((part for part in parts if isinstance(part, Rule)), None)
@@ -221,7 +223,7 @@ def server_rule(method: Method) -> Rule | None:
 def with_server_rule(method: M, rule: Rule) -> M:
     """``method`` with ``rule`` as its `server_rule`, for which it is put into a `ServerOptimizer` if necessary.
 
-    Raises ``ValueError``, with a method that fits, if the two have no meaning together.
+    Raises ``ValueError`` if the method cannot use ``rule``; the message names one that can.
     """
     for f in fields(method):
         part = getattr(method, f.name)
@@ -231,7 +233,7 @@ def with_server_rule(method: M, rule: Rule) -> M:
             return replace(method, **{f.name: with_server_rule(part, rule)})
     if not only_sends_gradients(method):
         raise ValueError(
-            f"{type(method).__name__} steps at its workers by equations of its own, which take no optimizer: take "
+            f"{type(method).__name__} has its own update rule at the workers and takes no optimizer: take "
             "DanaGA or GapAware, whose servers use its settings, or LocalSGD, whose workers step with it"
         )
     assert isinstance(method, GradientServer)
@@ -250,12 +252,12 @@ def _require_unset(method: GradientServer, rule: Grouped) -> None:
         if is_theirs and own not in (f.default, theirs[f.name]):
             raise ValueError(
                 f"{type(method).__name__} has {f.name} = {own!r}, and {type(first).__name__} has {theirs[f.name]!r}: "
-                "leave out that of the method, which then uses the optimizer's, or make them equal"
+                "remove the method's setting, so that it uses the optimizer's, or make them equal"
             )
 
 
 def served_with(method: M, rule: Rule | None) -> M:
-    """`with_server_rule` if there is a ``rule`` and it fits; else ``method`` as it is. Workers say what is amiss."""
+    """`with_server_rule` if there is a ``rule`` and it fits; else ``method`` as it is. Workers report a mismatch."""
     try:
         return method if rule is None else with_server_rule(method, rule)
     except ValueError:

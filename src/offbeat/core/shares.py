@@ -1,4 +1,4 @@
-"""What a server method can do for a worker of several ranks, each of which has a server with a share of the model."""
+"""Server methods for a worker with several ranks, where each rank talks to a server that holds a share of the model."""
 
 from __future__ import annotations
 

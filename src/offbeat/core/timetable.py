@@ -1,7 +1,7 @@
 """`Timetable`: what a server knows of its workers' times, when its present round ends, and the plan for the next one.
 
-It is a state like those of methods: tensors that never change, so that it can be saved and replayed. Moments are seconds
-of the run.
+Like the state of a method, it consists of tensors that never change, so that it can be saved and replayed. Points in
+time are seconds since the start of the run.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from torch import Tensor
 from .pacing import Fixed, Pace, Planner, Rung, smoothed
 
 ROWS = 16
-"""The roster has room for so many workers, and doubles when it is full."""
+"""The initial number of rows in the roster, one for each worker. It doubles when the roster is full."""
 ABSENT = 4
-"""A worker that is overdue, and has missed so many rounds, is left out of plans until its next message."""
+"""An overdue worker that has missed this number of rounds is left out of plans until its next message."""
 
 
 class Row(NamedTuple):
@@ -38,7 +38,7 @@ class Row(NamedTuple):
     is_near: float = 0.0  # `Pace.is_near`
 
     def started(self, steps: int, now: float, patience: float) -> Row:
-        """The row of a worker that gets its reply now. It may be so many seconds late."""
+        """The row of a worker that gets its reply now. Its next message may be ``patience`` seconds late."""
         due = now + self.exchange + steps * self.step
         return self._replace(steps=steps, due=due, deadline=due + patience)
 
@@ -81,7 +81,7 @@ class Timetable(NamedTuple):
 
     @classmethod
     def first(cls, zero: Tensor, rung: int, rungs: int) -> Timetable:
-        """Of a run that begins with ``rung``, of at most so many ``rungs``. ``zero`` is a 0-dim float64."""
+        """The timetable of a new run that starts with ``rung``, of at most ``rungs``. ``zero`` is a 0-dim float64."""
         empty = cls(zero.new_zeros(ROWS, WIDTH + 2 * rungs), *[zero] * (len(cls._fields) - 1))
         return empty._replace(best_rung=zero + rung, rung=zero + rung, size=zero + 1, work=zero + 1)
 
@@ -129,7 +129,7 @@ class Timetable(NamedTuple):
     def arrived(self, place: int, message: Arrival) -> tuple[Timetable, bool]:
         """The timetable with a message that arrives now, and whether its sender waits for the end of the round.
 
-        A sender that has missed the end of its own round goes on at once, if a step fits into the rest of this one.
+        A sender that has missed the end of its own round continues at once, if a step fits into the rest of this one.
         """
         now, row, times = float(self.now), self.row(place), self.roster[place, WIDTH:].tolist()
         if message.steps:  # a worker's first step compiles and allocates, so the next ones replace it
@@ -183,7 +183,7 @@ class Timetable(NamedTuple):
         return Timetable(self.roster.new_tensor(table), *self[1 : -len(numbers)], *self.now.new_tensor(numbers))
 
     def _with_roster(self, roster: Tensor) -> Timetable:
-        """The timetable with this roster. Its round ends when no worker is missing that is due in it, and not too late."""
+        """The timetable with this roster. The round ends when each worker due in it has arrived or is too late."""
         columns = dict(zip(Row._fields, roster.T, strict=False))
         end = float(self.began) + float(self.seconds) * (1 + 1e-6) + 1e-9
         is_awaited = (columns["is_waiting"] == 0) & (columns["due"] <= end)

@@ -23,13 +23,14 @@ _PARSER_LOCK = threading.Lock()  # the parser of Python 3.11 sometimes fails if 
 
 
 class ByWorkers(float):
-    """A rate at a server that is ``value`` for up to ``workers`` workers, and ``value * workers / n`` for n above that.
+    """A learning rate or factor that is ``value`` for up to ``workers`` workers, and ``value * workers / n`` above.
 
-    n is the number of workers that are present at each visit. Anywhere else, such as in arithmetic, it is ``value``.
+    n is the number of workers that are present when the server handles a message. Anywhere else, such as in arithmetic,
+    the object is the number ``value``.
 
     Args:
-        value: The rate for few workers.
-        workers: The most workers that get all of it, at least 1.
+        value: The learning rate for few workers.
+        workers: The largest number of workers for which ``value`` applies unchanged, at least 1.
 
     Examples:
         >>> ob.ByWorkers(0.1, 8).among(32)
@@ -51,7 +52,7 @@ class ByWorkers(float):
         return min(1.0, self.workers / max(1, n))
 
     def among(self, n: int) -> float:
-        """The rate for ``n`` workers."""
+        """The learning rate for ``n`` workers."""
         return self * self.share(n)
 
     def __repr__(self) -> str:
@@ -86,7 +87,7 @@ def refuse(owner: object, field: str, value: object, cure: str) -> NoReturn:
 
 
 def require(owner: object, field: str, ok: bool, cure: str) -> None:
-    """Change the field's numbers as `builtin` does, and `refuse` its value unless ``ok``, which must be False for nan."""
+    """Convert the field's numbers with `builtin`, and `refuse` its value unless ``ok`` (must be False for nan)."""
     builtin(owner, field)
     if not ok:
         refuse(owner, field, getattr(owner, field), cure)

@@ -45,7 +45,7 @@ def all_methods() -> list[type[Method]]:
 
 
 def find(name: str) -> type[Method]:
-    """The method class with this name, such as ``dana-zero`` or ``DanaZero``, or else a user's that has been imported.
+    """The method class with this name, such as ``dana-zero`` or ``DanaZero``, or else an imported one of your own.
 
     Raises ``ValueError`` with similar names if there is none.
     """

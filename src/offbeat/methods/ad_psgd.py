@@ -1,8 +1,8 @@
-"""AD-PSGD: a peer averages its model with a neighbour's while it computes a gradient.
+"""AD-PSGD: a worker averages its model with a neighbour's while it computes a gradient.
 
-peer i:  g = gradient at x_i
-         meanwhile, at a neighbour j:  d = (x_j - x_i) / 2;   x_j <- x_j - d;   x_i <- x_i + d
-         x_i <- x_i - eta g
+worker i:  g = gradient at x_i
+           meanwhile, at a neighbour j:  d = (x_j - x_i) / 2;   x_j <- x_j - d;   x_i <- x_i + d
+           x_i <- x_i - eta g
 """
 
 from __future__ import annotations
@@ -17,19 +17,20 @@ from ..core.method import Descending
 
 @dataclass(frozen=True)
 class ADPSGD(PairGossipMethod, name="ad-psgd"):
-    """Asynchronous decentralised parallel SGD: peers average their models in pairs, and no peer waits for a round.
+    """Asynchronous decentralised parallel SGD: workers average their models in pairs, and no worker waits for a round.
 
     Lian, Zhang, Zhang, Liu. Asynchronous Decentralized Parallel Stochastic Gradient Descent. ICML 2018.
     arXiv:1710.06952.
-    Differences from the paper: a visit moves both models by the same difference d, so the mean is conserved even if
-    one of them has moved before the answer arrives. The graph need not be bipartite, because a peer answers visits at
-    any time. As in the paper, visits move a model while its gradient is computed, and the gradient is then applied to
-    the moved model. A peer's own visit takes place during that computation too, and costs time only if it takes longer.
-    In a real run the first visit of a peer follows its first gradient, because the script may load weights before.
-    Weight decay is part of the rule. It acts at the point to which the gradient is applied; with a user's own
-    optimizer, at the point where the gradient was taken. Evaluation uses the mean of all models. A peer that crashes
-    takes its own progress with it, but leaves no visit half done. A peer that leaves in good order visits one more peer
-    first. A newcomer copies the model of a living peer, which changes the mean.
+    Differences from the paper: an exchange (a visit) changes both models by the same difference d, so the mean is
+    conserved even if one of them has changed before the answer arrives. The graph need not be bipartite, because a
+    worker answers visits at any time. As in the paper, visits change a model while its gradient is computed, and the
+    gradient is then applied to the changed model. A worker's own visit takes place during that computation too, and
+    costs time only if it takes longer. In a real run a worker's first visit follows its first gradient, because the
+    script may load weights before then.
+    Weight decay is part of the rule. It acts on the parameters to which the gradient is applied; with your own
+    optimizer, on those at which the gradient was computed. Evaluation uses the mean of all models. If a worker crashes,
+    its own progress is lost, but no visit is left half done. A worker that leaves cleanly visits one more worker first.
+    A new worker copies the model of a running one, which changes the mean.
     """
 
     def offer(self, w: Descending) -> Tensor:

@@ -1,8 +1,9 @@
-"""Added moves: the moves of N workers are added, so that each minibatch moves the model as far as it would alone.
+"""Added moves: the updates of N workers are added, so that each minibatch changes the model as much as on one machine.
 
-With n the steps of all workers over those of the fastest one, and a gain G from 1 to n:
+A *move* is a worker's update in one round. With n the steps of all workers divided by those of the fastest one, and a
+gain G from 1 to n:
 
-worker i, for a round:  steps with r = max(min(G, 1.5), G^(1/4)) times the rate and the momentum beta^n;
+worker i, for a round:  steps with r = max(min(G, 1.5), G^(1/4)) times the learning rate and the momentum beta^n;
                         sends Delta_i = theta - theta_i
 server:                 Delta = sum_i Delta_i / n;   mu = 1 - r / G;   v <- mu v + Delta;   theta <- theta - Delta - mu v
                         c = the mean cosine between the workers' changes of Delta_i;   G falls from n to 1 as c rises to 1
@@ -35,25 +36,26 @@ CODES: tuple[tuple[Code, float], ...] = (
     (SparseBins(512), 0.15),
     (SparseBins(128), 0.35),
 )
-"""The rungs from 1 on, each with its `Rung.cost`. Rung 0 is dense."""
+"""The compression levels (rungs) from 1 on, each with its `Rung.cost`. Rung 0 is uncompressed."""
 RUNGS = 1 + len(CODES)
 FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
-"""Until an exchange is timed, messages are ternary. From so many parameters on they may take long, so workers go on
-meanwhile, with minibatches for so many steps."""
+"""Until an exchange has been timed, messages use `FIRST_RUNG` (ternary). With `LARGE` parameters or more, that exchange
+may take long, so workers keep training meanwhile, with minibatches for `FIRST_OVERLAP` steps."""
 INNER, SAFE_RATE = 1 / 4, 1.5
-"""The workers' rate supplies a gain up to the second number, or this power of it. The server's momentum does the rest."""
+"""The workers' learning rate supplies the gain G up to `SAFE_RATE`, or G ** `INNER` if that is larger. The server's
+momentum supplies the rest."""
 BOLDNESS = 0.2
-"""By this share the gain exceeds what the workers' agreement allows, as long as that is small."""
+"""The fraction by which the gain exceeds what the workers' agreement c allows, as long as c is small."""
 FIRST_AGREEMENT = 0.25
-"""c until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8 for two workers,
-and of less than 4.6 for any number."""
+"""The value of c until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8
+for two workers, and of less than 4.6 for any number."""
 JUMP, SAFE_MOMENTUM = 5.0, 0.5
-"""A move this many times as long as usual stays out of a momentum above the second number. If the script edits its
-weights, such a move is taken for an edit."""
+"""A move that is `JUMP` times as long as usual is not added to a momentum above `SAFE_MOMENTUM`. If the script edits
+its weights, such a move is treated as an edit."""
 SKETCH = 4093
-"""The numbers to which a move is folded, to compare it with others. A prime, so that the rows of no matrix line up."""
+"""The length of a sketch, a short summary for comparing moves. It is prime, so that no matrix's rows line up."""
 LOG = 16
-"""The most updates that the server keeps for workers that lack them."""
+"""The maximum number of updates that the server keeps for workers that have not received them."""
 
 
 class Orders(NamedTuple):
@@ -68,7 +70,7 @@ class Orders(NamedTuple):
     steps: Tensor  # that are expected in them
     overlap: Tensor  # steps that are expected from the message to its reply; 0: the worker waits
     rung: Tensor  # of the message
-    is_alone: Tensor  # whether a dense message is to have the model itself, which no subtraction has rounded
+    is_alone: Tensor  # whether a dense message should contain the model itself, which avoids rounding
 
 
 class Effort(NamedTuple):
@@ -86,9 +88,9 @@ class Effort(NamedTuple):
 class Mover(NamedTuple):
     x: Tensor  # local parameters (theta_i) [d]
     rule: Any  # the inner rule's own state
-    base: Tensor  # the server's point as last received (theta); after a dense message `mark` [d]
-    mark: Tensor  # the point up to which its moves are sent [d]
-    has_base: Tensor  # whether `base` is the server's point, 0-dim
+    base: Tensor  # the server's model as last received (theta); after a dense message `mark` [d]
+    mark: Tensor  # the parameters up to which its moves have been sent [d]
+    has_base: Tensor  # whether `base` is the server's model, 0-dim
     awaits: Tensor  # whether a reply is due, 0-dim
     orders: Orders
     effort: Effort
@@ -119,15 +121,15 @@ class Member(NamedTuple):
 
     row: Tensor  # its place in `Timetable.roster`
     orders: Orders  # its last ones
-    weight: Tensor  # 1 / n for the move that they lead to; 0: it has not been planned with
+    weight: Tensor  # 1 / n for the move that follows these orders; 0: the worker is not in the plan
     momentum: Tensor  # mu for that move
     replied: Tensor  # when it got them, in seconds of the run
-    is_timed: Tensor  # whether that reply had the code of its next message, so that their time is that of one rung
+    is_timed: Tensor  # whether that reply and its next message have the same rung, so their time measures it
     round: Tensor  # that its last message belongs to
     release: Tensor  # the version from which it gets its reply
     has_base: Tensor  # `Mover.has_base` after that message
-    sketch: Tensor  # of its last move, for each step at the script's rate [1, SKETCH]
-    length: Tensor  # the usual length of its moves, at the script's rate
+    sketch: Tensor  # of its last move, for each step at the script's learning rate [1, SKETCH]
+    length: Tensor  # the usual length of its moves, at the script's learning rate
     steps: Tensor  # in its last move
     edits: Tensor  # that its script has made
 
@@ -146,7 +148,7 @@ class Changes(NamedTuple):
         return Changes(*map(torch.add, self, (new, old, (new * old).sum(), length, length * length)))
 
     def agreement(self) -> float | None:
-        """c of this round; None unless two workers have moved. Changes that are small beside a steady move count little."""
+        """c of this round; None unless two workers have moved. Small changes on top of a steady move count little."""
         squares, pairs = float(self.squares), float(self.lengths**2 - self.squares)
         if not pairs > 1e-9 * squares:
             return None
@@ -156,7 +158,7 @@ class Changes(NamedTuple):
 
 class Hub(NamedTuple):
     x: Tensor  # the point that the workers have (theta) [d]
-    owed: Tensor  # the move that they get next, with what codes have dropped of earlier ones [d]
+    owed: Tensor  # the pending update, including what compression dropped from earlier ones [d]
     velocity: Tensor  # v [d]
     log: tuple[Tensor, ...]  # the last `LOG` updates, the newest last; uint8 each, and empty if dropped
     log_rungs: Tensor  # their codes [1, LOG]
@@ -165,7 +167,7 @@ class Hub(NamedTuple):
     changes: Changes  # of the present round
     agreement: Tensor  # c, 0-dim
     compared: Tensor  # rounds in which it was measured, 0-dim
-    was_own: Tensor  # whether the last round had one worker, whose move it has taken as it was, 0-dim
+    was_own: Tensor  # whether the last round had one worker, whose move was applied unchanged, 0-dim
 
     @property
     def gain(self) -> float:
@@ -175,43 +177,45 @@ class Hub(NamedTuple):
 
     @property
     def rate(self) -> float:
-        """r"""
+        """r, the factor for the workers' learning rate."""
         return float(max(min(self.gain, SAFE_RATE), self.gain**INNER))
 
     @property
     def momentum(self) -> float:
-        """mu"""
+        """mu, the server's momentum."""
         return 1 - self.rate / self.gain
 
 
 @dataclass(frozen=True)
 class AddedMoves(ClockedMethod):
-    """Rounds by the clock whose moves are added, not averaged. Round, code and gain follow the machines and the link.
+    """Local steps in timed rounds whose updates are added, not averaged. It adapts itself to the machines and the link.
 
-    It joins the block momentum of Chen and Huo (ICASSP 2016) with a gain like that of AdaScale (Johnson et al.,
-    arXiv:2007.05105). `Automatic` is this method. With one worker it takes the steps of its rule, bit for bit.
-    Differences from the paper: AdaScale lowers its gain whenever gradients agree, as they also do on a long slope. Here
-    the changes of the moves from round to round must agree, which means that the run swings. A large gain comes from
-    the server's momentum, because in steep directions each worker has gone all the way already. A move that is far longer
-    than usual stays out of a high momentum, which warms the gain up. If the script edits its weights, such a move is
-    averaged, since the others may have made it too. No round waits for a worker whose steps or link are too slow
-    for it: that worker's move belongs to the round in which it arrives. What a code drops from a move stays in the
-    worker's model, and what it drops from an update stays at the server, until a later round.
-    Weight decay is part of the inner rule. Evaluation uses the server's point. Schedules count the gradients of all
+    It chooses the length of a round, the compression and the gain from measurements. It combines the block momentum of
+    Chen and Huo (ICASSP 2016) with a gain like that of AdaScale (Johnson et al., arXiv:2007.05105). `Automatic` is this
+    method. With one worker it takes exactly the steps of its rule, bit for bit.
+    Differences from the paper: AdaScale lowers its gain whenever gradients agree, which they also do on a long slope.
+    Here the gain falls only if the workers' updates change in the same way from round to round, which means that the
+    run oscillates. A large gain comes from the server's momentum, because in steep directions each worker has already
+    reached the minimum. An update that is far larger than usual is not added to a high momentum, which acts as a
+    warm-up of the gain. If the script edits its weights, such an update is averaged instead of added, since the other
+    workers may have made the same edit. A round does not wait for a worker whose steps or link are too slow: that
+    worker's update counts in the round in which it arrives. Whatever compression drops from a worker's update stays in
+    the worker's model, and whatever it drops from the server's update stays at the server, until a later round.
+    Weight decay is part of the inner rule. Evaluation uses the server's model. Schedules count the gradients of all
     workers. A worker whose script has ended sends a last message. One that crashes loses its steps of the round.
     """
 
     in_place = passes_gradient = True
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
-    """How one gradient moves the parameters of one machine alone."""
+    """The descent rule (optimizer), with the settings that you would use on a single machine."""
     _: KW_ONLY
     seconds: float | None = None
-    """Length of a round, above 0; None: as long as the measured steps and exchanges call for."""
+    """Length of a round in seconds, above 0; None: chosen from the measured times of steps and exchanges."""
     bits: float | None = None
-    """The most bits for a parameter in a message, at least 0.31: 32 is dense, 5 and 2 are quantized, and 1 and less are
-    sparse. None: the code follows the link, and is dense on one machine."""
+    """Maximum bits per parameter in a message, at least 0.31: 32 is uncompressed, 5 and 2 are quantized, and 1 or less
+    is sparse. None: chosen from the speed of the link, and uncompressed on one machine."""
     overlap: bool | None = None
-    """Whether workers take steps while their messages travel; None: if that pays."""
+    """Whether workers keep training while their messages are in transit; None: they do if that is faster."""
     scale: float = 1.0
     """A factor for the rule's learning rate, above 0. An automatic run lowers it after an alarm of the watchdog."""
 
@@ -413,7 +417,7 @@ class AddedMoves(ClockedMethod):
         return own, reply._replace(is_own=zero + is_own)
 
     def _orders(self, s: Hub, row: Row) -> Orders:
-        """The orders for a worker with this ``row``. One that is not planned with takes one step, which is timed."""
+        """The orders for a worker with this ``row``. One that is not in the plan takes a single step, to time it."""
         timetable, is_alone = s.timetable, s.timetable.is_alone
         if self.overlap is False or (is_alone and not timetable.rung):
             overlap = 0
@@ -463,9 +467,10 @@ def _arrival(s: Hub, own: Member, msg: Move) -> Arrival:
 
 
 def _added(s: Hub, own: Member, move: Tensor, steps: float, is_late: bool) -> tuple[Hub, Member]:
-    """The states with a worker's ``move`` [d] of so many ``steps``. An edit, and a worker's first move, are averaged.
+    """The states after adding a worker's ``move`` [d] of ``steps`` steps. Edits and first moves are averaged.
 
-    A move that ``is_late`` began at another point than those of this round, so its change says nothing about a swing.
+    A move that ``is_late`` started from other parameters than the rest of this round, so it says nothing about
+    oscillation.
     """
     sketch = _sketch(move) / own.orders.rate
     length, usual = float(sketch.norm()), float(own.length) * max(1.0, steps / max(1.0, float(own.steps)))
@@ -486,7 +491,7 @@ def _added(s: Hub, own: Member, move: Tensor, steps: float, is_late: bool) -> tu
 
 
 def _sketch(move: Tensor) -> Tensor:
-    """``move`` [d], folded with changing signs to float64 [1, SKETCH]. Sketches have about the moves' lengths and angles."""
+    """A float64 [1, SKETCH] summary of ``move`` [d], by signed sums. It roughly preserves lengths and angles."""
     total = torch.zeros(1, SKETCH, dtype=torch.float64, device=move.device)
     for start, stop in chunks(len(move)):
         rows = pad(chunk_of(move, start, stop), (0, (start - stop) % SKETCH)).view(-1, SKETCH)
@@ -516,7 +521,7 @@ def _code(rung: int) -> Code:
 
 @lru_cache(maxsize=16)
 def _rungs(d: int, dtype: torch.dtype) -> tuple[Rung, ...]:
-    """The rungs for a model [d], as far as each has fewer bytes than the one before. A tiny model has only dense ones."""
+    """The rungs for a model [d], while each has fewer bytes than the one before. A tiny model has only rung 0."""
     rungs = [Rung(d * dtype.itemsize, 0.0)]
     for code, cost in CODES if d >= 256 else ():
         if (size := encoded_size(code, d)) >= rungs[-1].bytes:
@@ -539,7 +544,7 @@ def _unpacked(x: Tensor, msg: Move) -> Tensor:
 
 
 def _published(s: Hub, rung: int) -> Hub:
-    """``s`` after its point has moved by as much of what it owes as the code of ``rung`` can say."""
+    """``s`` after applying as much of `Hub.owed` to its model as the compression of ``rung`` can represent."""
     if not rung:
         return s._replace(x=s.x - s.owed, owed=torch.zeros_like(s.x), log=(_no_bytes(s.x),) * LOG)
     packed = encoded(_code(rung), s.owed)
@@ -556,7 +561,7 @@ def _whole(x: Tensor, orders: Orders) -> Update:
 
 
 def _update(s: Hub, orders: Orders, held: int) -> Update:
-    """The reply for a worker that has the version ``held`` of the server's point; -1: none."""
+    """The reply for a worker that has the version ``held`` of the server's model; -1: none."""
     first = LOG - (int(s.timetable.version) - held)
     if held < 0 or not 0 <= first <= LOG or not all(map(len, lacking := s.log[first:])):
         return _whole(s.x, orders)
@@ -565,7 +570,7 @@ def _update(s: Hub, orders: Orders, held: int) -> Update:
 
 
 def _caught_up(x: Tensor, reply: Update) -> Tensor:
-    """The server's point [d], for a worker that holds ``x`` [d]. Raises `Malformed`."""
+    """The server's model [d], for a worker that holds ``x`` [d]. Raises `Malformed`."""
     if len(reply.x):
         if len(reply.x) != len(x):
             raise Malformed(f"a model of {len(reply.x):,} parameters, where {len(x):,} are due")

@@ -1,6 +1,6 @@
 """All-reduce: synchronous SGD, the baseline of all other methods.
 
-every step:  g <- mean_i g_i by all-reduce;   every peer takes the same step of the rule with g
+every step:  g <- mean_i g_i by all-reduce;   every worker takes the same step of the rule with g
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from ..core.tree import unused
 
 
 class AllReduceState(NamedTuple):
-    x: Tensor  # parameters, the same at all peers [d]
-    rule: Any  # the rule's own state, the same at all peers
-    g: Tensor  # this peer's own gradient, until it is averaged [d]
+    x: Tensor  # parameters, the same at all workers [d]
+    rule: Any  # the rule's own state, the same at all workers
+    g: Tensor  # this worker's own gradient, until it is averaged [d]
 
 
 @dataclass(frozen=True)
 class AllReduce(RuleMethod, PeriodicMethod):
-    """Synchronous data parallelism: all peers take one step of any rule with the mean of their gradients.
+    """Synchronous data parallelism: all workers take one step of any rule with the mean of their gradients.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
     Differences from the paper: gradients are averaged, and then any rule takes the step. The paper averages momentum
-    steps, which is the same for SGD. n peers are equal to one peer with n times the batch, except for batch
-    normalisation, which uses the minibatch of each peer by itself.
-    Weight decay is part of the rule. Evaluation uses the model, which is the same at all peers. A peer that crashes is
-    left out of all later means, and nothing else is lost. A newcomer gets the whole state of a peer at the next step,
-    including buffers.
+    steps, which is the same for SGD. n workers are equal to one worker with n times the batch, except for batch
+    normalisation, which uses the minibatch of each worker by itself.
+    Weight decay is part of the rule. Evaluation uses the model, which is the same at all workers. A worker that crashes
+    is left out of all later means, and nothing else is lost. A newcomer gets the whole state of a worker at the next
+    step, including the optimizer's.
     """
 
     in_place = has_one_model = averages_all = True
@@ -44,7 +44,7 @@ class AllReduce(RuleMethod, PeriodicMethod):
         return w._replace(g=g)
 
     def moved(self, w: AllReduceState, x: Tensor, begins: bool) -> None:
-        return None  # the peers would stay apart, because only gradients are averaged
+        return None  # the workers would stay apart, because only gradients are averaged
 
     def contribute(self, w: AllReduceState) -> Tensor:
         return w.g

@@ -1,4 +1,4 @@
-"""ASGD: the master applies each gradient when it arrives.
+"""ASGD: the server applies each gradient when it arrives.
 
 on gradient g from worker i:
     v     <- momentum v + g
@@ -26,12 +26,12 @@ class ASGD(Master):
     Dean et al. Large Scale Distributed Deep Networks. NIPS 2012.
     Differences from the paper: there is no Adagrad at the server, and a worker sends one gradient per visit (`Downpour`
     has longer periods). An optional heavy-ball momentum is shared by all workers; `GapAware` builds on it.
-    Weight decay acts at the master's point theta. Evaluation uses theta. The master keeps no state for single workers,
+    Weight decay acts on the server's parameters theta. Evaluation uses theta. The server keeps no per-worker state,
     so they can join and leave without effect.
     """
 
     momentum: float = 0.0
-    """Heavy-ball momentum (gamma) at the master, in [0, 1)."""
+    """Heavy-ball momentum (gamma) at the server, in [0, 1)."""
 
     def begin(self, x: Tensor) -> Any:
         return torch.zeros_like(x) if torch.as_tensor(self.momentum).any() else ()  # v [d]

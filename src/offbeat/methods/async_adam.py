@@ -1,4 +1,4 @@
-"""Asynchronous Adam: the master updates one pair of moments with the gradients of all workers.
+"""Asynchronous Adam: the server updates one pair of moments with the gradients of all workers.
 
 on gradient g from worker i:
     m     <- beta1 m + (1 - beta1) g
@@ -29,20 +29,22 @@ class AsyncAdam(Master):
     Kingma, Ba. Adam: A Method for Stochastic Optimization. ICLR 2015. arXiv:1412.6980.
     Differences from the paper: gradients are stale, and a `Correction` may be applied to them first. With one worker it
     is ``torch.optim.Adam``.
-    Weight decay is an L2 penalty at the master's point theta. Evaluation uses theta. The master keeps no state for
-    single workers.
+    Weight decay is an L2 penalty on the server's parameters theta. Evaluation uses theta. The server keeps no
+    per-worker state.
     """
 
     lr: Rate = 0.001
     """Learning rate (alpha), above 0, or a schedule over the gradients applied by all workers together."""
     betas: tuple[float, float] = (0.9, 0.999)
-    """Decay rates of the two moments, each in [0, 1)."""
+    """Decay rates of the first and second moment, each in [0, 1)."""
     eps: float = 1e-8
     """Added to the denominator, above 0."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        require(self, "betas", len(self.betas) == 2 and all(0 <= b < 1 for b in self.betas), "must be two in [0, 1)")
+        require(
+            self, "betas", len(self.betas) == 2 and all(0 <= b < 1 for b in self.betas), "must be two numbers in [0, 1)"
+        )
         require(self, "eps", self.eps > 0, "must be above 0")
 
     @property

@@ -8,9 +8,9 @@ server:  plain:               theta <- theta - eps g
                               theta <- theta - eps ((1 - c N + c) beta m + g / N)
              at all others:   theta <- theta - eps (c beta m + g / N)
 
-The gain is how far one pseudo-gradient moves theta in the long run. With n workers of equal speed, each is stable on any
-quadratic if n * gain <= 1.3, because H steps go at most all the way to the optimum. The default outer rates keep this
-bound for the workers that are present.
+The gain is how far one pseudo-gradient moves theta in the long run. With n workers of equal speed, each variant is
+stable on any quadratic if n * gain <= 1.3, because H steps go at most all the way to the optimum. The default outer
+learning rates keep this bound for the workers that are present.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class LocalWorker(NamedTuple):
 
 
 class AsyncOuterState(NamedTuple):
-    x: Tensor  # the server's point (theta) [d]
+    x: Tensor  # the server's model (theta) [d]
     step: Tensor  # gradients taken by all workers so far, 0-dim
     visits: Tensor  # pseudo-gradients applied so far (t), 0-dim
     m: Tensor  # outer momentum [d]
@@ -59,16 +59,16 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
 
     Liu, Chhaparia, Douillard, Kale, Rusu, Shen, Szlam, Ranzato. Asynchronous Local-SGD Training for Language Modeling.
     arXiv:2401.09135.
-    Differences from the paper: there is no grace period, and workers do not choose data shards. Inner buffers are kept
-    from push to push. Inner schedules count the gradients of the whole run: those of the server at the last pull, plus
-    the worker's own since then.
-    Weight decay is part of the inner rule. Evaluation uses the server's point theta. For each worker the server keeps
-    only its pace. If a worker crashes, its steps since the last push are lost.
+    Differences from the paper: there is no grace period, and workers do not choose data shards. The inner optimizer's
+    state is kept from push to push. Inner schedules count the gradients of the whole run: those of the server at the
+    last pull, plus the worker's own since then.
+    Weight decay is part of the inner rule. Evaluation uses the server's model theta. For each worker the server keeps
+    only its speed. If a worker crashes, its steps since the last push are lost.
     """
 
     additive = in_place = passes_gradient = True
     rule: Rule = SGD(0.05)
-    """How one gradient moves a worker's local parameters."""
+    """The descent rule (optimizer) for a worker's local steps."""
     _: KW_ONLY
     period: int = 8  # type: ignore[misc]
     """Local steps between two pushes (H), at least 1."""
@@ -97,7 +97,7 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
         return w._replace(x=x, rule=rule)
 
     def moved(self, w: LocalWorker, x: Tensor, begins: bool) -> LocalWorker:
-        return w._replace(x=x)  # the next push includes this move, as it includes the worker's steps
+        return w._replace(x=x)  # the next push includes this update, as it includes the worker's steps
 
     def push(self, w: LocalWorker) -> Tensor:
         return w.start - w.x
@@ -130,7 +130,7 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
         return s.x
 
     def outer(self, s: AsyncOuterState, g: Tensor, lr: float | Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """The server's point, its momentum and `AsyncOuterState.sum` after the pseudo-gradient ``g``. [d] each"""
+        """The server's model, its momentum and `AsyncOuterState.sum` after the pseudo-gradient ``g``. [d] each"""
         return axpy(-lr, g, s.x), s.m, s.sum
 
     def pace(self, s: AsyncOuterState, own: Pace) -> tuple[Tensor, Pace]:
@@ -149,10 +149,10 @@ class DelayedNesterov(AsyncLocalSGD):
     """Asynchronous local SGD with delayed Nesterov momentum, which the server updates at each ``buffer``-th visit.
 
     Liu et al. Asynchronous Local-SGD Training for Language Modeling. arXiv:2401.09135 (DN).
-    Differences from the paper: those of `AsyncLocalSGD`. The equations follow a public program that cites the paper.
-    With ``buffer=1`` and ``c=0`` each pseudo-gradient is applied with Nesterov momentum. Since g is divided by N, the
-    same step needs an outer rate N times that of `AsyncLocalSGD`.
-    Weight decay is part of the inner rule. Evaluation uses the server's point theta.
+    Differences from the paper: those of `AsyncLocalSGD`. The equations follow a public implementation that cites the
+    paper. With ``buffer=1`` and ``c=0`` each pseudo-gradient is applied with Nesterov momentum. Since g is divided by
+    N, the same step needs an outer learning rate N times that of `AsyncLocalSGD`.
+    Weight decay is part of the inner rule. Evaluation uses the server's model theta.
     """
 
     outer_lr: Rate = ByWorkers(0.8, 6.5)
@@ -187,7 +187,7 @@ class DyLU(DelayedNesterov, name="dylu"):
     Differences from the paper: a method has no clock, so speeds are relative to the fastest worker. v_i / max v is the
     number of gradients that worker i has taken between its visits, over the number that the fastest worker has taken in
     the same time. Older visits count a fifth less each.
-    Weight decay is part of the inner rule. Evaluation uses the server's point theta. When the fastest worker leaves,
+    Weight decay is part of the inner rule. Evaluation uses the server's model theta. When the fastest worker leaves,
     the next one takes its place.
     """
 
@@ -204,9 +204,9 @@ class FedBuff(AsyncLocalSGD, name="fedbuff"):
 
     Nguyen et al. Federated Learning with Buffered Asynchronous Aggregation. AISTATS 2022. arXiv:2106.06639.
     Differences from the paper: there is no secure aggregation, no weighting by staleness and no sampling of clients.
-    The step uses the mean of the K pseudo-gradients, so that a rate means the same for any K. The authors' program uses
-    their sum; its rate eta is ``outer_lr = buffer * eta`` here.
-    Weight decay is part of the inner rule. Evaluation uses the server's point theta.
+    The step uses the mean of the K pseudo-gradients, so that a learning rate means the same for any K. The authors'
+    code uses their sum; its learning rate eta is ``outer_lr = buffer * eta`` here.
+    Weight decay is part of the inner rule. Evaluation uses the server's model theta.
     """
 
     outer_lr: Rate = ByWorkers(1.0, 5.2)

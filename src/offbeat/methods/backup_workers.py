@@ -37,7 +37,7 @@ class BackupWorkers(GradientServer):
     Chen, Pan, Monga, Bengio, Jozefowicz. Revisiting Distributed Synchronous SGD. ICLR 2016 workshop. arXiv:1604.00981.
     Differences from the paper: any rule takes the step. A late gradient is recognised by the number of its round and
     ignored, and its worker gets the new parameters at once. Schedules count rounds.
-    Weight decay is part of the rule and acts at the server's point, which is also evaluated.
+    Weight decay is part of the rule and acts on the server's model, which is also evaluated.
     A round ends when all present workers except ``backups``, but at least one, have sent a gradient. Its step uses the
     mean of all gradients received. If a worker crashes while it waits for the end of the round, its gradient stays in
     the mean as an additional one, and the round still waits for as many of the others. A worker that leaves before it
@@ -47,10 +47,10 @@ class BackupWorkers(GradientServer):
 
     gated = True
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
-    """How the mean gradient of a round moves the parameters."""
+    """The descent rule (optimizer) that applies the mean gradient of a round."""
     _: KW_ONLY
     backups: int = 0
-    """Workers that a round does not wait for (b), at least 0; 0 is plain synchronous SGD."""
+    """The number of workers that a round does not wait for (b), at least 0; 0 is plain synchronous SGD."""
 
     def __post_init__(self) -> None:
         require_kind(self, "rule", Rule, "SGD(0.05)")

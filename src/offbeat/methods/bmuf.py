@@ -1,4 +1,4 @@
-"""BMUF: local SGD with block momentum. Each average of the peers' models moves the global model G by a filtered step S.
+"""BMUF: local SGD with block momentum. Each average of the models moves the global model G by a filtered step S.
 
 classic:   S <- BM S + block_lr (G - mean_i W_i);   G <- G - S
 Nesterov:  the same, then  G <- G - BM S
@@ -30,10 +30,10 @@ class BMUF(OuterMethod):
     optimization and blockwise model-update filtering. ICASSP 2016.
     Differences from the paper: its text was not available. The form is fairseq's, which uses the mean over workers.
     CNTK's form, S <- eta S + (1 - eta) zeta sum_i (G - W_i), corresponds to block_momentum = eta and block_lr = (1 -
-    eta) zeta n for n workers. BMUF differs from `SlowMo` in two ways: S is not rescaled when the inner rate changes,
-    and the peers keep their momentum at the end of a block. (CNTK's program empties it, as ``buffering="reset"`` does.)
-    Weight decay is part of the rule. Evaluation uses the mean of all models. S is the same at all peers, and a newcomer
-    gets it.
+    eta) zeta n for n workers. BMUF differs from `SlowMo` in two ways: S is not rescaled when the inner learning rate
+    changes, and the workers keep their momentum at the end of a block. (CNTK resets it, as ``buffering="reset"`` does.)
+    Weight decay is part of the rule. Evaluation uses the mean of all models. S is the same at all workers, and a
+    newcomer gets it.
     """
 
     block_lr: float = 1.0

@@ -1,4 +1,4 @@
-"""Clipped mean: unusually long moves are shortened, so that a minority of workers cannot lead the model astray.
+"""Clipped mean: unusually large updates are scaled down, so that a minority of workers cannot corrupt the model.
 
 at each offer:  sum <- sum + w min(1, m / |Delta|) Delta;   m <- 1.1 m if |Delta| > m, else m / 1.1
 merge:          Delta = sum / sum of w
@@ -17,11 +17,11 @@ from ..core.merge import Merge, Offers
 
 @dataclass(frozen=True)
 class ClippedMean(Merge):
-    """The weighted mean of moves that are clipped to a running median of their lengths (m).
+    """The weighted mean of updates that are clipped to a running median of their norms (m).
 
     Karimireddy, He, Jaggi. Learning from History for Byzantine Robust Optimization. ICML 2021. arXiv:2012.10333, where
-    the radius is a constant. The estimate of the median starts at the length of the first offer, and changes by a tenth
-    at each offer.
+    the radius is a constant. The estimate of the median starts at the norm of the first update, and changes by a tenth
+    with each update.
     """
 
     def add(self, offers: Offers, delta: Tensor, weight: Tensor) -> Offers:

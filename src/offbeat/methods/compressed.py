@@ -26,20 +26,21 @@ from .async_local_sgd import AsyncLocalSGD
 
 @dataclass(frozen=True)
 class Levels(Code):
-    """Block-wise quantization: numbers become whole multiples of a step that depends on the largest one of the block.
+    """Group-wise quantization: each number is rounded to a multiple of a step that depends on the largest in its group.
 
     Dettmers, Lewis, Shleifer, Zettlemoyer. 8-bit Optimizers via Block-wise Quantization. ICLR 2022. arXiv:2110.02861,
-    but with evenly spaced levels. The error of a number is at most 1/250 of the largest number of its block with 8
-    bits, and 1/13 with 4. Stochastic rounding doubles these bounds.
+    but with evenly spaced levels. The paper calls a group a block. The error of a number is at most 1/250 of the
+    largest number of its group with 8 bits, and 1/13 with 4. Stochastic rounding doubles these bounds.
     """
 
     bits: int = 4
     """Bits per number: 4 or 8."""
     _: KW_ONLY
     block: int = 256
-    """Numbers in a block, an even number of at least 2. Each block takes 2 bytes more."""
+    """Size of a group of numbers that share one step, even and at least 2. Each group takes 2 extra bytes."""
     stochastic: bool = False
-    """Whether a number is rounded up or down at random, so that its expected error is 0; else to the nearest level."""
+    """Whether numbers are rounded up or down at random, so that the expected error is 0, instead of to the nearest
+    level."""
 
     def __post_init__(self) -> None:
         require(self, "bits", self.bits in (4, 8), "must be 4 or 8")
@@ -51,10 +52,10 @@ class Levels(Code):
 
     def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
         n, most = len(x), 2 ** (self.bits - 1) - 1
-        blocks = self._blocks(x.to(torch.promote_types(x.dtype, torch.float32)))
+        groups = self._groups(x.to(torch.promote_types(x.dtype, torch.float32)))
         headroom = 1 + 2**-7 if self.stochastic else 1  # a step that is rounded down would clip the largest number
-        step = (blocks.abs().amax(1) / (most / headroom)).to(torch.bfloat16)
-        level = blocks / step.to(blocks.dtype).clamp(min=torch.finfo(blocks.dtype).tiny)[:, None]
+        step = (groups.abs().amax(1) / (most / headroom)).to(torch.bfloat16)
+        level = groups / step.to(groups.dtype).clamp(min=torch.finfo(groups.dtype).tiny)[:, None]
         level = level.add_(_uniform(level, step, serial)).floor_() if self.stochastic else level.round_()
         codes = level.clamp_(-most, most).add_(most + 1).nan_to_num_().to(torch.uint8).view(-1)
         if self.bits == 4:
@@ -67,18 +68,18 @@ class Levels(Code):
         if self.bits == 4:
             codes = torch.stack((codes & 15, codes >> 4), 1).view(-1)
         level = codes[:n].to(dtype).sub_(most + 1)
-        return (self._blocks(level) * step.to(dtype)[:, None]).view(-1)[:n]
+        return (self._groups(level) * step.to(dtype)[:, None]).view(-1)[:n]
 
-    def _blocks(self, x: Tensor) -> Tensor:
+    def _groups(self, x: Tensor) -> Tensor:
         """``x`` [n] as rows of ``block`` numbers, padded with zeros."""
         return pad(x, (0, -len(x) % self.block)).view(-1, self.block)
 
 
 def _uniform(like: Tensor, step: Tensor, serial: Tensor | int) -> Tensor:
-    """Numbers in [0, 1) of the shape of ``like`` [blocks, block].
+    """Numbers in [0, 1) of the shape of ``like`` [groups, block].
 
-    Handlers use no generator, so each number is a hash of its position, of ``serial``, and of the ``step`` of its block
-    [blocks], by which workers differ.
+    Handlers use no generator, so each number is a hash of its position, of ``serial``, and of the ``step`` of its group
+    [groups], by which workers differ.
     """
     positions = torch.arange(like.numel(), device=like.device).view(like.shape)
     seeds = _hashed(_hashed(step.view(torch.int16).long()) + serial)
@@ -101,7 +102,7 @@ class Largest(Code):
     """
 
     share: float = 0.01
-    """Share of the numbers that is sent, above 0 and at most 1. Each of them takes 8 bytes."""
+    """Fraction of the numbers that are sent, above 0 and at most 1. Each of them takes 8 bytes."""
 
     def __post_init__(self) -> None:
         require(self, "share", 0 < self.share <= 1, "must be above 0 and at most 1")
@@ -162,7 +163,7 @@ class Compressed(StatefulWrapper):
     """
 
     method: ServerMethod = AsyncLocalSGD(SGD(0.05))
-    """The method whose workers' messages are compressed. They must be gradients or moves."""
+    """The method whose workers' messages are compressed. They must be gradients or updates."""
     _: KW_ONLY
     code: Code = Levels()
     """How vectors are encoded."""
@@ -173,7 +174,9 @@ class Compressed(StatefulWrapper):
     def __post_init__(self) -> None:
         super().__post_init__()
         require_kind(self, "code", Code, "Levels(4)")
-        require(self, "method", self.method.additive, "must send gradients or moves, as ASGD() and AsyncLocalSGD() do")
+        require(
+            self, "method", self.method.additive, "must send gradients or updates, as ASGD() and AsyncLocalSGD() do"
+        )
         if self.replies is not None:
             require_kind(self, "replies", Code, "Levels(8)")
 

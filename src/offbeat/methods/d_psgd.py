@@ -1,4 +1,4 @@
-"""D-PSGD: in each round every peer takes a local step, and then averages its model with its neighbours'.
+"""D-PSGD: in each round every worker takes a local step, and then averages its model with its neighbours'.
 
 x_i <- sum_j W_ij (x_j - eta g_j)        W doubly stochastic, g_j taken at x_j
 """
@@ -14,20 +14,20 @@ from ..core.values import refuse
 
 @dataclass(frozen=True)
 class DPSGD(AveragingGossipMethod, name="d-psgd"):
-    """Decentralised parallel SGD: each peer takes local steps and averages its model with its neighbours' in rounds.
+    """Decentralised parallel SGD: each worker takes local steps and averages its model with its neighbours' in rounds.
 
     Lian et al. Can Decentralized Algorithms Outperform Centralized Algorithms? NIPS 2017. arXiv:1705.09056.
     Differences from the paper: the local step comes before the mixing. The paper takes the gradient at x_i and applies
-    it to the mixed model; both conserve the mean of the models. Any rule may take the step, and its buffers stay at the
-    peer. On the complete graph the method is large-batch SGD.
-    Weight decay is part of the rule. Evaluation uses the mean of all models. Mixing conserves the mean over the living
-    peers. When a neighbour crashes in the middle of a round, the weights of the others are scaled up, and the mean of
-    that round shifts. A newcomer copies a peer's model.
+    it to the mixed model; both conserve the mean of the models. Any rule may take the step, and its state stays at the
+    worker. On the complete graph the method is large-batch SGD.
+    Weight decay is part of the rule. Evaluation uses the mean of all models. Mixing conserves the mean over the running
+    workers. When a neighbour crashes in the middle of a round, the weights of the others are scaled up, and the mean of
+    that round shifts. A newcomer copies a worker's model.
     """
 
     _: KW_ONLY
     topology: Topology = Ring()
-    """Which peers mix their models in each round. Its weights must be doubly stochastic."""
+    """Which workers mix their models in each round. Its weights must be doubly stochastic."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -2,7 +2,7 @@
 
 DANA-Zero, on gradient g from worker i:             DANA-Slim, which sends the same points:
     v_i   <- gamma v_i + g                              worker:  v <- gamma v + g;   send u = g + gamma v
-    theta <- theta - eta v_i                            master:  Theta <- Theta - eta u;   send Theta
+    theta <- theta - eta v_i                            server:  Theta <- Theta - eta u;   send Theta
     send theta - eta gamma sum_j v_j to i
 """
 
@@ -22,20 +22,20 @@ from ..core.values import ByWorkers
 from .dc_asgd import DelayCompensation
 
 DEFAULT_RATE = ByWorkers(0.05, 8)
-"""The look-ahead cancels the momenta of the other workers, and not their gradients. So the stable rate is that of ASGD,
-which falls as 1 / lag."""
+"""The look-ahead cancels the momenta of the other workers, and not their gradients. So the stable learning rate is that
+of ASGD, which falls as 1 / lag."""
 
 
 @dataclass(frozen=True)
 class DanaZero(Master):
-    """DANA-Zero: a worker takes its gradient where the momenta of all workers are expected to lead the master.
+    """DANA-Zero: a worker computes its gradient at the server's future parameters, as predicted from all momenta.
 
     Hakimi, Barkai, Gabel, Schuster. Taming Momentum in a Distributed Asynchronous Environment. arXiv:1907.11612.
     Differences from the paper: the sum of all momenta is updated in O(d) at each visit, and not computed again in
-    O(nd); it drifts by rounding only. A change of the learning rate needs no momentum correction, because the buffers
-    do not contain the rate. The look-ahead uses the current rate for all momenta.
-    Weight decay acts at the master's point theta. Evaluation uses theta. When a worker leaves, its momentum is taken
-    out of the sum. A newcomer starts at the current look-ahead, without momentum.
+    O(nd); it drifts by rounding only. A change of the learning rate needs no momentum correction, because the momentum
+    buffers do not contain the learning rate. The look-ahead uses the current learning rate for all momenta.
+    Weight decay acts on the server's parameters theta. Evaluation uses theta. When a worker leaves, its momentum is
+    taken out of the sum. A newcomer starts at the current look-ahead, without momentum.
     """
 
     velocity_per_worker = looks_ahead = True
@@ -69,21 +69,21 @@ class DanaDC(DanaZero):
     """DANA-Zero with delay compensation of each gradient before it enters the worker's momentum.
 
     Hakimi, Barkai, Gabel, Schuster. Taming Momentum in a Distributed Asynchronous Environment. arXiv:1907.11612.
-    Differences from the paper: those of `DanaZero`. As in the reference program, gradients are compensated for the
-    distance between theta and the look-ahead that was sent. This is not 0 with one worker either, so the method is then
-    not NAG. lambda is constant, and 2 by default, as in that program. The compensation grows with the
+    Differences from the paper: those of `DanaZero`. As in the reference implementation, gradients are compensated for
+    the distance between theta and the look-ahead that was sent. This is not 0 with one worker either, so the method is
+    then not NAG. lambda is constant, and 2 by default, as in that implementation. The compensation grows with the
     square of the gradient. If it does not converge, a warm-up or a smaller lambda is safer, or
     ``AdaptiveDelayCompensation()``, which divides by the size of the gradient.
-    Weight decay acts at the master's point theta, outside the squared gradient. Evaluation uses theta.
+    Weight decay acts on the server's parameters theta, outside the squared gradient. Evaluation uses theta.
     """
 
     correction: Correction = DelayCompensation(2.0)
-    """How a stale gradient is corrected before the master moves."""
+    """How a stale gradient is corrected before the server applies it."""
 
 
 class SlimWorker(NamedTuple):
     x: Tensor  # parameters last received (Theta then) [d]
-    step: Tensor  # the master's step when they were sent, 0-dim
+    step: Tensor  # the server's step when they were sent, 0-dim
     v: Tensor  # momentum (v_i) [d]
     last: Tensor  # learning rate of the previous message, 0-dim
     u: Tensor  # the message, until it is answered [d]
@@ -91,17 +91,18 @@ class SlimWorker(NamedTuple):
 
 @dataclass(frozen=True)
 class DanaSlim(Master):
-    """DANA-Slim: the workers keep the momentum, and the master is as cheap as that of plain ASGD.
+    """DANA-Slim: the workers keep the momentum, and the server is as cheap as that of plain ASGD.
 
     Hakimi, Barkai, Gabel, Schuster. Taming Momentum in a Distributed Asynchronous Environment. arXiv:1907.11612.
     Differences from the paper: the message is u = v' + gamma (v' - (eta_last / eta) v), where v' is the new momentum.
-    At a constant rate this is g + gamma v', and the master sends the points of DANA-Zero. When the rate changes, it
-    takes back the look-ahead of the old rate: DANA-Slim then equals a DANA-Zero whose look-ahead uses for each worker
-    the rate of that worker's last message. (A rate of exactly 0 leaves the look-ahead uncorrected.) Worker and master
-    both use the rate at the time when the worker was sent its parameters.
-    Weight decay acts at the worker's point, inside its gradient. Evaluation uses Theta, which includes the look-ahead,
-    because the master's point without it is not known anywhere. A `Correction` acts on the message, because the master
-    receives no gradient. When a worker leaves, the look-ahead of its momentum stays in Theta.
+    At a constant learning rate this is g + gamma v', and the server sends the points of DANA-Zero. When the learning
+    rate changes, it takes back the look-ahead of the old learning rate: DANA-Slim then equals a DANA-Zero whose
+    look-ahead uses for each worker the learning rate of that worker's last message. (A learning rate of exactly 0
+    leaves the look-ahead uncorrected.) Worker and server both use the learning rate at the time when the worker was
+    sent its parameters.
+    Weight decay acts on the worker's parameters, inside its gradient. Evaluation uses Theta, which includes the
+    look-ahead, because the server's model without it is not known anywhere. A `Correction` acts on the message, because
+    the server receives no gradient. When a worker leaves, the look-ahead of its momentum stays in Theta.
     """
 
     lr: Rate = DEFAULT_RATE
@@ -133,7 +134,7 @@ class DanaSlim(Master):
         x, step = reply
         return w._replace(x=x, step=step, u=unused(x))
 
-    # master
+    # server
 
     def rate_for(self, s: MasterState, own: WorkerState) -> Number:
         return rate(self.lr, own.at)

@@ -75,13 +75,13 @@ class DCASGD(ASGD, name="dc-asgd"):
 
     Zheng et al. Asynchronous Stochastic Gradient Descent with Delay Compensation. ICML 2017. arXiv:1609.08326.
     Differences from the paper: the copy of the parameters that a worker was sent starts at the initial parameters; in
-    the authors' program it starts at 0. ``correction=DelayCompensation(0.04)`` is DC-ASGD-c. The default momentum is 0,
+    the authors' code it starts at 0. ``correction=DelayCompensation(0.04)`` is DC-ASGD-c. The default momentum is 0,
     as in the paper.
-    Weight decay acts at the master's point theta, outside the squared gradient. Evaluation uses theta. For each worker
-    the master keeps MS_i and a copy of the parameters last sent, until the worker leaves.
+    Weight decay acts on the server's parameters theta, outside the squared gradient. Evaluation uses theta. For each
+    worker the server keeps MS_i and a copy of the parameters last sent, until the worker leaves.
     """
 
     lr: Rate = ByWorkers(0.05, 32)
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     correction: Correction = AdaptiveDelayCompensation()
-    """How a stale gradient is corrected before the master moves."""
+    """How a stale gradient is corrected before the server applies it."""

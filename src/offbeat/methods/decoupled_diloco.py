@@ -1,9 +1,9 @@
-"""Decoupled DiLoCo: learners do not wait for each other, and the server merges the moves that have arrived.
+"""Decoupled DiLoCo: workers do not wait for each other, and the server merges the updates that have arrived.
 
-server:  after the K-th move Delta_m of fragment p, wait for a part of the time until the next exchange, and merge all
+server:  after the K-th update Delta_m of fragment p, wait for a part of the time until the next exchange, and merge all
 merge:   Delta = (sum w |Delta_m| / sum w) phi(sum w phi(Delta_m) / sum w),   phi(x) = x / |x|
-weight:  w = tokens^2 / steps of learner m since its last move of p; its steps, if tokens are not counted
-late:    the last outer step of p is taken again, with the late move among the others
+weight:  w = tokens^2 / steps of worker m since its last update of p; its steps, if tokens are not counted
+late:    the last outer step of p is taken again, with the late update among the others
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from .streaming_diloco import Fragment, LearnerState, StreamingDiLoCo, Synchroni
 
 @dataclass(frozen=True)
 class Radial(Merge):
-    """Radial-directional averaging: the merged move of a tensor has the mean direction and mean length of all.
+    """Radial-directional averaging: a tensor's merged update has the mean direction and mean norm of all updates.
 
     Douillard et al. Decoupled DiLoCo for Resilient Distributed Pre-training. arXiv:2604.21428.
-    The moves of different learners are nearly orthogonal, so a plain mean of M moves is shorter by a factor of
-    1/sqrt(M). With this merge an outer rate means the same for any M. If the directions cancel, the merged move is 0.
+    The updates of different workers are nearly orthogonal, so a plain mean of M updates is shorter by a factor of
+    1/sqrt(M). With this merge an outer learning rate means the same for any M. If the directions cancel, the merged
+    update is 0.
     """
 
     def begin(self, x: Tensor, sizes: Tensor) -> Offers:
@@ -61,26 +62,27 @@ def _spread(values: Tensor, offers: Offers) -> Tensor:
 class RevisableFragment(NamedTuple):
     x: Tensor  # parameters after the last outer step [d / P]
     sgd: SGDState  # the outer optimizer's state after it
-    before: Fragment  # the state before the last outer step, with its moves; or before the next one, with the new moves
+    before: Fragment  # the state before the last outer step, or before the next one, with that step's updates
     is_merged: Tensor  # 1 if ``before`` belongs to the last step, 0 if to the next, 0-dim
 
 
 @dataclass(frozen=True)
 class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
-    """DiLoCo without lockstep: a merge needs only a quorum of learners, so slow ones do not delay the others.
+    """DiLoCo without lockstep: a merge needs only a quorum of workers, so slow ones do not delay the others.
 
     Douillard et al. Decoupled DiLoCo for Resilient Distributed Pre-training. arXiv:2604.21428. The equations follow
-    notes on the paper and two public programs that cite it.
-    Differences from the paper: a learner receives a fragment only in reply to its own move of that fragment, and not
-    each time that the others' moves are merged. A slow learner therefore sends its move since it last received the
-    fragment. Learners count their own steps and drift apart, so many moves arrive after their merge. The paper drops
-    such a move. Here the server repeats its last outer step with it, for which it keeps the state before that step.
-    The paper also drops what the steps of an ``overlap`` do to their fragment, as ``alpha`` = 0 does. By default they stay.
-    If a reply is overdue, its learner trains on and postpones its next exchange, so a slow link lengthens the period.
-    If all learners wait, at different fragments, those with the most moves are merged without their quorum.
-    Embeddings are merged like all other tensors. A tensor that spans two fragments or servers is merged as two.
-    Weight decay is part of the inner rule. Evaluation uses the server's point. A newcomer gets the whole model from the
-    server. A learner whose script has ended sends all fragments; if it leaves otherwise, its steps since its last
+    notes on the paper and two public implementations that cite it. The paper calls a worker a learner.
+    Differences from the paper: a worker receives a fragment only in reply to its own update of that fragment, and not
+    each time that the others' updates are merged. A slow worker therefore sends its update since it last received the
+    fragment. Workers count their own steps and drift apart, and many updates arrive after their merge. The paper drops
+    such an update. Here the server repeats its last outer step with it, and keeps the state before that step for this
+    purpose. The paper also discards the changes that the steps of an ``overlap`` make to their fragment, as ``alpha`` =
+    0 does. By default they are kept. If a reply is overdue, its worker keeps training and postpones its next exchange,
+    so a slow link lengthens the period. If all workers wait at different fragments, the fragments with the most updates
+    are merged without their quorum. Embeddings are merged like all other tensors. A tensor that spans two fragments or
+    servers is merged as two.
+    Weight decay is part of the inner rule. Evaluation uses the server's model. A newcomer gets the whole model from the
+    server. A worker whose script has ended sends all fragments; if it leaves otherwise, its steps since its last
     exchanges are lost.
     """
 
@@ -90,18 +92,20 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
     fragments: int = 12  # type: ignore[misc]
     """Parts of the model that are exchanged in turn (P), at least 1; the paper has 24."""
     overlap: int = 2
-    """Steps that a learner takes during an exchange (tau), at least 0 (it waits), at most until its next exchange."""
+    """Steps that a worker takes during an exchange (tau), at least 0 (it waits), at most until its next exchange."""
     overtime: int = 8  # type: ignore[misc]
-    """The most steps that a learner adds to an ``overlap`` above 0 while the reply has not arrived, at least 0."""
+    """Maximum extra steps that a worker takes while a reply is overdue, at least 0. Needs an ``overlap`` above 0."""
     alpha: float | None = None
-    """Share of its own parameters that a learner keeps when a fragment arrives, in [0, 1]; None: it adds what it has
-    moved during the exchange. The paper's is 0."""
+    """Fraction of its own parameters that a worker keeps when a fragment arrives, in [0, 1]; None: it adds the changes
+    that it made during the exchange to the fragment. The paper uses 0."""
     merge: Merge = Radial()
-    """How the learners' moves are merged into one."""
+    """How the workers' updates are merged into one."""
     quorum: int = 1
-    """Learners whose moves a merge needs (K), at least 1. With more than 1 a learner may wait for others."""
+    """The number of workers whose updates a merge needs (K), at least 1. With more than 1, a worker may have to
+    wait."""
     grace: float = 0.5
-    """How long a merge then waits for more, as a share of the fastest learner's time between exchanges, in [0, 1)."""
+    """How long a merge waits for more updates once it has its quorum, as a fraction of the fastest worker's time
+    between exchanges, in [0, 1)."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -118,7 +122,7 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
         return RevisableFragment(x, first.sgd, first, count(x))
 
     def offered(self, part: RevisableFragment, delta: Tensor, weight: Tensor, late: bool) -> RevisableFragment:
-        if part.is_merged and not late:  # the first move for the next step makes the last one final
+        if part.is_merged and not late:  # the first update for the next step makes the last one final
             before = Fragment(part.x, part.sgd, self.merge.clear(part.before.offers))
             part = part._replace(before=before, is_merged=count(delta))
         part = part._replace(before=super().offered(part.before, delta, weight, late))
@@ -130,6 +134,6 @@ class DecoupledDiLoCo(StreamingDiLoCo, name="decoupled-diloco"):
 
     def merge_time(self, s: Synchronizer, own: LearnerState, k: int) -> Tensor:
         enough = s.offers[k] >= torch.clamp(s.workers, max=float(self.quorum))
-        # a part of the time until the learner's next exchange, so that the fastest learner need not wait
+        # a part of the time until the worker's next exchange, so that the fastest worker need not wait
         earliest = torch.minimum(s.merge_times[k], s.now + self.grace * (s.now - own.seen))
         return torch.where(enough, earliest, s.merge_times[k])

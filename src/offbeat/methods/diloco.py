@@ -1,4 +1,4 @@
-"""DiLoCo: each peer takes many steps of AdamW, then all take one step of Nesterov SGD with the mean of their moves.
+"""DiLoCo: each worker takes many steps of AdamW, then all take one step of Nesterov SGD with their mean update.
 
 Delta <- theta - mean_i theta_i;   v <- momentum v + Delta;   theta <- theta - outer_lr (Delta + momentum v)
 """
@@ -19,7 +19,7 @@ from ..core.values import require
 
 
 class OuterState(NamedTuple):
-    x: Tensor  # where the block began (theta) [d]
+    x: Tensor  # where the period began (theta) [d]
     sgd: SGDState  # the outer optimizer's state
 
 
@@ -28,17 +28,18 @@ class DiLoCo(OuterMethod, name="diloco"):
     """Distributed low-communication training: inner AdamW, outer Nesterov momentum on the mean pseudo-gradient.
 
     Douillard et al. DiLoCo: Distributed Low-Communication Training of Language Models. arXiv:2311.08105.
-    Differences from the paper: any inner rule or method may be used. The published outer rate of 0.7 with momentum 0.9
-    suits blocks of hundreds of small steps. The defaults depend on the inner rule, also if that is a script's optimizer.
-    An adaptive rule such as AdamW gets 0.7 and 0.8. Any other gets 0.4 and 0.6, which move the model in the long run as
-    far as the peers do: a few large steps of SGD go all the way in steep directions, and a larger gain diverges there.
-    An outer rate of 1 without momentum is LocalSGD.
-    Weight decay is part of the inner rule. Evaluation uses the mean of all models. Inner buffers are kept at an
-    average, as in the paper. The outer state is the same at all peers. A newcomer gets it, with empty inner buffers.
+    Differences from the paper: any inner rule or method may be used. The published outer learning rate of 0.7 with
+    momentum 0.9 suits periods of hundreds of small steps. The defaults depend on the inner rule, even if that is a
+    script's optimizer. An adaptive rule such as AdamW gets 0.7 and 0.8. Any other gets 0.4 and 0.6, with which the
+    model moves as far in the long run as the workers do. The reason is that a few large steps of SGD already reach the
+    minimum in steep directions, where a larger gain diverges. An outer learning rate of 1 without momentum is LocalSGD.
+    Weight decay is part of the inner rule. Evaluation uses the mean of all models. The inner optimizer's state is kept
+    at an average, as in the paper. The outer state is the same at all workers. A new worker gets it, and starts with an
+    empty inner optimizer state.
     """
 
     inner: InnerMethod = Local(AdamW(0.001))
-    """The method that moves each peer between two averages."""
+    """The method that each worker runs between two averages."""
     outer_lr: Rate | None = None
     """Outer learning rate, above 0, or a schedule over the averages; None: 0.7 with an adaptive rule, else 0.4."""
     outer_momentum: float | None = None

@@ -1,7 +1,7 @@
-"""Downpour: a worker takes several steps on its own, sends their sum, and fetches the master's parameters.
+"""Downpour: a worker takes several steps on its own, sends their sum, and fetches the server's parameters.
 
 worker:  period times  a <- a - eta (g + wd x),  x <- x - eta (g + wd x);   send a;   a <- 0
-master:  theta <- theta + a;   send theta
+server:  theta <- theta + a;   send theta
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class DownpourWorker(NamedTuple):
 
 
 class DownpourState(NamedTuple):
-    x: Tensor  # master (theta) [d]
+    x: Tensor  # the server's model (theta) [d]
     step: Tensor  # gradients applied so far, 0-dim
 
 
@@ -37,8 +37,8 @@ class Downpour(ServerMethod):
     Differences from the paper: the server has plain SGD instead of Adagrad. Pushing and fetching share one period and
     one visit. The first exchange comes after ``period`` gradients, not after one. Schedules count the gradients of the
     whole run: those of the server at the last exchange, plus the worker's own since then.
-    Weight decay acts at the worker's point. Evaluation uses the master's point theta. The master keeps no state for
-    single workers. If a worker crashes, its steps since the last exchange are lost.
+    Weight decay acts on the worker's parameters. Evaluation uses the server's parameters theta. The server keeps no
+    per-worker state. If a worker crashes, its steps since the last exchange are lost.
     """
 
     additive = True

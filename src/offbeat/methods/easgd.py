@@ -21,7 +21,7 @@ from ..core.values import require, require_count, require_nonnegative
 
 class ElasticWorker(NamedTuple):
     x: Tensor  # parameters (x_i) [d]
-    v: Tensor  # velocity, rate inside (v_i) [d]
+    v: Tensor  # velocity, including the learning rate (v_i) [d]
     before: Tensor  # parameters before the last local step [d]
     step: Tensor  # step of the whole run: the server's at the last exchange plus own steps since, 0-dim
 
@@ -37,13 +37,13 @@ class EASGD(ServerMethod):
     """Asynchronous elastic averaging SGD. With p workers, the moving rate of an exchange is alpha = beta / p.
 
     Zhang, Choromanska, LeCun. Deep learning with Elastic Averaging SGD. NIPS 2015. arXiv:1412.6651.
-    Differences from the paper: an exchange is atomic. Its difference d is that to the current centre, and x_i + x~ is
-    conserved exactly. As in the author's program, d is computed from the parameters before the last local step, and
+    Differences from the paper: an exchange is atomic. Its difference d is measured from the current centre, and x_i +
+    x~ is conserved exactly. As in the author's code, d is computed from the parameters before the last local step, and
     subtracted after that step. The first exchange comes after ``period`` gradients, not after one. Schedules count the
     gradients of the whole run: those of the server at the last exchange, plus the worker's own since then.
     Weight decay acts at the point of the gradient. Evaluation uses the centre. When a worker leaves, the centre keeps
-    what it has received, and the rest of the worker's progress is lost. A newcomer starts at the centre. alpha follows
-    the number of workers.
+    what it has received, and the rest of the worker's progress is lost. A newcomer starts at the centre. alpha adapts
+    to the number of workers.
     """
 
     lr: Rate = 0.05

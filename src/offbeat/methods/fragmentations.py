@@ -13,7 +13,7 @@ from ..core.values import refuse, require, require_kind
 
 @dataclass(frozen=True)
 class Balanced(Fragmentation):
-    """Whole tensors in fragments of similar size: the largest tensor goes into the emptiest fragment, then the next.
+    """Fragments of similar size, made of whole tensors: each tensor, largest first, goes into the smallest fragment.
 
     Douillard et al. Decoupled DiLoCo for Resilient Distributed Pre-training. arXiv:2604.21428.
     The sizes of two fragments differ by at most that of the largest tensor.

@@ -1,9 +1,9 @@
-"""Gap-Aware: a gradient is divided by a penalty that grows with the distance of the parameters from where it was taken.
+"""Gap-Aware: a gradient is divided by a penalty that grows with how far the parameters have moved in the meantime.
 
 R <- G R + (1 - G) v^2;   k <- k + 1
 C  = eta_max (sqrt(R / (1 - G^k)) + eps)          distance that a parameter is expected to move in one step
 P  = 1 + |theta - w_i| / C                        elementwise; or one number, with norms for |.| and C = eta_max E|v|
-d  = (g + wd theta) / P                           then the master moves with d
+d  = (g + wd theta) / P                           the server then applies d
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from .dana import DanaZero
 
 
 class StepStatistics(NamedTuple):
-    square: Tensor  # running mean of squared steps, without their rate (R) [d]
+    square: Tensor  # running mean of squared steps, without their learning rate (R) [d]
     updates: Tensor  # steps in this mean (k), 0-dim
-    largest: Tensor  # largest rate seen so far (eta_max), 0-dim
+    largest: Tensor  # largest learning rate seen so far (eta_max), 0-dim
 
 
 def running_mean_update(decay: float, visits: Tensor, stale: Stale) -> tuple[Number, Number]:
@@ -44,15 +44,15 @@ class GapPenalty(Correction):
     """Divide the gradient and weight decay by P = 1 + |theta - w_i| / C, elementwise.
 
     Barkai, Hakimi, Schuster. Gap-Aware Mitigation of Gradient Staleness. ICLR 2020. arXiv:1909.10802.
-    R is one vector for all workers. Each visit updates it with the velocity v that the master had for the visiting
-    worker before the visit: a momentum if the master keeps one, else the gradient. P is 1 for parameters that have not
+    R is one vector for all workers. Each visit updates it with the velocity v that the server had for the visiting
+    worker before the visit: a momentum if the server keeps one, else the gradient. P is 1 for parameters that have not
     moved yet. If each of n workers has its own momentum, it enters R from the worker's second visit on. Before that it
     is 0, and such zeros would make P too large at the start, by a factor of sqrt(n + 1).
     """
 
     compares = True
     decay: float | None = 0.999
-    """Decay of the running mean of squared steps (G), in [0, 1). None: beta2 of an Adam master, else 0.999."""
+    """Decay of the running mean of squared steps (G), in [0, 1). None: beta2 of an Adam server, else 0.999."""
     eps: float = 1e-8
     """Added to the root, above 0."""
 
@@ -76,33 +76,33 @@ class GapPenalty(Correction):
     def correct(self, memory: StepStatistics, mine: Tensor, stale: Stale) -> tuple[Tensor, StepStatistics, Tensor]:
         memory, step = self.expected_step(memory, mine, stale)
         gap = (stale.x - stale.sent).abs()
-        moves = torch.minimum(memory.square, step) > 0  # C is 0 before the first step, and while the rate is 0
+        moves = torch.minimum(memory.square, step) > 0  # C is 0 before the first step, and while the learning rate is 0
         penalty = torch.where(moves, 1 + gap / step, 1.0)
         return (stale.g + stale.decay) / penalty, memory, mine + 1
 
 
 @dataclass(frozen=True)
 class AppliedGapPenalty(GapPenalty):
-    """The gap penalty for Adam: C is the root of the running mean of squared *applied* steps, which include the rate.
+    """The gap penalty for Adam: C is the running root mean square of *applied* steps, including the learning rate.
 
     Barkai, Hakimi, Schuster. ICLR 2020. arXiv:1909.10802; in the form of later pipeline code of their group. There the
     mean decays with Adam's beta2 and has no bias correction. The step of visit t enters it at visit t + 1.
     """
 
     decay: float | None = None
-    """Decay of the running mean of squared steps (G), in [0, 1). None: beta2 of an Adam master, else 0.999."""
+    """Decay of the running mean of squared steps (G), in [0, 1). None: beta2 of an Adam server, else 0.999."""
 
     def expected_step(self, t: StepStatistics, mine: Tensor, stale: Stale) -> tuple[StepStatistics, Tensor]:
         decay = stale.square_decay if self.decay is None else self.decay
-        applied = t.largest * stale.velocity()  # `largest` is here the rate of the previous visit, which made this step
+        applied = t.largest * stale.velocity()  # here `largest` is the previous visit's learning rate
         square = decay * t.square + (1 - decay) * applied * applied
         return StepStatistics(square, t.updates + 1, torch.zeros_like(t.largest) + stale.lr), square.sqrt() + self.eps
 
 
 class LengthStatistics(NamedTuple):
-    length: Tensor  # running mean of the norms of steps, without their rate, 0-dim
+    length: Tensor  # running mean of the norms of steps, without their learning rate, 0-dim
     updates: Tensor  # steps in this mean (k), 0-dim
-    largest: Tensor  # largest rate seen so far (eta_max), 0-dim
+    largest: Tensor  # largest learning rate seen so far (eta_max), 0-dim
 
 
 @dataclass(frozen=True)
@@ -144,39 +144,39 @@ class GlobalGapPenalty(Correction):
 
 @dataclass(frozen=True)
 class GapAware(ASGD):
-    """ASGD with momentum at the master and the Gap-Aware penalty.
+    """ASGD with momentum at the server and the Gap-Aware penalty.
 
     Barkai, Hakimi, Schuster. Gap-Aware Mitigation of Gradient Staleness. ICLR 2020. arXiv:1909.10802.
     Differences from the paper: its text was not available. The form follows later public code of the authors: an
-    elementwise penalty with the largest rate so far, for weight decay too. That code skips the first update; here P is
-    1 for parameters that have not moved yet. During a warm-up the largest rate still grows, so P is larger than later
-    on.
-    Weight decay acts at the master's point theta and is divided by P. Evaluation uses theta. For each worker the master
-    keeps a copy of the parameters last sent, until the worker leaves.
+    elementwise penalty with the largest learning rate so far, for weight decay too. That code skips the first update;
+    here P is 1 for parameters that have not moved yet. During a warm-up the largest learning rate still grows, so P is
+    larger than later on.
+    Weight decay acts on the server's parameters theta and is divided by P. Evaluation uses theta. For each worker the
+    server keeps a copy of the parameters last sent, until the worker leaves.
     """
 
     lr: Rate = ByWorkers(0.05, 32)
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
-    """Heavy-ball momentum (gamma) at the master, in [0, 1)."""
+    """Heavy-ball momentum (gamma) at the server, in [0, 1)."""
     correction: Correction = GapPenalty()
-    """How a stale gradient is corrected before the master moves."""
+    """How a stale gradient is corrected before the server applies it."""
 
 
 @dataclass(frozen=True)
 class GapAwareAdam(AsyncAdam):
-    """Adam at the master with the Gap-Aware penalty, which measures the gap in applied steps of Adam.
+    """Adam at the server with the Gap-Aware penalty, which measures the gap in applied steps of Adam.
 
     Barkai, Hakimi, Schuster. Gap-Aware Mitigation of Gradient Staleness. ICLR 2020. arXiv:1909.10802.
     Differences from the paper: its Adam variant was not available. The form follows later public code of the authors,
     in which R decays with Adam's beta2 and includes each step from the next visit on. The penalty comes before Adam's
     normalisation and shrinks the second moment too, so part of its effect cancels.
-    Weight decay acts at the master's point theta and is divided by P. Evaluation uses theta. For each worker the master
-    keeps a copy of the parameters last sent.
+    Weight decay acts on the server's parameters theta and is divided by P. Evaluation uses theta. For each worker the
+    server keeps a copy of the parameters last sent.
     """
 
     correction: Correction = AppliedGapPenalty()
-    """How a stale gradient is corrected before the master moves."""
+    """How a stale gradient is corrected before the server applies it."""
 
 
 @dataclass(frozen=True)
@@ -185,7 +185,7 @@ class DanaGA(DanaZero):
 
     Barkai, Hakimi, Schuster. Gap-Aware Mitigation of Gradient Staleness. ICLR 2020. arXiv:1909.10802.
     Differences from the paper: the equations of the combination were not available. The gap is the distance from the
-    master's point theta to the look-ahead that was sent. With one worker it is eta gamma |v| and not 0, so DANA-GA with
+    server's model theta to the look-ahead that was sent. With one worker it is eta gamma |v| and not 0, so DANA-GA with
     one worker is not NAG. R is updated with the visiting worker's momentum v_i, from its second visit on, because v_i
     is 0 before.
     Weight decay acts at theta and is divided by P. Evaluation uses theta.
@@ -194,4 +194,4 @@ class DanaGA(DanaZero):
     lr: Rate = 0.05
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     correction: Correction = GapPenalty()
-    """How a stale gradient is corrected before the master moves."""
+    """How a stale gradient is corrected before the server applies it."""

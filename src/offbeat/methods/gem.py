@@ -1,4 +1,4 @@
-"""GEM: an update is scaled so that, with the updates of other workers, it moves the model as far as momentum SGD would.
+"""GEM: each update is scaled so that, with the other workers' updates, the model moves as far as with momentum SGD.
 
 on gradient g from worker i:
     d     = -eta g
@@ -30,9 +30,9 @@ class GEMState(NamedTuple):
 
 
 class GEMWorkerState(NamedTuple):
-    m: Tensor  # first moment of this worker's updates, rate inside (m_i) [d]
+    m: Tensor  # first moment of this worker's updates, including the learning rate (m_i) [d]
     s: Tensor  # central variable just before this worker's last visit (s_i) [d]
-    lr: Tensor  # rate of the last visit, 0-dim
+    lr: Tensor  # learning rate of the last visit, 0-dim
 
 
 class Visit(NamedTuple):
@@ -52,7 +52,7 @@ class GEM(GradientServer):
     Differences from the paper: the form is that of the authors' released code. pi is clamped to [0, pi_max], because
     the method diverges without the lower limit, and the bound of the proxy is kappa |m|. Unlike in that code, eps is
     added to |d| and not to d, so that the bound max(kappa |m|, |theta - s|) holds up to rounding. The moment is kept at
-    the server, and is rescaled when the rate changes (momentum correction). A visit is atomic.
+    the server, and is rescaled when the learning rate changes (momentum correction). A visit is atomic.
     Weight decay, which the paper does not have, acts at theta, inside the gradient. Evaluation uses theta. When a
     worker leaves, its moment is dropped. A newcomer starts without one, so its first update is kappa times that of
     plain SGD.
@@ -64,7 +64,7 @@ class GEM(GradientServer):
     momentum: float = 0.9
     """Momentum of the proxy (mu), in [0, 1)."""
     kappa: float = 1.0
-    """Bound of an update, in steps of the proxy, above 0. The authors report that 2 works well."""
+    """Upper bound of an update, as a multiple of the proxy's step, above 0. The authors report that 2 works well."""
     pi_max: float = 5.0
     """Upper limit of the scale, above 0. With momentum 0.9 a constant gradient would need 10, so 5 does limit it."""
     eps: float = 1e-12

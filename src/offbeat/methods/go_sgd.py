@@ -1,4 +1,4 @@
-"""GoSGD: gossip with weights. A peer sends its model, with half of its weight, to a random other.
+"""GoSGD: gossip with weights. A worker sends its model, with half of its weight, to a randomly chosen worker.
 
 on receiving (x_i, w_i):             x_j <- (w_j x_j + w_i x_i) / (w_j + w_i);   w_j <- w_j + w_i
 after a step, with probability p:    w_i <- w_i / 2;   send (x_i, w_i) to a random j
@@ -31,17 +31,17 @@ def half(weight: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class GoSGD(PushGossipMethod, name="go-sgd"):
-    """Gossip SGD with sum-weights: asynchronous push-sum, in which a peer sends with probability p after each step.
+    """Gossip SGD with sum-weights: asynchronous push-sum, in which a worker sends with probability p after each step.
 
     Blot, Picard, Cord, Thome. Gossip training for deep learning. arXiv:1611.09726.
     Differences from the paper: weights start at 1 and not at 1/n, which changes no average. Any rule takes the local
     step.
     Weight decay is part of the rule. Evaluation uses the plain mean of all models. Exchanges conserve the weighted sum
-    of the models and the sum of the weights, including messages under way. A message to a crashed peer returns to its
-    sender. A peer that leaves in good order hands its model and weight to another. A newcomer gets a copy of another
-    peer's model and half of its weight. If no peer is left, newcomers continue from the last one's model, with a half,
-    a quarter, ... of its weight. Only the ratios of weights matter, and local steps do not use them. Halving stops at
-    2**-500, so that weights stay above 0 after any number of crashes.
+    of the models and the sum of the weights, including messages in transit. A message to a crashed worker returns to
+    its sender. A worker that leaves cleanly hands its model and weight to another. A newcomer gets a copy of another
+    worker's model and half of its weight. If no worker is left, newcomers continue from the last one's model, with a
+    half, a quarter, ... of its weight. Only the ratios of weights matter, and local steps do not use them. Halving
+    stops at 2**-500, so that weights stay above 0 after any number of crashes.
     """
 
     _: KW_ONLY

@@ -1,4 +1,4 @@
-"""Gossiping SGD: peers average their models with random others, by pull or push, in rounds or asynchronously.
+"""Gossiping SGD: workers average their models with random partners, by pull or push, in rounds or asynchronously.
 
 pull:  i draws j;      x_i <- (x_i + x_j) / 2
 push:  i sends to j;   x_j <- (x_j + x_i) / 2
@@ -17,13 +17,13 @@ from ..core.topology import RandomPeer, RandomPull, Topology
 
 @dataclass(frozen=True)
 class PullGossip(PairGossipMethod):
-    """Asynchronous pull gossip: at each step a peer fetches a random other's current model, and moves half way to it.
+    """Asynchronous pull gossip: at each step a worker fetches a random worker's model, and averages its own with it.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
-    Differences from the paper: its text was not available. The equations follow two public programs, which fetch the
-    other model while the gradient is computed, and take the step afterwards. Momentum stays at the peer.
-    Weight decay is part of the rule. Evaluation uses the mean of all models, which is conserved in expectation only. A
-    peer that leaves or crashes takes its own progress with it. A newcomer copies the model of a living peer.
+    Differences from the paper: its text was not available. The equations follow two public implementations, which fetch
+    the other model while the gradient is computed, and take the step afterwards. Momentum stays at the worker.
+    Weight decay is part of the rule. Evaluation uses the mean of all models, which is conserved in expectation only. If
+    a worker leaves or crashes, its own progress is lost. A newcomer copies the model of a running worker.
     """
 
     def offer(self, w: Descending) -> tuple[()]:
@@ -38,11 +38,11 @@ class PullGossip(PairGossipMethod):
 
 @dataclass(frozen=True)
 class PushGossip(PushGossipMethod):
-    """Asynchronous push gossip: after each step a peer sends its model to a random other, which moves half way to it.
+    """Asynchronous push gossip: after each step a worker sends its model to a random one, which averages the two.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
     Differences from the paper: its text was not available. Received models are merged before the next gradient, in the
-    order of arrival. Momentum stays at the peer.
+    order of arrival. Momentum stays at the worker.
     Weight decay is part of the rule. Evaluation uses the mean of all models, which is conserved in expectation only.
     """
 
@@ -55,7 +55,7 @@ class PushGossip(PushGossipMethod):
 
 @dataclass(frozen=True)
 class SyncPullGossip(AveragingGossipMethod):
-    """Pull gossip in rounds: all peers take a step, and then each averages its model with that of one random other.
+    """Pull gossip in rounds: all workers take a step, and then each averages its model with that of a random worker.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
     Differences from the paper: its text was not available. Models are exchanged after the local step.
@@ -64,19 +64,19 @@ class SyncPullGossip(AveragingGossipMethod):
 
     _: KW_ONLY
     topology: Topology = RandomPull()
-    """Which peer receives from which in each round."""
+    """Which worker receives from which in each round."""
 
 
 @dataclass(frozen=True)
 class SyncPushGossip(AveragingGossipMethod):
-    """Push gossip in rounds: all peers take a step, and then each sends its model to one random other.
+    """Push gossip in rounds: all workers take a step, and then each sends its model to one random worker.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
-    Differences from the paper: its text was not available. Models are exchanged after the local step. A peer takes the
-    plain mean of its own model and all that it receives.
+    Differences from the paper: its text was not available. Models are exchanged after the local step. A worker takes
+    the plain mean of its own model and all that it receives.
     Weight decay is part of the rule. Evaluation uses the mean of all models, which is conserved in expectation only.
     """
 
     _: KW_ONLY
     topology: Topology = RandomPeer()
-    """Which peer sends to which in each round."""
+    """Which worker sends to which in each round."""

@@ -1,4 +1,4 @@
-"""The look-ahead and HeLoCo: DANA's idea for moves of many steps, with one momentum for any number of workers.
+"""The look-ahead and HeLoCo: DANA's idea for updates of many local steps, with one momentum for any number of workers.
 
 worker:  H steps of the inner rule, from the reply to theta';   Delta = reply - theta'
 server:  G <- rho correct(Delta, m);   m <- mu m + (1 - mu) G;   theta <- theta - eta (G + mu m)
@@ -26,29 +26,30 @@ from ..core.values import ByWorkers, require, require_kind, require_nonnegative
 from .async_local_sgd import AsyncLocalSGD, AsyncOuterState
 
 EPS = 1e-8
-"""A move or a momentum that is shorter has no direction."""
+"""An update or a momentum with a smaller norm is treated as having no direction."""
 
 
 @dataclass(frozen=True)
 class LookAhead(AsyncLocalSGD):
-    """Asynchronous local SGD with outer momentum, whose workers begin where that momentum is about to lead the model.
+    """Asynchronous local SGD with outer momentum, whose workers start from the parameters that this momentum predicts.
 
     Momentum look-ahead for asynchronous low-communication training (ICLR 2025 workshop), the baseline of HeLoCo,
     arXiv:2606.00271.
-    Differences from the paper: its text was not available, and the equations are those of HeLoCo's public program. A
-    constant move ends in steps of eta (1 + mu) rho, not eta / (1 - mu) as with Nesterov momentum. The default weight is
-    1 / n for n workers, which keeps the bound of `AsyncLocalSGD`; that program advises 1 / sqrt(n).
-    Weight decay is part of the inner rule. Evaluation uses the server's point theta. The server keeps theta and m, and
+    Differences from the paper: its text was not available, and the equations are those of HeLoCo's public
+    implementation. A constant update leads to steps of eta (1 + mu) rho, not eta / (1 - mu) as with Nesterov momentum.
+    The default weight is 1 / n for n workers, which keeps the bound of `AsyncLocalSGD`; that implementation recommends
+    1 / sqrt(n).
+    Weight decay is part of the inner rule. Evaluation uses the server's model theta. The server keeps theta and m, and
     no vector for a worker.
     """
 
     _: KW_ONLY
     outer_lr: Rate = 0.7
-    """Outer learning rate (eta), above 0, or a schedule over the moves applied."""
+    """Outer learning rate (eta), above 0, or a schedule over the updates applied."""
     outer_momentum: float = 0.9
     """Outer momentum (mu), in [0, 1)."""
     weight: float = ByWorkers(1.0, 1)
-    """The weight of a move (rho), above 0."""
+    """The weight of an update (rho), above 0."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -73,27 +74,27 @@ class LookAhead(AsyncLocalSGD):
 
 @dataclass(frozen=True)
 class HeLoCo(LookAhead, name="heloco"):
-    """The look-ahead, whose server turns or shrinks each tensor of a move that disagrees with its momentum.
+    """`LookAhead` with a server that rotates or shrinks each tensor of an update that disagrees with its momentum.
 
     HeLoCo: Heterogeneity-aware Low-Communication Training. arXiv:2606.00271.
     Differences from the paper: those of `LookAhead`. The model cannot be divided among several servers. With FSDP, each
     rank's part of a tensor is corrected by itself.
-    Weight decay is part of the inner rule. Evaluation uses the server's point theta.
+    Weight decay is part of the inner rule. Evaluation uses the server's model theta.
     """
 
     _: KW_ONLY
     aligned: float = 0.2
-    """The cosine from which a tensor stays as it is (c_ok), in [0, 1]."""
+    """A tensor is left unchanged if its cosine to the momentum is at least this (c_ok), in [0, 1]."""
     shrinking: float = 0.5
-    """How strongly an opposed tensor shrinks (k_s), at least 0."""
+    """How strongly a tensor that points against the momentum is shrunk (k_s), at least 0."""
     most_shrinking: float = 0.5
-    """The largest share by which it does (b_max), in [0, 1]."""
+    """The largest fraction by which such a tensor is shrunk (b_max), in [0, 1]."""
     turning: float = 1.0
-    """How strongly any other tensor turns (k_d), at least 0."""
+    """How strongly any other tensor is rotated towards the momentum (k_d), at least 0."""
     kappa: float = 3.0
-    """The weight of the momentum's length in q, above 0."""
+    """The weight of the momentum's norm in q, above 0."""
     fragmentation: Fragmentation = Contiguous()  # type: ignore[misc]
-    """Engines set it to the model's one fragment, whose pieces are its tensors."""
+    """Set by the engine to a single fragment that lists the model's tensors. You do not need to set it."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

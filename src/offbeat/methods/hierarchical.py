@@ -1,7 +1,7 @@
-"""Hierarchical local SGD: peers average often within their group, and less often over all groups.
+"""Hierarchical local SGD: workers average often within their group, and less often over all groups.
 
-after each block of ``GroupSGD.period`` steps:               x_i <- mean of x_j over the group of i
-after each ``HierarchicalSGD.period`` of these blocks:       x_i <- mean of x_j over all peers
+after each ``GroupSGD.period`` steps:                        x_i <- mean of x_j over the group of i
+after each ``HierarchicalSGD.period`` of these periods:      x_i <- mean of x_j over all workers
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from ..core.values import require_count
 
 @dataclass(frozen=True)
 class GroupSGD(OuterMethod):
-    """Local SGD within groups of ``size`` peers, for instance the workers of one host, and never across groups.
+    """Local SGD within groups of ``size`` workers, for instance the workers of one machine, and never across groups.
 
     The inner level of Lin, Stich, Patel, Jaggi. Don't Use Large Mini-Batches, Use Local SGD. ICLR 2020.
     arXiv:1808.07217 (hierarchical local SGD). Another periodic method around it connects the groups, as in
     `HierarchicalSGD`. By itself it trains a separate model in each group.
-    Differences from the paper: groups are cut from the sorted list of living peers, and are formed again when a peer
-    has left.
+    Differences from the paper: groups are cut from the sorted list of running workers, and are formed again when a
+    worker has left.
     Weight decay is part of the rule. Evaluation uses the mean of all models. Joining, leaving and crashing are as in
     `LocalSGD`.
     """
@@ -43,7 +43,7 @@ class GroupSGD(OuterMethod):
 
 @dataclass(frozen=True)
 class HierarchicalSGD(OuterMethod):
-    """Hierarchical local SGD: ``period`` blocks of a `GroupSGD`, and then an average over all peers.
+    """Hierarchical local SGD: ``period`` averages within the groups of a `GroupSGD`, then one over all workers.
 
     Lin, Stich, Patel, Jaggi. Don't Use Large Mini-Batches, Use Local SGD. ICLR 2020. arXiv:1808.07217 (hierarchical
     local SGD).
@@ -55,4 +55,4 @@ class HierarchicalSGD(OuterMethod):
     inner: InnerMethod = GroupSGD(Local())
     """The inner level: averages within groups."""
     period: int = 4
-    """Blocks of the inner level between two averages over all, at least 1."""
+    """The number of averages of the inner level between two averages over all workers, at least 1."""

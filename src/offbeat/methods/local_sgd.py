@@ -1,4 +1,4 @@
-"""Local SGD: every peer takes H steps on its own, and then all continue from the mean of their parameters.
+"""Local SGD: every worker takes H steps on its own, and then all continue from the mean of their parameters.
 
 x_i <- x_i - eta g_i;        after each H-th step:  x_i <- mean_j x_j
 """
@@ -13,32 +13,32 @@ from ..core.values import require_count
 
 @dataclass(frozen=True)
 class LocalSGD(OuterMethod):
-    """Local SGD: peers average their parameters every ``period`` steps.
+    """Local SGD: workers average their parameters every ``period`` steps.
 
     Stich. Local SGD Converges Fast and Communicates Little. ICLR 2019. arXiv:1805.09767. With Adam as the rule it is
     local Adam, and with ``buffering="average"`` double averaging (Yu et al. 2019). With a gossip method as ``inner`` it
     is that method with exact averages in between.
-    Differences from the paper: any rule or inner method may be used. Momentum stays at the peer, unless ``buffering``
+    Differences from the paper: any rule or inner method may be used. Momentum stays at the worker, unless ``buffering``
     is set.
-    Weight decay is part of the rule. Evaluation uses the mean of all models. If a peer crashes, its steps since the
-    last average are lost. A newcomer starts at an average, with empty buffers.
+    Weight decay is part of the rule. Evaluation uses the mean of all models. If a worker crashes, its steps since the
+    last average are lost. A newcomer starts at an average, with an empty optimizer state.
     """
 
 
 @dataclass(frozen=True)
 class PostLocalSGD(OuterMethod):
-    """Post-local SGD: peers average at every step until ``start``, and then every ``period`` steps.
+    """Post-local SGD: workers average at every step until ``start``, and then every ``period`` steps.
 
     Lin, Stich, Patel, Jaggi. Don't Use Large Mini-Batches, Use Local SGD. ICLR 2020. arXiv:1808.07217.
-    Differences from the paper: the switch comes at a certain step of each peer, not at an epoch. The paper switches
-    when the learning rate first decays. As in the authors' program, parameters are averaged in both phases, and
-    momentum stays at the peer.
+    Differences from the paper: the switch comes at a certain step of each worker, not at an epoch. The paper switches
+    when the learning rate first decays. As in the authors' code, parameters are averaged in both phases, and
+    momentum stays at the worker.
     Weight decay is part of the rule. Evaluation uses the mean of all models. Joining, leaving and crashing are as in
     `LocalSGD`.
     """
 
     start: int = 100
-    """Steps of each peer before it averages only every ``period`` steps, at least 0."""
+    """Steps of each worker before it averages only every ``period`` steps, at least 0."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

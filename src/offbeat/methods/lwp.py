@@ -1,4 +1,4 @@
-"""LWP: a worker is sent a linear prediction of the master's parameters at the time when its gradient arrives.
+"""LWP: a worker is sent a linear prediction of the server's parameters at the time when its gradient arrives.
 
 on gradient g from worker i:
     v     <- gamma v + g
@@ -31,12 +31,12 @@ class LWP(Master):
     Kosson, Chiley, Venigalla, Hestness, Koster. Pipelined Backpropagation at Scale. arXiv:2003.11666 (LWP-v).
     Differences from the paper: a parameter server replaces the pipeline, so the lag is an expectation. By default it is
     the number of workers present, as in the comparison of the DANA paper. There is no spike compensation.
-    Weight decay acts at the master's point theta. Evaluation uses theta. A worker that joins or leaves only changes the
-    default T.
+    Weight decay acts on the server's parameters theta. Evaluation uses theta. A worker that joins or leaves only
+    changes the default T.
     """
 
     momentum: float = 0.9
-    """Heavy-ball momentum (gamma) at the master, in [0, 1)."""
+    """Heavy-ball momentum (gamma) at the server, in [0, 1)."""
     delay: float | None = None
     """Expected lag (T) in updates, at least 0; None: the number of workers present."""
 

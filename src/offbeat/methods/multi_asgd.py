@@ -1,4 +1,4 @@
-"""Multi-ASGD: the master keeps a momentum vector for each worker, and sends its own point without a look-ahead.
+"""Multi-ASGD: the server keeps a momentum vector for each worker, and sends its own parameters without a look-ahead.
 
 on gradient g from worker i:
     v_i   <- gamma v_i + g
@@ -25,8 +25,8 @@ class MultiASGD(Master):
     The baseline of Hakimi, Barkai, Gabel, Schuster. Taming Momentum in a Distributed Asynchronous Environment.
     arXiv:1907.11612.
     Differences from the paper: none known; its text was not available. With one worker it is heavy-ball SGD.
-    Weight decay acts at the master's point theta. Evaluation uses theta. When a worker leaves, its momentum is dropped.
-    A newcomer starts without momentum.
+    Weight decay acts on the server's parameters theta. Evaluation uses theta. When a worker leaves, its momentum is
+    dropped. A newcomer starts without momentum.
     """
 
     velocity_per_worker = True

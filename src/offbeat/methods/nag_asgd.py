@@ -1,4 +1,4 @@
-"""NAG-ASGD: one Nesterov optimizer at the master, shared by all workers.
+"""NAG-ASGD: one Nesterov optimizer at the server, shared by all workers.
 
 on gradient g from worker i:
     v     <- gamma v + g
@@ -26,9 +26,9 @@ class NAGASGD(Master, name="nag-asgd"):
     The baseline of Hakimi, Barkai, Gabel, Schuster. Taming Momentum in a Distributed Asynchronous Environment.
     arXiv:1907.11612.
     Differences from the paper: none known; its text was not available, and the equations are the standard ones. With
-    one worker, a constant rate and no weight decay it is ``torch.optim.SGD(nesterov=True)``, whose parameters are the
-    points sent here.
-    Weight decay acts at the master's point theta. Evaluation uses theta. The master keeps no state for single workers.
+    one worker, a constant learning rate and no weight decay it is ``torch.optim.SGD(nesterov=True)``, whose parameters
+    are the ones sent to the worker here.
+    Weight decay acts on the server's parameters theta. Evaluation uses theta. The server keeps no per-worker state.
     """
 
     looks_ahead = True

@@ -34,10 +34,10 @@ class RingWorkerState(NamedTuple):
 
 @dataclass(frozen=True)
 class Ringmaster(MethodWrapper):
-    """A server method with a bound on the lag. No worker waits: what is too stale is dropped.
+    """A server method with a bound on the lag. No worker waits: messages that are too stale are dropped.
 
     Maranjyan, Tyurin, Richtarik. Ringmaster ASGD. arXiv:2501.16168.
-    Differences from the paper: any method whose messages are gradients or moves may be inside. A worker is not
+    Differences from the paper: any method whose messages are gradients or updates can be wrapped. A worker is not
     interrupted when its lag reaches the bound. The default bound follows the number of workers present. With an
     infinite bound it is the inner method, and with a bound of 1 it is serial descent on the accepted minibatches.
     Weight decay, evaluation and the state kept for each worker are those of the inner method. The minibatches of a
@@ -45,16 +45,18 @@ class Ringmaster(MethodWrapper):
     """
 
     method: ServerMethod = ASGD()
-    """The method whose messages are bounded."""
+    """The method whose lag is bounded."""
     _: KW_ONLY
     bound: float | None = None
-    """The lag from which a message is dropped (R), at least 1, or inf; None: four times the number of workers."""
+    """A message with at least this lag is dropped (R); at least 1, or inf. None: four times the number of workers."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         inner = self.method
         fits = inner.additive and inner.fragments == 1 and not (inner.gated or inner.timed or inner.late)
-        require(self, "method", fits, "its messages must be gradients or moves that are applied at once, as in ASGD()")
+        require(
+            self, "method", fits, "its messages must be gradients or updates that are applied at once, as in ASGD()"
+        )
         require(self, "bound", self.bound is None or 1 <= self.bound <= math.inf, "must be at least 1, inf, or None")
 
     def init_server(self, x: Tensor) -> RingState:
@@ -90,5 +92,5 @@ class Ringmaster(MethodWrapper):
         return self.method.master(s.state)
 
     def measure(self, s: RingState, own: RingWorkerState, msg: Message) -> dict[str, Tensor]:
-        """The figures of the inner method, and ``dropped``: 1 if the message is dropped, else 0."""
+        """The metrics of the inner method, and ``dropped``: 1 if the message is dropped, else 0."""
         return self.method.measure(s.state, own.own, msg) | {"dropped": self._drops(s, own).double()}

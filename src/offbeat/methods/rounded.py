@@ -27,7 +27,7 @@ class Rounded(StatefulWrapper):
     Differences from the paper: only messages are rounded, to the nearest value, without loss scaling. The relative
     error of each number is at most 2^-8 in bfloat16, which has the range of float32, and 2^-11 in float16 for
     magnitudes from 6e-5 to 65504. Smaller ones lose digits. Larger ones become infinite, and the server refuses them
-    like all values that are not finite. A worker's point differs by the rounding error from the one that the server
+    like all values that are not finite. A worker's parameters differ by the rounding error from those that the server
     remembers, and a correction that compares the two does not see this difference. Single numbers in a message, such as
     a step, are not rounded.
     Weight decay, evaluation and the state kept for each worker are those of the inner method.

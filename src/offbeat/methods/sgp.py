@@ -1,4 +1,4 @@
-"""SGP: gossip on directed graphs. Peers send shares of their x_i and weight w_i, and their model is the quotient z_i.
+"""SGP: gossip on directed graphs. Workers send shares of their x_i and weight w_i, and their model is the quotient z_i.
 
 x_i <- x_i - eta g_i,   g_i taken at z_i;   send (p_ji x_i, p_ji w_i) to the out-neighbours j
 x_i <- sum_j p_ij x_j;   w_i <- sum_j p_ij w_j;   z_i = x_i / w_i
@@ -31,23 +31,23 @@ class SGP(RoundGossipMethod):
 
     Assran, Loizou, Ballas, Rabbat. Stochastic Gradient Push for Distributed Deep Learning. ICML 2019. arXiv:1811.10792.
     Differences from the paper: any rule takes the local step, at z_i, and x_i moves by the same difference. The rule's
-    buffers stay at the peer. The weight is always sent, even on regular graphs, where it stays 1.
+    state stays at the worker. The weight is always sent, even on regular graphs, where it stays 1.
     Weight decay is part of the rule and acts at z_i: a penalty is part of the loss, whose gradient is taken there. (The
-    authors' program decays x_i. That is the same if w_i is 1, and weaker if w_i is smaller.) Evaluation uses the mean
+    authors' code decays x_i. That is the same if w_i is 1, and weaker if w_i is smaller.) Evaluation uses the mean
     of the z_i.
-    Mixing conserves the sums of all x_i and w_i, including messages under way. A message to a crashed peer returns to
-    its sender. A peer that crashes takes its x_i and w_i with it; one that leaves in good order hands them to another.
-    A newcomer starts at the z_i of a living peer with weight 1. This weight is taken from that peer as far as its own
-    is above 1, and the rest is new. If weights were only divided, each crash and return would leave less weight to the
-    living peers, and so larger steps, because a step moves z_i by 1 / w_i of its length. If no peer is left, newcomers
-    continue from the last one's z_i, also with weight 1.
+    Mixing conserves the sums of all x_i and w_i, including messages in transit. A message to a crashed worker returns
+    to its sender. A worker that crashes takes its x_i and w_i with it; one that leaves cleanly hands them to another. A
+    newcomer starts at the z_i of a running worker with weight 1. This weight is taken from that worker as far as its
+    own is above 1, and the rest is new. If weights were only divided, each crash and return would leave less weight to
+    the running workers, and so larger steps, because a step moves z_i by 1 / w_i of its length. If no worker is left,
+    newcomers continue from the last one's z_i, also with weight 1.
     In a simulated network that loses messages, their weight is lost: steps grow, and training diverges in the end. Real
     connections acknowledge messages and lose none.
     """
 
     _: KW_ONLY
     topology: Topology = OnePeerExponential()
-    """Which peer sends to which in each round."""
+    """Which worker sends to which in each round."""
 
     def init(self, start: Tensor) -> PushSumState:
         return PushSumState(start, count(start) + 1, self.rule.init(start))
@@ -104,14 +104,14 @@ class SGP(RoundGossipMethod):
 
 @dataclass(frozen=True)
 class OSGP(SGP):
-    """Overlap SGP: a round's messages are used one step late, so that no peer waits for their transfer.
+    """Overlap SGP: a round's messages are used one step late, so that no worker waits for their transfer.
 
     Assran, Loizou, Ballas, Rabbat. Stochastic Gradient Push for Distributed Deep Learning. ICML 2019. arXiv:1811.10792.
-    Differences from the paper: those of `SGP`. Messages are exactly one step late, never more. While half of a peer's
-    weight is under way, w_i is below 1, so its own steps move z_i further; the mean is not affected. Before an exact
-    average, as in `SlowMo`, a peer takes in the messages under way to it.
+    Differences from the paper: those of `SGP`. Messages are exactly one step late, never more. While half of a worker's
+    weight is in transit, w_i is below 1, so its own steps move z_i further; the mean is not affected. Before an exact
+    average, as in `SlowMo`, a worker merges the messages that are on their way to it.
     Weight decay acts at z_i, as in `SGP`. The difference to a decay of x_i matters here, because w_i is about 1/2 while
-    messages are under way. Evaluation uses the mean of the z_i.
+    messages are in transit. Evaluation uses the mean of the z_i.
     """
 
     overlaps = True

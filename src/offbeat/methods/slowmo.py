@@ -1,10 +1,10 @@
-"""SlowMo: after each block of local or gossip steps and an exact average, all peers take a step of slow momentum.
+"""SlowMo: after each period of local or gossip steps and an exact average, all workers take a step of slow momentum.
 
-x_tau <- mean_i x_i                                   after tau steps from x_0 at the rate gamma
+x_tau <- mean_i x_i                                   after tau steps from x_0 at the learning rate gamma
 u     <- beta u + (x_0 - x_tau) / gamma
-x_0   <- x_0 - alpha gamma u;   all peers continue from x_0
+x_0   <- x_0 - alpha gamma u;   all workers continue from x_0
 
-The last line is computed as x_0 - alpha (gamma beta u + x_0 - x_tau), with the old u. So the move of a block is not
+The last line is computed as x_0 - alpha (gamma beta u + x_0 - x_tau), with the old u. So the update of a period is not
 divided by gamma and multiplied with it again, and gamma may be 0.
 """
 
@@ -24,10 +24,10 @@ from ..core.values import require
 
 
 class SlowState(NamedTuple):
-    x: Tensor  # where the block began (x_0) [d]
+    x: Tensor  # where the period began (x_0) [d]
     u: Tensor  # slow momentum, in units of a gradient [d]
     steps: Tensor  # inner steps taken by then, 0-dim
-    rates: Tensor  # sum of their rates, 0-dim
+    rates: Tensor  # sum of their learning rates, 0-dim
 
 
 @dataclass(frozen=True)
@@ -36,17 +36,18 @@ class SlowMo(OuterMethod, name="slowmo"):
 
     Wang, Tantia, Ballas, Rabbat. SlowMo: Improving Communication-Efficient Distributed SGD with Slow Momentum. ICLR
     2020. arXiv:1910.00643 (alg. 1). With alpha = 1 and beta = 0 it is the base with exact averages. With one worker,
-    beta = 0 and alpha < 1 it is Lookahead (arXiv:1907.08610). With base SGD at a constant rate it is `BMUF`. The last
-    two keep the inner momentum at the end of a block, which is ``buffering="maintain"`` here.
-    Differences from the paper: gamma is the mean of the inner learning rates in the block, which is the paper's gamma
-    if the rate is constant. The rate may therefore change within a block, and a warm-up may start near 0. (With the
-    rate of the first step, u would be the move of the block divided by almost 0, and the next block at a normal rate
-    would throw all peers far off.) A block whose rates are all 0 moves no peer and adds nothing to u. Each average
-    empties the inner buffers by default, as in the paper for SGD bases. For Adam the paper keeps them: use
-    ``SlowMo(Local(Adam()), buffering="maintain")``. With an empty second moment, the first steps of a block are as long
-    as the learning rate in each coordinate.
-    Weight decay is that of the base. Evaluation uses the mean of all models. u and x_0 are the same at all peers. A
-    newcomer gets them, with empty inner buffers. If a peer crashes, its steps since the last average are lost.
+    beta = 0 and alpha < 1 it is Lookahead (arXiv:1907.08610). With base SGD at a constant learning rate it is `BMUF`.
+    The last two keep the inner momentum at the end of a period, which is ``buffering="maintain"`` here.
+    Differences from the paper: gamma is the mean of the inner learning rates in the period, which is the paper's gamma
+    if the learning rate is constant. The learning rate may therefore change within a period, and a warm-up may start
+    near 0. (With the learning rate of the first step, u would be the period's update divided by almost 0, and the next
+    period at a normal learning rate would throw all workers far off.) A period whose learning rates are all 0 changes
+    no model and adds nothing to u. By default each average resets the inner optimizer's state, as the paper does for
+    SGD bases. For Adam the paper keeps it: use ``SlowMo(Local(Adam()), buffering="maintain")``. After a reset of the
+    second moment, the first steps of a period are as large as the learning rate in each coordinate.
+    Weight decay is that of the base. Evaluation uses the mean of all models. u and x_0 are the same at all workers. A
+    newcomer gets them, with an empty inner optimizer state. If a worker crashes, its steps since the last average are
+    lost.
     """
 
     alpha: float = 1.0
@@ -54,7 +55,7 @@ class SlowMo(OuterMethod, name="slowmo"):
     beta: float = 0.6
     """Slow momentum, in [0, 1). The paper's best values are mostly 0.4 to 0.8, and rise with the number of nodes."""
     buffering: Literal["maintain", "reset", "average"] = "reset"
-    """What an average does to the inner rule's buffers (momentum): keep them, empty them, or average them too."""
+    """What an average does to the inner optimizer's state (momentum): keep it, reset it, or average it too."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -77,18 +78,18 @@ class SlowMo(OuterMethod, name="slowmo"):
 
 @dataclass(frozen=True)
 class SlowMoNoAverage(SlowMo, name="slowmo-no-average"):
-    """SlowMo without the exact average: each peer takes slow steps on its own, and only the base mixes models.
+    """SlowMo without the exact average: each worker takes slow steps on its own, and only the base mixes models.
 
     Wang, Tantia, Ballas, Rabbat. SlowMo. ICLR 2020. arXiv:1910.00643 (SGP-SlowMo-noaverage: alg. 1 without line 6). It
-    is meant for a gossip base; over `Local`, peers never exchange anything.
-    Differences from the paper: those of `SlowMo`. u and x_0 differ from peer to peer. If the messages of the base
-    overlap with its steps, a peer takes in those under way to it before the slow step. Over push-sum (SGP, OSGP) x_tau
-    is z_i. The slow step moves z_i and leaves the weight w_i as it is. (An exact average resets all weights to 1;
-    without one, this would create weight out of nothing.) So with alpha = 1 and beta = 0 this is the base itself, also
-    on graphs that are not doubly stochastic, except for the emptied buffers and for messages that are taken in early.
-    In a block at rate 0 the base still mixes models.
+    is meant for a gossip base; over `Local`, workers never exchange anything.
+    Differences from the paper: those of `SlowMo`. u and x_0 differ from worker to worker. If the messages of the base
+    overlap with its steps, a worker merges those on their way to it before the slow step. Over push-sum (SGP, OSGP)
+    x_tau is z_i. The slow step changes z_i and leaves the weight w_i as it is. (An exact average resets all weights to
+    1; without one, this would create weight out of nothing.) So with alpha = 1 and beta = 0 this is the base itself,
+    also on graphs that are not doubly stochastic, except for the reset of the optimizer's state and for messages that
+    are merged early. In a period with a learning rate of 0 the base still mixes models.
     Weight decay is that of the base. Evaluation uses the mean of all models. A newcomer starts as in the base, with the
-    u and x_0 of another peer. A peer that leaves takes its model and weight with it.
+    u and x_0 of another worker. A worker that leaves takes its model and weight with it.
     """
 
     def contribute(self, w: Nested) -> Message | None:

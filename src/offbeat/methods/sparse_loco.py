@@ -1,8 +1,8 @@
-"""SparseLoCo: learners send only the largest numbers of their moves, in two bits, and get those of the others.
+"""SparseLoCo: workers send only the largest elements of their updates, in two bits each, and get those of the others.
 
-learner r, after H steps:    v = beta e_r + Delta_r;   send s_r = Q(largest k of each block of v);   e_r <- v - s_r
+worker r, after H steps:     v = beta e_r + Delta_r;   send s_r = Q(largest k of each group of v);   e_r <- v - s_r
 server, when all have sent:  theta <- theta - outer_lr merge(s_1, ..., s_N);   reply with the s of the others
-learner r:                   the same step, on its own copy of theta
+worker r:                    the same step, on its own copy of theta
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from ..core.tree import unused
 from ..core.values import require, require_count, require_kind
 
 BINS = 4
-"""Values that the kept numbers of a block can have. Each is sent as float32."""
+"""The number of distinct values that the kept numbers of a group can have. Each value is sent as float32."""
 
 
 class _Blocks(NamedTuple):
-    """``rows`` blocks of ``width`` numbers, of which `SparseBins` keeps ``keep`` each.
+    """``rows`` groups of ``width`` numbers, of which `SparseBins` keeps ``keep`` each.
 
-    The bytes of a block are its `BINS` values, and then bits. The ascending positions are in the code of Elias and
+    The bytes of a group are its `BINS` values, and then bits. The ascending positions are in the code of Elias and
     Fano: each kept number has 2 bits for its bin and the `low` bits of its position. Then the i-th one sets bit
     ``i + (position >> low)`` among the `marks`.
     """
@@ -101,7 +101,7 @@ class _Tables(NamedTuple):
     ranks: Tensor  # 0, 1, 2, ... [keep]
     words: Tensor  # the word of 32 bits in which the bits of each kept number begin [keep]
     shifts: Tensor  # and where in this word [keep]
-    starts: Tensor  # the place of the first number of each block [rows, 1]
+    starts: Tensor  # the place of the first number of each group [rows, 1]
     bits: Tensor  # for each byte, 8 bytes that have its bits, the lowest first [256]
 
 
@@ -125,7 +125,7 @@ def _largest(blocks: Tensor, keep: int) -> Tensor:
 
 
 def _tournament(sizes: Tensor, keep: int) -> Tensor:
-    """`_largest` of ``sizes`` [rows, n], except for ties. They are in those groups of four that have the largest maxima."""
+    """`_largest` of ``sizes`` [rows, n], except for ties. It searches only the quadruples with the largest maxima."""
     rows, n = sizes.shape
     if n % 4 or n < 8 * keep:
         return sizes.topk(keep, 1, sorted=False).indices
@@ -146,18 +146,18 @@ def _binned(kept: Tensor) -> tuple[Tensor, Tensor]:
 
 @dataclass(frozen=True)
 class SparseBins(Code):
-    """The largest numbers of each block, in two bits each. By default that takes 0.31 bits for each number of a vector.
+    """Keeps the largest numbers of each group, in two bits each. By default that is 0.31 bits per element of a vector.
 
     Sarfi et al. Communication Efficient LLM Pre-training with SparseLoCo. arXiv:2508.15706.
-    As in the authors' programs, the four bins are 1.5 standard deviations wide, and each stands for the mean of its
-    members. So the sum of the kept numbers stays. A position takes about 2 + log2(block / keep) bits.
+    As in the authors' code, the four bins are 1.5 standard deviations wide, and each stands for the mean of its
+    members. This preserves the sum of the kept numbers. A position takes about 2 + log2(block / keep) bits.
     """
 
     keep: int = 128
-    """Numbers of a block that are sent (k), at least 1 and at most ``block``. A shorter last block sends as many."""
+    """How many numbers of each group are sent (k), from 1 to ``block``. A shorter last group sends just as many."""
     _: KW_ONLY
     block: int = 4096
-    """Numbers in a block, at least 1."""
+    """Size of a group of consecutive numbers, at least 1."""
 
     def __post_init__(self) -> None:
         require_count(self, "keep")
@@ -189,17 +189,17 @@ class SparseBins(Code):
         return Entries(places, torch.cat((whole.values, last.values), 1))
 
     def _blocks(self, n: int) -> list[_Blocks]:
-        """The whole blocks of ``n`` numbers, and the rest."""
+        """The whole groups of ``n`` numbers, and the rest."""
         shapes = (n // self.block, self.block), (1, n % self.block)
         return [_Blocks(rows, width, min(self.keep, width)) for rows, width in shapes if rows and width]
 
 
 @dataclass(frozen=True)
 class SenderMean(Merge):
-    """For each parameter, the mean over the learners that have moved it.
+    """For each parameter, the mean over those workers whose update changes it.
 
-    Sarfi et al. Communication Efficient LLM Pre-training with SparseLoCo. arXiv:2508.15706, as in its programs. Where
-    only one of N sparse moves has a number, the result is N times their plain mean.
+    Sarfi et al. Communication Efficient LLM Pre-training with SparseLoCo. arXiv:2508.15706, as in its implementations.
+    Where only one of N sparse updates has a nonzero element, the result is N times their plain mean.
     """
 
     def begin(self, x: Tensor, sizes: Tensor) -> Offers:
@@ -224,7 +224,7 @@ class SenderMean(Merge):
 
 
 class SparseLearner(NamedTuple):
-    start: Tensor  # the server's point as last received (theta) [d]
+    start: Tensor  # the server's model as last received (theta) [d]
     x: Tensor  # local parameters [d]
     rule: Any  # the inner rule's own state
     error: Tensor  # what the next message is made of, without start - x; beta e at the start of a round [d]
@@ -249,27 +249,27 @@ class SparseServer(NamedTuple):
     x: Tensor  # parameters (theta) [d]
     log: MoveLog
     version: Tensor  # rounds that are merged, and so the number of the present one, 0-dim
-    workers: Tensor  # learners present, 0-dim
+    workers: Tensor  # workers present, 0-dim
     waiting: Tensor  # those of them that have sent a message in this round, 0-dim
-    step: Tensor  # the mean of the learners' steps, 0-dim
+    step: Tensor  # the mean of the workers' steps, 0-dim
     now: Tensor  # seconds that the run has lasted, 0-dim
     began: Tensor  # when this round began, in seconds of the run, 0-dim
     first: Tensor  # when its first message arrived, 0-dim
 
 
 class Member(NamedTuple):
-    version: Tensor  # rounds that the learner has received, 0-dim
+    version: Tensor  # rounds that the worker has received, 0-dim
     round: Tensor  # the round of its last message; -1: it has sent none, 0-dim
-    serial: Tensor  # messages of all learners before that one, 0-dim
+    serial: Tensor  # messages of all workers before that one, 0-dim
     steps: Tensor  # `SparseLearner.steps` in its next reply, 0-dim
     replied: Tensor  # when it got its last reply, in seconds of the run, 0-dim
 
 
 class Update(NamedTuple):
-    """A reply. It has the model, or the n messages that lead to it from the version that the learner holds."""
+    """A reply. It has the model, or the n messages that lead to it from the version that the worker holds."""
 
     x: Tensor  # parameters [d], or nothing [0]
-    moves: tuple[Tensor, ...]  # L places, of which the first n count; an empty one is the learner's own message
+    moves: tuple[Tensor, ...]  # L places, of which the first n count; an empty one is the worker's own message
     rounds: Tensor  # `MoveLog.rounds` [n]
     factors: Tensor  # `MoveLog.factors` [n]
     version: Tensor  # `SparseServer.version`, 0-dim
@@ -285,45 +285,47 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
     """Local steps with sparse messages in both directions. Error feedback takes the place of DiLoCo's outer momentum.
 
     Sarfi et al. Communication Efficient LLM Pre-training with SparseLoCo. arXiv:2508.15706.
-    Differences from the paper: its formula divides the sum of the messages by their number. Its two programs, the
-    research code and templar, divide each parameter by the number of learners that have sent it. We follow the programs;
-    ``merge=WeightedMean()`` is the formula. The research code applies the outer rate twice; we apply it once, as templar
-    does. templar clips each tensor to the median norm; ``clip=1`` does so for whole messages. The programs cut matrices
-    into squares of 64 by 64, and have bins for each tensor. Here blocks are consecutive numbers, with bins of their own.
-    The paper's learners wait for the exchange, as with ``overlap=0``. Here they train on. When the reply arrives, these
-    steps move from the model into the error buffer, which takes no further copy. A server relays the messages. It sends
-    the model instead if that is shorter, or if its log no longer has them all.
-    Weight decay is part of the inner rule. Evaluation uses the server's point. Inner schedules count the mean of the
-    learners' steps. A learner whose script has ended sends a last message. Its error buffer is lost when it leaves.
+    Differences from the paper: its formula divides the sum of the messages by their number. Its two implementations,
+    the research code and templar, divide each parameter by the number of workers that have sent it. We follow the
+    implementations; ``merge=WeightedMean()`` gives the formula. The research code applies the outer learning rate
+    twice; we apply it once, as templar does. templar clips each tensor to the median norm; ``clip=1`` does so for whole
+    messages. The implementations cut matrices into squares of 64 by 64, and have bins for each tensor. Here a group
+    consists of consecutive numbers, and has its own bins. The paper's workers wait for the exchange, as with
+    ``overlap=0``. Here they keep training. When the reply arrives, these steps are transferred from the model to the
+    error buffer, which needs no further copy. A server relays the messages. It sends the model instead if that is
+    smaller, or if its log no longer has all of them.
+    Weight decay is part of the inner rule. Evaluation uses the server's model. Inner schedules count the mean of the
+    workers' steps. A worker whose script has ended sends a last message. Its error buffer is lost when it leaves.
     """
 
     gated = timed = hands_in = differences = in_place = passes_gradient = True
     rule: Rule = AdamW(0.001)
-    """How one gradient moves a learner's local parameters."""
+    """The descent rule (optimizer) for a worker's local steps."""
     _: KW_ONLY
     period: int = 15  # type: ignore[misc]
-    """Steps between two messages (H), at least 1. With ``seconds`` it holds until a learner's pace is known."""
+    """Steps between two messages (H), at least 1. With ``seconds``, it applies until a worker's speed is known."""
     seconds: float | None = None
-    """Length of a round by the clock, above 0: each learner is asked for the steps that fit. None: rounds by steps."""
+    """Length of a timed round in seconds, above 0: each worker takes as many steps as fit. None: use ``period``."""
     grace: float | None = None
-    """Seconds for which a round by the clock waits for late learners, at least 0; None: half a round. A message that
+    """Seconds for which a timed round waits for late workers, at least 0; None: half a round. A message that
     comes later belongs to the next round."""
     overlap: int = 1
-    """Steps that a learner takes during an exchange, at least 0 (it waits), at most until its next message."""
+    """Steps that a worker takes during an exchange, at least 0 (it waits), at most until its next message."""
     overtime: int = 15  # type: ignore[misc]
-    """The most steps that a learner adds to an ``overlap`` above 0 while the reply has not arrived, at least 0."""
+    """Maximum extra steps that a worker takes while a reply is overdue, at least 0. Needs an ``overlap`` above 0."""
     code: Code = SparseBins()
     """How a message is encoded."""
     error_decay: float = 0.95
-    """Share of the error buffer that is kept from one round to the next (beta), in [0, 1]."""
+    """Fraction of the error buffer that is kept from one round to the next (beta), in [0, 1]."""
     outer_lr: Rate = 1.0
     """Outer learning rate (alpha), above 0, or a schedule over the rounds."""
     merge: Merge = SenderMean()
-    """How the messages of a round are merged into one. Server and learners apply it to one chunk after the other."""
+    """How the messages of a round are merged into one. Server and workers apply it to one chunk after the other."""
     clip: float | None = None
-    """Makes the merge robust: no message is longer than so many times the median of its round, above 0. None: all stay."""
+    """Makes the merge robust: each message is clipped to this multiple of the median norm in its round, above 0. None:
+    no clipping."""
     log: int = 64
-    """Messages that the server keeps, at least 1. A round ends at the latest when it has so many."""
+    """The number of messages that the server keeps, at least 1. A round ends at the latest when it has that many."""
 
     def __post_init__(self) -> None:
         require_kind(self, "rule", Rule, "SGD(0.05)")
@@ -350,7 +352,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
     def horizon(self, gradients: int, workers: int) -> int:
         return max(1, gradients // workers)
 
-    # the outer step, which server and learners take alike
+    # the outer step, which server and workers take alike
 
     def _stepped(self, x: Tensor, moves: list[tuple[float, Tensor]]) -> Tensor:
         """``x`` [d] after a round of ``moves``, each with its factor."""
@@ -363,7 +365,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
         return self.merge.of_entries(Entries(places, factors * values), stop - start).to(factors.dtype)
 
     def _caught_up(self, x: Tensor, reply: Update, own: Tensor) -> Tensor:
-        """The server's point [d], for a learner that holds ``x`` [d], and whose last message was ``own``."""
+        """The server's model [d], for a worker that holds ``x`` [d], and whose last message was ``own``."""
         if len(reply.x):
             if len(reply.x) != len(x):
                 raise Malformed(f"a model of {len(reply.x):,} parameters, where {len(x):,} are due")
@@ -379,7 +381,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
             x = self._stepped(x, [entry[1:] for entry in entries])
         return x
 
-    # learner
+    # worker
 
     def init(self, start: Update) -> SparseLearner:
         x, zero = start.x, count(start.x)
@@ -401,7 +403,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
         return w._replace(x=x, rule=rule, taken=w.taken + 1, fresh=w.fresh + 1)
 
     def moved(self, w: SparseLearner, x: Tensor, begins: bool) -> SparseLearner:
-        return w._replace(x=x)  # the next message includes this move, as it includes the learner's steps
+        return w._replace(x=x)  # the next message includes this update, as it includes the worker's steps
 
     def push(self, w: SparseLearner) -> Move:
         return encoded(self.code, w.error + (w.start - w.x), w.version.long()), w.taken.long(), w.fresh.long()
@@ -413,7 +415,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
         sent, move = msg[0], w.start - w.x
         error = self.error_decay * (w.error + move - decoded(self.code, sent, move))
         w = w._replace(sent=sent, taken=torch.zeros_like(w.taken))
-        if reply is None:  # the learner goes on from x, so ``move`` stays in start - x
+        if reply is None:  # the worker continues from x, so ``move`` stays in start - x
             return w._replace(error=error - move)
         return self._restarted(w._replace(error=error), reply)
 
@@ -421,7 +423,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
         return self._restarted(w._replace(error=w.error + (w.start - w.x)), reply)
 
     def _restarted(self, w: SparseLearner, reply: Update) -> SparseLearner:
-        """The learner at the server's point."""
+        """The worker at the server's model."""
         x, rule = self._caught_up(w.start, reply, w.sent), w.rule._replace(step=reply.step.round() + w.taken)
         fresh = torch.zeros_like(w.fresh)
         return w._replace(start=x, x=x, rule=rule, version=reply.version, steps=reply.steps, fresh=fresh)
@@ -482,7 +484,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
         return own._replace(version=s.version, replied=s.began), reply
 
     def _reply(self, s: SparseServer, steps: Tensor, version: int, own: int = -1) -> Update:
-        """The reply for a learner that holds ``version``, and has the message at the place ``own`` of the log."""
+        """The reply for a worker that holds ``version``, and has the message at the place ``own`` of the log."""
         log, nothing = s.log, torch.empty(0, dtype=torch.uint8, device=s.x.device)
         places = ((log.rounds >= version) & (log.rounds < s.version)).nonzero().flatten()
         moves = [nothing if k == own else log.moves[k] for k in places.tolist()]

@@ -1,6 +1,6 @@
 """SSP: stale synchronous parallel training, in which a worker may be at most s clocks ahead of the slowest one.
 
-worker i goes on from clock c_i as soon as c_i - min_j c_j <= s
+worker i continues from clock c_i as soon as c_i - min_j c_j <= s
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class SSP(MethodWrapper):
     """The method whose workers are held back."""
     _: KW_ONLY
     bound: float = 3.0
-    """Clocks that a worker may be ahead of the slowest (s), at least 0; inf: no bound."""
+    """How many visits (clocks) a worker may be ahead of the slowest one (s), at least 0; inf: no bound."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

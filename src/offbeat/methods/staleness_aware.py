@@ -16,7 +16,7 @@ from .asgd import ASGD
 
 @dataclass(frozen=True)
 class StalenessPenalty(Correction):
-    """Divide the gradient and weight decay by the lag tau if it is above 1. This is the rate alpha0 / tau of eq. (6).
+    """Divide the gradient and weight decay by the lag tau if it is above 1: the learning rate alpha0 / tau of eq. (6).
 
     Zhang, Gupta, Lian, Liu. Staleness-aware Async-SGD for Distributed Deep Learning. IJCAI 2016. arXiv:1511.05950.
     """
@@ -33,11 +33,11 @@ class StalenessAware(ASGD):
     Differences from the paper: each gradient is an update (n-softsync with n = number of workers), and several are
     never collected. The penalty comes before the momentum. A lag of 1 is not penalised. (The baseline in GEM's paper
     divides by tau + 1.)
-    Weight decay acts at the master's point theta and is divided too. Evaluation uses theta. For each worker the master
-    keeps only the step at which it last sent parameters.
+    Weight decay acts on the server's parameters theta and is divided too. Evaluation uses theta. For each worker the
+    server keeps only the step at which it last sent parameters.
     """
 
     momentum: float = 0.9
-    """Heavy-ball momentum (gamma) at the master, in [0, 1)."""
+    """Heavy-ball momentum (gamma) at the server, in [0, 1)."""
     correction: Correction = StalenessPenalty()
-    """How a stale gradient is corrected before the master moves."""
+    """How a stale gradient is corrected before the server applies it."""

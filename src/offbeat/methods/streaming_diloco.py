@@ -1,9 +1,9 @@
-"""Streaming DiLoCo: the model is averaged in fragments, one after the other, while the learners go on training.
+"""Streaming DiLoCo: the model is averaged in fragments, one after the other, while the workers keep training.
 
-learner m, every H / P steps:   send Delta_m = (theta_p as last received) - theta_{m,p};   p <- p + 1 mod P
+worker m, every H / P steps:    send Delta_m = (theta_p as last received) - theta_{m,p};   p <- p + 1 mod P
 server, when all have sent p:   Delta <- mean of Delta_m;   v <- momentum v + Delta
                                 theta_p <- theta_p - outer_lr (Delta + momentum v)
-learner m, tau steps later:     theta_{m,p} <- alpha theta_{m,p} + (1 - alpha) theta_p
+worker m, tau steps later:      theta_{m,p} <- alpha theta_{m,p} + (1 - alpha) theta_p
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ..core.values import require, require_count, require_kind
 
 @dataclass(frozen=True)
 class WeightedMean(Merge):
-    """The mean of the learners' moves, weighted by their steps, or by their tokens if these are counted.
+    """The mean of the workers' updates, weighted by their steps, or by their tokens if these are counted.
 
     Douillard et al. DiLoCo: Distributed Low-Communication Training of Language Models. arXiv:2311.08105.
     """
@@ -41,7 +41,7 @@ class WeightedMean(Merge):
 NEVER = 1e300
 """The time of a merge that is not planned yet, in seconds. It is finite, as all numbers of a state must be."""
 AT_END = 2 * NEVER
-"""The time of a merge that is not planned yet, but happens at the latest when no learner is left."""
+"""The time of a merge that is not planned yet, but happens at the latest when no worker is left."""
 
 
 class Learner(NamedTuple):
@@ -61,26 +61,26 @@ class Fragment(NamedTuple):
 
 class Synchronizer(NamedTuple):
     parts: tuple[Any, ...]  # a `Fragment` for each, or what a subclass keeps
-    offers: Tensor  # present learners that wait for the merge of each fragment [P]
+    offers: Tensor  # present workers that wait for the merge of each fragment [P]
     merges: Tensor  # merges of each fragment so far [P]
     merge_times: Tensor  # when each fragment is merged, in seconds of the run, or `NEVER` [P]
-    workers: Tensor  # learners present, 0-dim
-    step: Tensor  # steps of the learner that has taken the most, 0-dim
+    workers: Tensor  # workers present, 0-dim
+    step: Tensor  # steps of the worker that has taken the most, 0-dim
     now: Tensor  # seconds that the run has lasted, 0-dim
     size: Tensor  # parameters of the model (d), 0-dim
-    batch: Tensor  # tokens per step in the first move that had any, the unit of weights; 0 before, 0-dim
+    batch: Tensor  # tokens per step in the first update that had any, the unit of weights; 0 before, 0-dim
 
 
 class LearnerState(NamedTuple):
     sent: Tensor  # the fragment of its last message, 0-dim
     waits: Tensor  # 1 until the fragment that it last sent is merged, then 0, 0-dim
-    merges: Tensor  # merges of each fragment when the learner last received it [P]
-    steps: Tensor  # steps of the learner when it last sent each fragment [P]
+    merges: Tensor  # merges of each fragment when the worker last received it [P]
+    steps: Tensor  # steps of the worker when it last sent each fragment [P]
     tokens: Tensor  # its tokens then [P]
     seen: Tensor  # time of its last visit, in seconds of the run, 0-dim
 
 
-Offer = tuple[Tensor, Tensor, Tensor, Tensor]  # the move since the last exchange, steps, its fragment, tokens
+Offer = tuple[Tensor, Tensor, Tensor, Tensor]  # the update since the last exchange, steps, its fragment, tokens
 Reply = tuple[Tensor, Tensor, Tensor]  # parameters, steps taken, the fragment to send next
 
 
@@ -92,16 +92,16 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
     arXiv:2501.18512.
     Differences from the paper: a server takes the place of the all-reduce, and computes the same sums. With one
     fragment, no overlap and alpha = 0 the method is DiLoCo. Messages are not rounded; wrap the method in `Compressed`
-    for that. If tokens are counted, moves are weighted as in `DecoupledDiLoCo`.
-    Weight decay is part of the inner rule. Evaluation uses the server's point. Inner schedules count a learner's own
-    steps. A newcomer begins with the fragment that is due next, and the others wait for it there. A learner whose script
-    has ended sends all fragments, which are merged with the others' next moves, or when no learner is left. If it leaves
-    otherwise, its steps since its last exchanges are lost.
+    for that. If tokens are counted, updates are weighted as in `DecoupledDiLoCo`.
+    Weight decay is part of the inner rule. Evaluation uses the server's model. Inner schedules count a worker's own
+    steps. A newcomer begins with the fragment that is due next, and the others wait for it there. A worker whose script
+    has ended sends all fragments, which are merged with the others' next updates, or when no worker is left. If it
+    leaves otherwise, its steps since its last exchanges are lost.
     """
 
     gated = timed = additive = hands_in = in_place = passes_gradient = True
     rule: Rule = AdamW(0.001)
-    """How one gradient moves a learner's local parameters."""
+    """The descent rule (optimizer) for a worker's local steps."""
     _: KW_ONLY
     period: int = 12  # type: ignore[misc]
     """Steps between two exchanges of the same fragment (H), at least 1: a multiple of ``fragments``."""
@@ -110,16 +110,16 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
     fragmentation: Fragmentation = Contiguous()  # type: ignore[misc]
     """How the model is divided: Contiguous(), Balanced(), Strided() or EmbeddingsApart()."""
     overlap: int = 1
-    """Steps that a learner takes during an exchange (tau), at least 0 (it waits), at most until its next exchange."""
+    """Steps that a worker takes during an exchange (tau), at least 0 (it waits), at most until its next exchange."""
     outer_lr: Rate = 0.4
     """Outer learning rate, above 0, or a schedule over the merges of a fragment; the paper's is 0.4."""
     outer_momentum: float = 0.6
     """Outer Nesterov momentum, in [0, 1); the paper's is 0.9."""
     alpha: float | None = 0.5
-    """Share of its own parameters that a learner keeps when a fragment arrives, in [0, 1]; None: it adds what it has
-    moved during the exchange."""
+    """Fraction of its own parameters that a worker keeps when a fragment arrives, in [0, 1]; None: it adds the changes
+    that it made during the exchange to the fragment."""
     merge: Merge = WeightedMean()
-    """How the learners' moves are merged into one."""
+    """How the workers' updates are merged into one."""
 
     def __post_init__(self) -> None:
         require_kind(self, "rule", Rule, "SGD(0.05)")
@@ -146,7 +146,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
     def horizon(self, gradients: int, workers: int) -> int:
         return max(1, gradients // workers)
 
-    # learner
+    # worker
 
     def init(self, start: Reply) -> Learner:
         x, step, turn = start
@@ -161,7 +161,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         return w._replace(x=x, rule=rule)
 
     def moved(self, w: Learner, x: Tensor, begins: bool) -> Learner:
-        return w._replace(x=x)  # the next message includes this move, as it includes the learner's steps
+        return w._replace(x=x)  # the next message includes this update, as it includes the worker's steps
 
     def counted(self, w: Learner, tokens: float) -> Learner:
         return w._replace(tokens=w.tokens + tokens)
@@ -184,7 +184,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
             w = w._replace(sent=fragments.paste(unused(w.sent), k, x))
         return self._started(
             w, k, x
-        )  # if the learner leaves before the reply, its last message must not repeat this move
+        )  # if the worker leaves before the reply, its last message must not repeat this update
 
     def arrived(self, w: Learner, reply: Reply) -> Learner:
         k, x, fragments = int(w.turn - 1) % self.fragments, reply[0], self.divide(len(w.x))
@@ -195,7 +195,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         return self._started(w, k, x)._replace(x=fragments.paste(w.x, k, mixed), sent=unused(w.sent))
 
     def _started(self, w: Learner, k: int, x: Tensor) -> Learner:
-        """The learner, whose next move of fragment ``k`` counts from ``x`` [d / P]."""
+        """The worker, whose next update of fragment ``k`` counts from ``x`` [d / P]."""
         fragments = self.divide(len(w.x))
         return w._replace(start=self._kept_fragments(fragments).paste(w.start, k, self._kept_slice(fragments, k, x)))
 
@@ -214,11 +214,11 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         return Fragment(x, self.sgd().init(x), self.merge.begin(wide, sizes))
 
     def offered(self, part: Any, delta: Tensor, weight: Tensor, late: bool) -> Any:
-        """The state of a fragment after a move has arrived. ``late``: its learner has missed the last merge."""
+        """The state of a fragment after an update has arrived. ``late``: its worker has missed the last merge."""
         return part._replace(offers=self.merge.add(part.offers, delta.to(part.offers.sum.dtype), weight))
 
     def merged(self, part: Any) -> Any:
-        """The state of a fragment after the outer step with the moves that have arrived."""
+        """The state of a fragment after the outer step with the updates that have arrived."""
         sgd, x = self.sgd().step(part.sgd, part.x, self.merge.mean(part.offers).to(part.x.dtype))
         return Fragment(x, sgd, self.merge.clear(part.offers))
 
@@ -242,7 +242,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
 
     def serve(self, s: Synchronizer, own: LearnerState, msg: Offer) -> tuple[Synchronizer, LearnerState, Reply]:
         (delta, step, _, tokens), k = msg, self.fragment(msg)
-        taken = (step - own.steps[k]).clamp(min=1.0)  # another server may have let the learner in at an earlier step
+        taken = (step - own.steps[k]).clamp(min=1.0)  # another server may have let the worker in at an earlier step
         batch = (tokens - own.tokens[k]) / taken
         unit = torch.where(s.batch > 0, s.batch, batch)  # so that squares of millions of tokens do not overflow
         weight = torch.where(tokens > 0, taken * (batch / unit).clamp(min=1e-6) ** 2, taken)
@@ -261,7 +261,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         return s, own, (s.parts[k].x, s.step, (turn + 1) % self.fragments)
 
     def merge_time(self, s: Synchronizer, own: LearnerState, k: int) -> Tensor:
-        """When fragment ``k`` is merged, in seconds of the run, after a message of the learner ``own``. 0-dim"""
+        """When fragment ``k`` is merged, in seconds of the run, after a message of the worker ``own``. 0-dim"""
         return s.merge_times[k]
 
     def ready(self, s: Synchronizer, own: LearnerState, clock: int, slowest: int) -> bool:
@@ -283,8 +283,8 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
 
     def elapse(self, s: Synchronizer, seconds: float) -> Synchronizer:
         s = s._replace(now=s.now.clamp(min=seconds))
-        # If all learners wait and no merge is scheduled, no further move can arrive. They may wait at different
-        # fragments, because a late move does not wait. Then those with the most moves are merged.
+        # If all workers wait and no merge is scheduled, no further update can arrive. They may wait at different
+        # fragments, because a late update does not wait. Then those with the most updates are merged.
         needed = s.workers if self.due(s) < math.inf or s.offers.sum() < s.workers else s.offers.max()
         complete = (s.offers > 0) & (s.offers >= needed) | (s.merge_times == AT_END) & (s.workers == 0)
         for k in (complete | (s.merge_times <= s.now)).nonzero().flatten().tolist():

@@ -1,4 +1,4 @@
-"""A code with three levels: each number becomes 0, or plus or minus one size for its block."""
+"""A code with three levels: each number becomes 0, or plus or minus a magnitude that its group shares."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ DIGITS = 5
 
 @dataclass(frozen=True)
 class Ternary(Code):
-    """The signs of the larger numbers of each block, and their mean size. By default that takes 1.65 bits for a number.
+    """Keeps the signs of the larger numbers in each group, and their mean magnitude: 1.65 bits per number by default.
 
     Li, Zhang, Liu. Ternary Weight Networks. arXiv:1605.04711, applied to messages.
-    A number is kept if it exceeds three quarters of its block's mean size. Of normally distributed numbers the code
-    keeps four fifths of the energy, and 0 stays 0. It needs no sorting, so it encodes much faster than `SparseBins`.
+    A number is kept if it exceeds three quarters of its group's mean magnitude. Of normally distributed numbers the
+    code keeps four fifths of the energy, and 0 stays 0. It needs no sorting, so it encodes much faster than
+    `SparseBins`.
     """
 
     block: int = 320
-    """Numbers in a block, a multiple of 5. Each block takes 2 bytes more."""
+    """Size of a group of consecutive numbers, a multiple of 5. Each group takes 2 extra bytes."""
 
     def __post_init__(self) -> None:
         require_count(self, "block", DIGITS)
@@ -36,14 +37,14 @@ class Ternary(Code):
         return -(-n // DIGITS) + 2 * -(-n // self.block)
 
     def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
-        blocks = pad(x.float(), (0, -len(x) % self.block)).view(-1, self.block)
-        sizes = blocks.abs()
+        groups = pad(x.float(), (0, -len(x) % self.block)).view(-1, self.block)
+        sizes = groups.abs()
         mean = sizes.sum(1, keepdim=True) / sizes.sign().sum(1, keepdim=True).clamp_(
             min=1
         )  # frozen weights do not count
         kept = sizes.sub(mean, alpha=0.75).sign_().clamp_(min=0)
         size = sizes.mul_(kept).sum(1) / kept.sum(1).clamp_(min=1)
-        digits = kept.mul_(blocks.sign()).add_(1).nan_to_num_().view(-1, DIGITS)[: -(-len(x) // DIGITS)]
+        digits = kept.mul_(groups.sign()).add_(1).nan_to_num_().view(-1, DIGITS)[: -(-len(x) // DIGITS)]
         codes = digits @ _tables(x.device)[0]  # exact also in bfloat16, which has all whole numbers up to 256
         return torch.cat((codes.to(torch.uint8), size.to(torch.bfloat16).view(torch.uint8)))
 

@@ -1,4 +1,4 @@
-"""Trimmed mean: for each parameter the most extreme moves are left out, at most all but the median.
+"""Trimmed mean: for each parameter the most extreme updates are left out, at most all but the median.
 
 merge:  Delta[i] = mean of Delta_1[i], ..., Delta_M[i], without a share t of them at each end
 """
@@ -16,16 +16,16 @@ from ..core.values import require, require_count
 
 @dataclass(frozen=True)
 class TrimmedMean(Merge):
-    """The mean of the learners' moves without the extremes of each parameter, which a minority cannot lead astray.
+    """The mean of the workers' updates without the extremes of each parameter, so that a minority cannot corrupt it.
 
     Yin, Chen, Ramchandran, Bartlett. Byzantine-Robust Distributed Learning: Towards Optimal Statistical Rates. ICML
-    2018. arXiv:1803.01498. All learners have the same weight, however many steps they have taken.
+    2018. arXiv:1803.01498. All workers have the same weight, however many steps they have taken.
     """
 
     trim: float = 0.5
-    """Share of the moves that is left out at each end (t), in [0, 0.5]; 0.5 leaves only the median."""
+    """Fraction of the updates that is dropped at each end (t), in [0, 0.5]; 0.5 leaves only the median."""
     among: int = 16
-    """Moves that the server keeps until a merge, the latest of all, at least 1. Each takes the memory of a model."""
+    """How many of the latest updates the server keeps for a merge, at least 1. Each takes the memory of a model."""
 
     def __post_init__(self) -> None:
         require(self, "trim", 0 <= self.trim <= 0.5, "must be in [0, 0.5]")

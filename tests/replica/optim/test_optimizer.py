@@ -148,7 +148,7 @@ def test_the_server_refuses_invalid_learning_rates(serve: Serve) -> None:
     model = net()
     replica = ob.Replica(model, rendezvous=run.rendezvous(0))
     for wrong in (float("nan"), -1, True, "high", [0.1, None, []]):
-        with pytest.raises(ValueError, match=r"the rate .*: must be a number, at least 0"):
+        with pytest.raises(ValueError, match=r"the learning rate .*: must be a number, at least 0"):
             run.server.machine.server.set_rate(wrong)
     assert run.server.machine.server.dial is None
     replica.leave()
