@@ -85,7 +85,7 @@ def test_each_parameter_must_be_in_one_optimizer() -> None:
     generator, critic = generator_and_critic()
     a, b = (torch.optim.SGD(m.parameters(), lr=0.1) for m in (generator, critic))
     for optimizers, message in (
-        ([a], "make it of model.parameters()"),
+        ([a], "create it from model.parameters()"),
         ([a, b, torch.optim.SGD(critic.parameters(), lr=0.1)], "2 parameters are in several optimizers"),
     ):
         with pytest.raises(ValueError, match=message):

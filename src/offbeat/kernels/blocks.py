@@ -1,8 +1,9 @@
-"""Blocks: the parts of a large vector. A block has its numbers, or a formula that computes them from other blocks.
+"""Blocks: the parts of a large vector. A block holds either its numbers, or a formula that computes them from others.
 
-The numbers of a block never change. When a block is computed, it drops its formula, and with it the blocks that it was
-computed from. Their memory serves the next block unless something else still refers to them. So a new state replaces
-the old one in place, and an old state that is still needed, by a snapshot or by a reply under way, stays intact.
+The numbers of a block never change. When a block is computed, it drops its formula, and with it the references to its
+input blocks. Their memory is reused for the next block unless something else still refers to them. A new state
+therefore replaces the old one in place, while an old state that is still needed, by a checkpoint or by a reply in
+transit, stays intact.
 
 Blocks are in main memory, and are computed there. `devices` has what an accelerator does instead.
 """
@@ -19,9 +20,10 @@ from torch import Tensor
 from . import pages
 
 BLOCK = 1 << 18
-"""Elements in a block. Those of a few vectors fit into a processor's cache, and Python's share of the time is small."""
+"""Elements in a block: few enough that several blocks fit into the CPU's cache, and enough to hide Python's
+overhead."""
 LARGE = 1 << 20
-"""Elements of the largest model whose vectors are ordinary tensors."""
+"""A model with more elements than this is kept in blocks. A smaller one uses ordinary tensors."""
 CPU = torch.device("cpu")
 
 T = TypeVar("T")
@@ -43,14 +45,14 @@ class Block:
         self.content, self.size = content, size
 
     def store(self) -> Tensor:
-        """The numbers, which the block keeps from now on. [size]"""
+        """Compute the numbers if necessary, keep them in the block, and return them. [size]"""
         content = self.content
         if isinstance(content, Formula):
             content = self.content = content.compute(*[block.read() for block in content.inputs])
         return content
 
     def read(self) -> Tensor:
-        """The numbers, for immediate use. [size]"""
+        """The numbers, for immediate use: the caller must not keep them. [size]"""
         return self.store()
 
     def export(self) -> Tensor:
@@ -59,7 +61,7 @@ class Block:
         return copied(values) if is_constant(values) else values
 
     def peek(self, seen: dict[Block, Tensor]) -> Tensor:
-        """The numbers, without changing any block. ``seen`` collects those that were computed for it. [size]"""
+        """Compute the numbers without storing them in any block. ``seen`` caches the intermediate results. [size]"""
         content = self.content
         if not isinstance(content, Formula):
             return content
@@ -73,7 +75,7 @@ class Block:
         return CPU
 
     def same(self, other: Block) -> bool:
-        """Whether two blocks are one, or have equal formulas. Other blocks may have equal numbers too."""
+        """Whether two blocks are identical or have equal formulas. If not, their numbers may still be equal."""
         ours, theirs = self.content, other.content
         if ours is theirs or not (isinstance(ours, Formula) and isinstance(theirs, Formula)):
             return ours is theirs
@@ -98,7 +100,7 @@ Span = tuple[Block, int, int]
 
 
 def regrid(spans: Iterable[Span], dtype: torch.dtype) -> list[Block]:
-    """Blocks of `BLOCK` elements, except the last, with the numbers of ``spans``. Blocks that fit are used again."""
+    """Regroup ``spans`` into blocks of `BLOCK` elements (the last may be shorter). Aligned blocks are reused."""
     blocks: list[Block] = []
     row: list[Span] = []
     filled = 0
@@ -135,7 +137,7 @@ def concatenated(parts: Sequence[Tensor], dtype: torch.dtype, device: torch.devi
 
 
 def beside(parts: Iterable[Tensor], flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    """Each of ``parts``, with the next elements of ``flat`` [n] in its shape."""
+    """Pair each of ``parts`` with a view of the next elements of ``flat`` [n], in the same shape."""
     at = 0
     for part in parts:
         own = flat[at : at + part.numel()]
@@ -149,7 +151,7 @@ def copied(values: Tensor) -> Tensor:
 
 
 def is_constant(values: Tensor) -> bool:
-    """Whether ``values`` [n] are one number that is repeated. They take no memory."""
+    """Whether ``values`` [n] is a single number, expanded so that it takes no memory."""
     return values.stride() == (0,)
 
 
@@ -188,7 +190,7 @@ class Operation:
 
 
 class _Pulse(threading.local):
-    """What a thread does between two blocks. A runtime sets it, to send data and heartbeats during long work."""
+    """A callback that a thread runs between two blocks. The runtime uses it to send data and heartbeats."""
 
     def __init__(self) -> None:
         self.beat: Callable[[], None] = lambda: None
@@ -198,7 +200,7 @@ pulse = _Pulse()
 
 
 def paced(items: Iterable[T]) -> Iterator[T]:
-    """``items``, each of which stands for the work on one block, with a `pulse` after each."""
+    """Yield ``items``, each of which is the work on one block, and call the `pulse` callback after each."""
     for item in items:
         yield item
         del item

@@ -1,7 +1,7 @@
-"""`Bounds`: an interval that holds all numbers of a vector, and follows from the operations that make the vector.
+"""`Bounds`: an interval that contains all numbers of a vector, derived from the operations that define the vector.
 
-A vector with bounds is finite. So a server knows that a new state is sound without computing it. None stands for "not
-known": after an operation that has no rule here, and wherever an overflow or a NaN is possible.
+A vector that has bounds is finite, so a server can check a new state without computing it. None means "unknown". It is
+the result of an operation that has no rule here, and of any operation that may overflow or give NaN.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Several blocks at once, on cores that are idle.
 
 Each block is computed by the same operations as on one core, and results are used in their order, so no bit changes.
-torch releases the interpreter's lock during an operation. Threads work in batches: between two, and whenever the caller
-has a result in its hands, no other thread touches a block.
+torch releases the GIL during an operation. Threads work in batches. Between two batches, and while the caller is using
+a result, no other thread touches a block.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import torch
 from . import blocks
 
 MAX_THREADS = 16
-"""Beyond so many, threads would only wait for the interpreter's lock."""
+"""More threads than this would only wait for the GIL."""
 BATCH = 4
 """Blocks in a batch for each thread. More keep the threads busier, and take more memory."""
 MIN_BLOCK = 1 << 15
@@ -33,7 +33,7 @@ def _one() -> int:
 
 
 available: Callable[[], int] = _one
-"""Returns how many cores the calling thread may use now, with its own. A runtime sets it."""
+"""Returns how many cores the calling thread may use now, including its own. The runtime sets it."""
 
 _pool = ThreadPoolExecutor(MAX_THREADS - 1, "offbeat-blocks")  # it starts a thread only when it needs one
 
@@ -46,7 +46,7 @@ _thread = _Thread()
 
 
 def together(work: Callable[[int], T], count: int) -> Iterator[T]:
-    """``work(0)``, ..., ``work(count - 1)``, each the work on one block. Some are computed before they are asked for."""
+    """Yield ``work(0)``, ..., ``work(count - 1)``, each the work on one block. Other threads may compute ahead."""
     start = 0
     while start < count:
         threads = min(_threads(), count - start) if count - start > 1 else 1

@@ -1,8 +1,8 @@
 """Copies between an accelerator and main memory.
 
-A launch or a wait takes a GPU longer than a block does, so vectors travel in *pieces* of `PIECE` blocks. A piece passes
-through pinned memory without blocking: it travels while the processor sends or computes the one before. torch keeps
-pinned memory for the next piece, and does not hand it out again before its copies have ended.
+Launching a kernel or waiting for a GPU takes longer than copying one block, so vectors are copied in *pieces* of
+`PIECE` blocks. A piece goes through pinned memory without blocking: it is copied while the CPU sends or computes the
+previous one. torch reuses pinned memory for the next piece, but not before its copies have finished.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .blocks import Block
 PIECE = 64
 """Blocks in a piece: 64 MiB of float32. A pass over a billion parameters then waits 60 times."""
 KEPT = 4
-"""The most pieces that one `Downloads` holds. A pass needs two, and a message may be read during another pass."""
+"""The maximum number of pieces that one `Downloads` holds. A pass needs two, and two passes may overlap."""
 
 Parts = Callable[[int, int], Iterable[Tensor]]
 """Returns the views of tensors that make up the elements of a vector from ``start`` to ``stop``."""
@@ -39,8 +39,8 @@ def ranges(size: int, width: int = 0) -> list[tuple[int, int]]:
 
 
 def _streams(device: torch.device) -> Any:
-    """The counterpart of ``torch.cuda`` if copies of ``device`` need not block. Apple's GPUs share main memory, and
-    have neither streams nor a use for pinned memory."""
+    """The counterpart of ``torch.cuda`` for ``device``; None if it has no asynchronous copies. Apple's GPUs share main
+    memory, and have neither streams nor a use for pinned memory."""
     module = None if device.type == "cpu" else getattr(torch, device.type, None)
     return module if hasattr(module, "current_stream") else None
 
@@ -60,7 +60,7 @@ def finish(device: torch.device) -> None:
 
 
 class Transfer:
-    """The copy of ``buffer`` [n], which is `pinned`, into ``parts``; if it goes ``down``, the other way. It begins here.
+    """Starts an asynchronous copy from the `pinned` ``buffer`` [n] to ``parts``, or the reverse if ``down``.
     The buffer must not be used before `wait` has returned."""
 
     def __init__(self, buffer: Tensor, parts: Iterable[Tensor], down: bool) -> None:
@@ -86,8 +86,9 @@ class Transfer:
 class Downloads:
     """Reads the blocks of a vector [size] whose ``parts`` are on ``device``, and have numbers that fit into ``dtype``.
 
-    The first block that is asked of a piece comes alone, since it may be a sample. The second brings the piece. In the
-    middle of a piece the next one sets out, and the one before is dropped.
+    The first request for a block of a piece copies only that block, since the caller may just be sampling. The second
+    request copies the whole piece. At the middle of a piece, the next piece is prefetched and the previous one is
+    dropped.
     """
 
     def __init__(self, parts: Parts, size: int, dtype: torch.dtype, device: torch.device) -> None:
@@ -97,7 +98,7 @@ class Downloads:
         self._lock = threading.Lock()
 
     def read(self, index: int) -> Tensor:
-        """The numbers of a block, in pinned memory that is not to be kept. [n]"""
+        """The numbers of a block, in pinned memory that the caller must not keep. [n]"""
         piece, place = divmod(index, PIECE)
         with self._lock:
             if piece not in self._asked:
@@ -127,7 +128,7 @@ class Downloads:
 class Uploads:
     """Writes into a vector [size] whose ``parts`` are on ``device``, and have numbers that fit into ``dtype``.
 
-    Numbers are collected in one buffer, while the buffer before travels. They have arrived after `flush`.
+    Numbers are collected in one buffer while the previous buffer is being copied. `flush` waits for all copies.
     """
 
     def __init__(self, parts: Parts, size: int, dtype: torch.dtype, device: torch.device) -> None:
@@ -149,7 +150,7 @@ class Uploads:
         self._runs.append((first, start + len(values)))
 
     def send(self) -> None:
-        """Let the collected numbers set out. Later work on this thread's stream finds them."""
+        """Start copying the collected numbers. Later work on this thread's stream will see them."""
         buffer, runs, before = self._buffer, self._runs, self._last
         self._buffer, self._runs, self._filled = None, [], 0
         if buffer is not None:
@@ -166,7 +167,7 @@ class Uploads:
 
 
 class Lender(ABC):
-    """The source of a vector whose numbers lie in ordinary tensors, so that a device can use them without its blocks."""
+    """The source of a vector that borrows the memory of ordinary tensors, which a device can read directly."""
 
     @abstractmethod
     def __call__(self) -> list[Block]:

@@ -1,7 +1,8 @@
 """The heap of glibc, which holds a script's gradients and optimizer state on a CPU.
 
-It returns free memory at its top to the system, so that the next gradients fault in all their pages again. And it keeps
-free memory below the top, even where small objects have left holes that no tensor of the same size fits into.
+glibc returns free memory at the top of the heap to the system, so the next gradients page-fault on all their memory
+again. It keeps free memory below the top, even if small objects have split it into holes that are too small for the
+next tensors.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ import torch
 from torch import Tensor
 
 LARGEST = 1 << 25
-"""Bytes of the largest tensor in the heap. Larger ones are mapped by themselves."""
+"""The size in bytes up to which a tensor is allocated on the heap. Larger ones get their own mapping."""
 
 _libc = ctypes.CDLL(None) if sys.platform == "linux" else None
 _malloc_trim = getattr(_libc, "malloc_trim", None)
 
 
 def top(tensors: Iterable[Tensor], default: Tensor | None) -> Tensor | None:
-    """The one of ``tensors`` that lies highest in the heap. While it exists, the memory of the others stays there."""
+    """The tensor with the highest address in the heap. While it lives, glibc does not release the others' memory."""
     ordinary = (t for t in tensors if type(t) is Tensor and t.is_cpu and t.layout is torch.strided)
     return max((t for t in ordinary if t.untyped_storage().nbytes() < LARGEST), key=Tensor.data_ptr, default=default)
 

@@ -1,7 +1,8 @@
-"""`Home`: tensors that belong to a script, such as its parameters, as one `Vector` that takes no memory of its own.
+"""`Home`: presents tensors that belong to a script, such as its parameters, as one `Vector`, without copying them.
 
-The script may change its tensors, and a vector must not change. So a vector is only lent. Before the tensors change,
-the loan is recalled: those of its blocks that anything still refers to are copied. Usually these are none.
+The script may change its tensors, but a vector must not change. So the vector only borrows their memory: this is a
+`Loan`. Before the tensors change, the loan is *recalled*, which copies those of its blocks that are still referenced.
+Usually there are none. The exception is the *resident* vector, which is an alias of the tensors and changes with them.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from .vector import Vector, lender, pieces, settle, settling
 
 
 class LentBlock(Block):
-    """Block ``index`` of a home. It reads the home's tensors each time, until it is stored."""
+    """Block ``index`` of a `Home`. It reads the home's tensors on every access, until `store` copies it."""
 
     __slots__ = ("home", "index")
 
@@ -47,12 +48,12 @@ class LentBlock(Block):
         return self.home.device
 
     def is_at(self, home: Home, index: int) -> bool:
-        """Whether the block's numbers are those that ``home`` has in its block ``index``."""
+        """Whether this block is still an uncopied view of block ``index`` of ``home``."""
         return self.home is home and self.index == index and isinstance(self.content, Formula)
 
 
 class Loan(Lender):
-    """The blocks of one vector of a home. They are made at their first use, so that an unused loan costs nothing."""
+    """One vector's use of a home's memory. Its blocks are created on first use, so an unused loan costs nothing."""
 
     def __init__(self, home: Home, vector: Vector) -> None:
         self.home, self.vector = home, weakref.ref(vector)
@@ -84,9 +85,9 @@ class Loan(Lender):
 
 
 class Home:
-    """The vector of ``dtype`` that consists of tensors with ``sizes`` elements, each row-major.
+    """A vector of ``dtype`` whose memory is a sequence of tensors with ``sizes`` elements, each in row-major order.
 
-    ``tensor`` returns the one with an index. Tensors may have any floating-point dtype, strides and device.
+    ``tensor(k)`` returns tensor number k. The tensors may have any floating-point dtype, strides and device.
     """
 
     def __init__(self, tensor: Callable[[int], Tensor], sizes: Sequence[int], dtype: torch.dtype) -> None:
@@ -95,9 +96,9 @@ class Home:
         self.size = self.starts[-1]
         self.loans: list[Loan] = []
         self.resident: Loan | None = None
-        """The loan of the vector that has moved in. That vector changes with the tensors."""
-        self._ways: tuple[Downloads, Uploads] | None = None  # to and from a device, since the last `sync`
-        self._written: set[int] = set()  # the blocks that were put on that way
+        """The loan of the vector that aliases the tensors (see ``move`` of `write`). Writing them changes it."""
+        self._ways: tuple[Downloads, Uploads] | None = None  # the copies from and to a device since the last `sync`
+        self._written: set[int] = set()  # the blocks that were uploaded since then
 
     @cached_property
     def device(self) -> torch.device:
@@ -116,22 +117,22 @@ class Home:
         )
 
     def lend(self) -> Vector:
-        """The present numbers of the tensors. The vector is valid until they change without a `recall` or `write`."""
+        """A vector that borrows the tensors' memory. It is valid until they change without a `recall` or `write`."""
         self.sync()
         vector = Vector([], self.size, self.dtype)
         self._lend_to(vector)
         return vector
 
     def has_lent(self, x: Tensor) -> bool:
-        """Whether ``x`` is a vector of this home that nothing has used."""
+        """Whether ``x`` was lent by this home, and nothing has asked for its blocks yet."""
         return isinstance(x, Vector) and any(x.source is loan for loan in self.loans)
 
     def holds(self, x: Tensor) -> bool:
-        """Whether ``x`` is the vector that has moved in."""
+        """Whether ``x`` is the `resident` vector, which aliases the tensors."""
         return self.resident is not None and self.resident.vector() is x
 
     def recall(self) -> None:
-        """End all loans, so that the tensors may change."""
+        """End all loans, and copy the blocks that are still referenced, so that the tensors may change."""
         loans, self.loans, self.resident = self.loans, [], None
         for loan in loans:
             if loan.blocks or loan.is_unused():
@@ -144,10 +145,10 @@ class Home:
         self.loans, self.resident = [], None
 
     def write(self, x: Vector, state: Any = (), move: bool = False) -> None:
-        """Write ``x`` into the tensors, and end all loans. The vectors of ``state`` are settled on the way.
+        """Write ``x`` into the tensors, and end all loans. The vectors of ``state`` are computed in the same pass.
 
-        With ``move``, ``x`` gives up its blocks, and is from now on whatever the tensors hold. ``state`` must then not
-        contain it.
+        With ``move``, ``x`` frees its blocks and becomes the `resident` vector: an alias that changes with the tensors.
+        ``state`` must then not contain it.
         """
         self.sync()
         if self.device != CPU and lender(x) is not None and not self.has_lent(x):
@@ -170,7 +171,7 @@ class Home:
 
         def compute(k: int) -> Tensor | None:
             block, blocks[k] = blocks[k], None
-            if isinstance(block, LentBlock) and block.home is self:  # its place may be overwritten before it is put
+            if isinstance(block, LentBlock) and block.home is self:  # its source may be overwritten before it is put
                 return None if block.is_at(self, k) else block.export()
             values: Tensor = block.read() if move else block.peek({})
             return values
@@ -183,14 +184,14 @@ class Home:
         self.sync()
 
     def replace(self, index: int, values: Tensor) -> None:
-        """Overwrite one block. The vector that has moved in changes with it, and other loans keep their numbers."""
+        """Overwrite one block. The `resident` vector changes with it, while other loans keep their old numbers."""
         for loan in self.loans:
             if loan is not self.resident:
                 loan.recall(index)
         self.put(index, values)
 
     def read(self, index: int, copy: bool = False) -> Tensor:
-        """The numbers of a block in main memory. Unless they are a ``copy``, they are for immediate use."""
+        """The numbers of a block in main memory. Without ``copy``, the result may be a view, and must not be kept."""
         if self.device == CPU:
             parts = list(self._block(index))
         else:
@@ -215,7 +216,7 @@ class Home:
             part.copy_(source)
 
     def sync(self) -> None:
-        """Complete the copies to a device, and drop those from it: the script is to use the tensors, or has done so."""
+        """Finish pending uploads and drop cached downloads. Call it before and after the script uses the tensors."""
         ways, self._ways = self._ways, None
         if ways is not None:
             self._written.clear()
@@ -246,7 +247,7 @@ class Home:
 
 
 def _parts(tensor: Callable[[int], Tensor], starts: list[int], start: int, stop: int) -> Iterator[Tensor]:
-    """`Home.parts`. What refers to this does not keep a home, and with it a script's gradients, alive in a circle."""
+    """`Home.parts` as a plain function. A bound method would make a reference cycle that keeps gradients alive."""
     k = bisect_right(starts, start) - 1
     while start < stop:
         first, end = starts[k], min(stop, starts[k + 1])

@@ -1,4 +1,4 @@
-"""Main memory for blocks. A block's memory returns here when its last tensor is dropped, and serves the next block.
+"""A pool of main memory for blocks. When the last tensor of a block is dropped, its memory is reused for the next one.
 
 The system's allocator would return it to the kernel, or leave holes that no later block fits into. Each visit would
 then fault in its whole state, and the process would grow.
@@ -26,7 +26,7 @@ SLAB = 1 << 23
 MADV_HUGEPAGE, MADV_WIPEONFORK = 14, 18
 """Advice for Linux. Python has no name for the second, and some of its builds have none for the first."""
 
-_free: defaultdict[int, list[tuple[mmap.mmap, int]]] = defaultdict(list)  # by size: slabs and offsets; the hottest last
+_free: defaultdict[int, list[tuple[mmap.mmap, int]]] = defaultdict(list)  # by size: slabs and offsets; the newest last
 
 
 def empty(size: int, dtype: torch.dtype) -> Tensor:

@@ -1,9 +1,9 @@
 """`Vector`: a tensor [d] that consists of blocks, and is computed only when it is needed, one block at a time.
 
-A handler gets vectors, and cannot tell them from other tensors. Its elementwise operations, slices and concatenations
-are recorded, and take no memory. The engine then computes all results together (`settle`), block after block, with the
-operations that the handler has named. So they have the bits that ordinary tensors would give. Sums are taken block by
-block. For any other operation a vector is copied into an ordinary tensor first.
+A handler cannot tell a vector from an ordinary tensor. Its elementwise operations, slices and concatenations are only
+recorded, and take no memory. The engine then computes all results together, block by block (`settle`). It runs the same
+operations that the handler called, so the results are bit-identical to those of ordinary tensors. Sums are taken block
+by block. For any other operation, a vector is first copied into an ordinary tensor.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from .devices import DeviceTensor, Lender, Uploads
 T = TypeVar("T")
 aten: Any = torch.ops.aten
 MAX_DEPTH = 100
-"""Operations in a row after which a vector is computed without being asked for, as each costs Python stack frames."""
+"""A vector is computed at once if it has more recorded operations in a row, because each costs stack frames."""
 
 
 class Vector(Tensor):
-    """A tensor [size] in blocks. Its device is the CPU, even if it is lent by tensors on another one.
+    """A tensor [size] in blocks. Its device is the CPU, even if it borrows the memory of tensors on another device.
 
     ``source`` is the list of its blocks, each of `BLOCK` elements except the last, or a function that returns them.
     """
 
     source: list[Block] | Callable[[], list[Block]]
     depth: int
-    """The most operations between a block and stored ones; 0: all blocks are stored."""
+    """The length of the longest chain of recorded operations behind a block; 0: all blocks are stored."""
     _bounds: Bounds | None
     _spans: list[Span] | None  # of a slice or a concatenation, until its blocks are needed
     _whole: tuple[weakref.ref[Vector], int] | None  # of a slice: the vector that it is a view of, and its start there
@@ -108,7 +108,7 @@ class Vector(Tensor):
 
     @property
     def bounds(self) -> Bounds | None:
-        """What is known of its numbers without computing them."""
+        """The bounds of its numbers, if they are known without computing the vector."""
         return self._bounds if self._viewed() is None else None
 
     def rebind(
@@ -241,7 +241,7 @@ def dense(t: Tensor, device: torch.device = CPU) -> Tensor:
 
 
 def lender(x: Tensor) -> Lender | None:
-    """Where an accelerator has the numbers of ``x``, if it has them and nothing has asked for their blocks."""
+    """The source of ``x`` if its numbers are on an accelerator and nothing has asked for its blocks; else None."""
     source = x.source if isinstance(x, Vector) else None
     return source if isinstance(source, Lender) and source.device != CPU else None
 
@@ -256,14 +256,14 @@ def pieces(x: Vector, device: torch.device, width: int = 0) -> Iterator[Tensor]:
 
 
 def settle(tree: Any) -> None:
-    """Compute the vectors of a tree, so that they no longer refer to what they follow from."""
+    """Compute and store the vectors of a tree, so that they no longer refer to their inputs."""
     for _ in paced(settling(tree)):
         pass
 
 
 def settling(tree: Any, also: Callable[[int], T] | None = None, count: int = 0) -> Iterator[T | None]:
-    """`settle` in steps: each stores the next block of all vectors. The first ``count`` steps then yield what ``also``
-    makes of their index, while these blocks are in the cache."""
+    """`settle` as a generator: step k stores block k of all vectors. Each of the first ``count`` steps then yields
+    ``also(k)``, which runs while these blocks are still in the cache."""
     due = [vector for vector in vectors(tree) if vector.depth]
     for vector in due:
         if (memory := vector._viewed()) is not None:
@@ -282,8 +282,7 @@ def settling(tree: Any, also: Callable[[int], T] | None = None, count: int = 0) 
 
 
 def peeked(work: Callable[..., T], *parts: Vector) -> Iterator[T]:
-    """What ``work`` makes of the numbers of the first block of all ``parts`` that have one, then of the second, and so
-    on. Nothing is kept."""
+    """For each k, yield ``work`` of the numbers of block k of all ``parts`` that have one. No block is stored."""
     columns = [part.blocks for part in parts]
 
     def of_row(k: int) -> T:
@@ -294,7 +293,7 @@ def peeked(work: Callable[..., T], *parts: Vector) -> Iterator[T]:
 
 
 def measure(parts: Sequence[Vector]) -> bool:
-    """Whether all numbers of ``parts`` are finite. They are computed and dropped, and give the `Vector.bounds`."""
+    """Whether all numbers of ``parts`` are finite. It computes them without storing them, and sets `Vector.bounds`."""
     parts = [part for part in parts if len(part)]
     extremes: list[list[float]] = [[] for _ in parts]
     for k, row in enumerate(peeked(lambda *values: list(map(bounds.measured, values)), *parts)):
@@ -307,7 +306,7 @@ def measure(parts: Sequence[Vector]) -> bool:
 
 
 def sample(t: Tensor, count: int) -> Tensor:
-    """Elements of ``t`` [d] at fixed places: all if there are at most ``count``, else about so many, spread evenly."""
+    """A fixed sample of about ``count`` evenly spread elements of ``t`` [d], or all if it has no more than that."""
     if len(t) <= count:
         return dense(t)
     blocks = Vector.of(t).blocks
@@ -454,7 +453,7 @@ def _reduction(combine: Callable[[Tensor, Tensor], Tensor]) -> Callable[..., Any
         def of_piece(piece: Tensor) -> Any:
             return func(*[piece] * len(operands), **options)
 
-        if (source := lender(x)) is not None and all(t is operands[0] for t in operands):  # one wait in all
+        if (source := lender(x)) is not None and all(t is operands[0] for t in operands):  # waits for the device once
             return reduce(combine, map(of_piece, pieces(x, source.device))).cpu()
         return reduce(combine, peeked(partial(func, **options), *map(Vector.of, operands)))
 

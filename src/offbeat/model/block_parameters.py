@@ -1,4 +1,4 @@
-"""The parameters of a module that is large, on an accelerator, or in half precision: a vector in blocks, not a copy."""
+"""The parameters of a module that is large, on an accelerator, or in half precision, as a `Vector` without a copy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .layout import local
 from .parameters import Parameters
 
 COLUMNS = 509
-"""Sums in the fingerprint of a parameter. The number is prime, so that numbers which change places change sums."""
+"""The number of sums in the fingerprint of a parameter. It is prime, so that permuting elements changes the sums."""
 
 
 def parameters_of(module: nn.Module) -> Parameters:
@@ -29,7 +29,7 @@ def parameters_of(module: nn.Module) -> Parameters:
 
 
 class BlockParameters(Parameters):
-    """`Parameters` whose vectors are lent by their `home`. The dtype of a vector is at least float32.
+    """`Parameters` whose vectors borrow the module's memory through `home`. Their dtype is at least float32.
 
     Changes by the script are found by a fingerprint of each parameter, since there is no copy to compare with.
     """
@@ -42,7 +42,7 @@ class BlockParameters(Parameters):
         self._gradients: Home | None = None  # of the last `gradient`, until they are dropped
         self._heap_top: Tensor | None = None  # keeps the memory of dropped gradients for the next ones
         self._heap_end = 0  # when it was last trimmed
-        self._fingerprints: Tensor | None = None  # at the last write; None: changes are of no interest
+        self._fingerprints: Tensor | None = None  # at the last write; None: changes are not tracked
 
     @property
     def source(self) -> Home:
@@ -50,7 +50,7 @@ class BlockParameters(Parameters):
 
     @property
     def is_exact(self) -> bool:
-        """Whether a vector may `move_in` without being rounded."""
+        """Whether `move_in` keeps a vector's numbers exactly, without rounding them."""
         return self._masters is not None or not self._rounds
 
     @property
@@ -58,8 +58,8 @@ class BlockParameters(Parameters):
         return any(dtype is not self.dtype for dtype, _ in self._places)
 
     def exact_home(self) -> Home:
-        """Where vectors `move_in` from now on, without being rounded. For parameters in half precision these are master
-        weights on their device, and the parameters follow them."""
+        """The home that `move_in` writes to from now on, which does not round. For parameters in half precision it
+        holds master weights on the same device, and the parameters are copied from these."""
         if not self.is_exact:
             self._masters = self.home.empty_like()
         return self._masters or self.home
@@ -69,19 +69,21 @@ class BlockParameters(Parameters):
         return self.held
 
     def write(self, x: Tensor, state: Any = ()) -> None:
-        """Write ``x`` [d] into the parameters. The vectors of ``state`` are settled on the way."""
+        """Write ``x`` [d] into the parameters. The vectors of ``state`` are computed in the same pass."""
         self.held = x
         self.home.write(Vector.of(x), state)
         self._watch(True)
 
     def alias(self, x: Tensor) -> Vector:
-        """Another vector with the value of ``x`` [d], which may `move_in`."""
+        """Another vector with the value of ``x`` [d], which can be passed to `move_in` without affecting ``x``."""
         home = next((home for home in (self.home, self._masters) if home and home.has_lent(x)), None)
         return Vector.of(x).alias() if home is None else home.lend()
 
     def move_in(self, x: Tensor, state: Any = (), watch: bool = True) -> None:
-        """`write` ``x``, which then gives up its memory, and changes with the parameters. Unless this is to ``watch``
-        them, `touched` finds no changes."""
+        """`write` ``x``, free its memory, and make it an alias of the parameters, so that it changes with them.
+
+        With ``watch=False``, `touched` does not detect later edits.
+        """
         assert isinstance(x, Vector)
         self.held = x
         (self._masters or self.home).write(x, state, move=True)
@@ -170,7 +172,7 @@ class BlockParameters(Parameters):
 
 
 def _fingerprint(t: Tensor) -> Tensor:
-    """Sums that change if ``t`` does, computed as fast as its device reads memory. int64 [COLUMNS]"""
+    """A checksum that changes if ``t`` does, and is as fast as reading ``t`` on its device. int64 [COLUMNS]"""
     flat = t.reshape(-1)
     row = COLUMNS * 8 // flat.element_size()
     whole = len(flat) // row * row

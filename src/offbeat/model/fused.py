@@ -37,10 +37,10 @@ def with_fused_rule(method: Method, flat: Parameters) -> Method:
 
 @dataclass(frozen=True, eq=False)
 class FusedRule(Rule):
-    """Takes the steps of ``rule``, to rounding, in the model itself: one kernel for each piece.
+    """Takes the steps of ``rule`` (up to rounding) directly in the model's tensors, with one fused kernel per piece.
 
-    It has the states of ``rule``, so workers with and without a GPU can hand them to each other. Their slots are lent by
-    tensors on the device. As with a script's optimizer, a step overwrites the slots of the state that it was given.
+    Its states are those of ``rule``, so workers with and without a GPU can exchange them. Their slots borrow the memory
+    of tensors on the device. As with a script's optimizer, a step overwrites the slots of the state that it was given.
     """
 
     rule: Any
@@ -49,7 +49,7 @@ class FusedRule(Rule):
     in_place: bool
     """See `Method.in_place`."""
     homes: list[Home] = field(default_factory=list)
-    """Of the slots, from the first step on."""
+    """The memory of the slots on the device, allocated at the first step."""
 
     @property
     def adaptive(self) -> bool:
@@ -83,7 +83,7 @@ class FusedRule(Rule):
         return self.with_slots(state, tuple(map(_resident, homes))) if slots else state, point.lend()
 
     def _kernel(self, state: Any, lr: float, x: Tensor, g: Tensor, slots: list[Tensor]) -> None:
-        """Change a piece of the parameters and of each slot, all [n], to what they are in the new ``state``."""
+        """Update one piece of the parameters and of each slot, all [n], in place. ``state`` is the new state."""
         rule = self.rule
         options = {"lr": lr, "weight_decay": rule.weight_decay, "maximize": False}
         if isinstance(rule, SGD):
@@ -97,13 +97,13 @@ class FusedRule(Rule):
 
 
 def _take_over(home: Home, x: Tensor, may_change: bool) -> None:
-    """Let ``home`` have the numbers of ``x`` [d], and no loans. If ``x`` lives there and ``may_change``, it is not saved."""
+    """Write ``x`` [d] into ``home`` and end all loans. With ``may_change``, a resident ``x`` is not copied first."""
     home.write(Vector.of(x), move=may_change and home.holds(x))
     home.abandon()
 
 
 def _resident(home: Home) -> Vector:
-    """The vector that lives in ``home``. It counts as computed, so that it is not settled into main memory."""
+    """A new resident vector of ``home``. It is marked as computed, so that `settle` leaves it on the device."""
     vector = home.lend()
     home.write(vector, move=True)
     vector.depth = 0

@@ -1,4 +1,4 @@
-"""An optimizer of ``torch.optim`` as numbers: the descent rule that has its settings, for a model as one vector."""
+"""Converts an optimizer of ``torch.optim`` to the descent rule with the same settings, for a model as one vector."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ ANY = "a method whose workers step with any optimizer, such as LocalSGD or DiLoC
 
 
 def settings_of(optimizer: Any, rate: str = "lr") -> list[Settings]:
-    """The present numbers of each group of a ``torch.optim.SGD``, ``Adam`` or ``AdamW``. ``rate``: the key of the
-    learning rate, if the group has it."""
+    """The current hyper-parameters of each group of a ``torch.optim.SGD``, ``Adam`` or ``AdamW``. ``rate``: the key of
+    the learning rate, if the group has it."""
     rows = []
     for group in optimizer.param_groups:
         moments = (*group["betas"], group["eps"]) if "betas" in group else (group["momentum"], 0.0, 0.0)
@@ -53,7 +53,7 @@ def rule_of(optimizer: Any, parameters: Sequence[Tensor]) -> Rule:
 
 
 def _kind(optimizer: Any, group: dict[str, Any]) -> SGD | Adam:
-    """A rule with the equations of a group, and any numbers."""
+    """A rule of the same type as a parameter group, with arbitrary hyper-parameters."""
     if key := next((key for key in UNSUPPORTED if group.get(key)), None):
         raise ValueError(f"{key} = {group[key]!r}: a server has no such setting; leave it out, or take {ANY}")
     if "betas" not in group:
@@ -71,14 +71,14 @@ def require_parameters(optimizer: Any, parameters: Sequence[Tensor]) -> None:
     if ours != theirs:
         raise ValueError(
             f"the optimizer has {len(theirs)} trainable parameters, of which {len(ours & theirs)} are the model's "
-            f"{len(ours)}: make it of model.parameters()"
+            f"{len(ours)}: create it from model.parameters()"
         )
 
 
 def in_order(optimizer: Any, shapes: Shapes) -> list[Tensor]:
     """The trainable parameters of ``optimizer``, in the order of another model that has tensors of these ``shapes``.
 
-    They are found by name if the optimizer has names, else by shape. Raises ``ValueError`` if a group stays in doubt.
+    They are found by name if the optimizer has names, else by shape. Raises ``ValueError`` if the group is ambiguous.
     """
     found: defaultdict[object, list[tuple[Tensor, int]]] = defaultdict(list)
     for k, group in enumerate(optimizer.param_groups):
@@ -91,7 +91,7 @@ def in_order(optimizer: Any, shapes: Shapes) -> list[Tensor]:
         candidates = found[name] or found[tuple(shape)]
         if not candidates:
             raise ValueError(
-                f"the optimizer has no parameter for {name} {tuple(shape)}: make it of the problem's model"
+                f"the optimizer has no parameter for {name} {tuple(shape)}: create it from the problem's model"
             )
         if len({k for _, k in candidates}) > 1:
             raise ValueError(
@@ -103,9 +103,9 @@ def in_order(optimizer: Any, shapes: Shapes) -> list[Tensor]:
 
 
 def scheduled(rule: Rule, scheduler: Any, steps: Sequence[int]) -> Rule:
-    """``rule`` with the rates that a scheduler of torch gives its groups after each of so many ``steps``, ascending.
+    """``rule`` with the learning rates that a torch scheduler sets at each of ``steps``, which are ascending.
 
-    The scheduler stays as it is. Raises ``ValueError`` if it changes other settings than the rates.
+    The scheduler stays as it is. Raises ``ValueError`` if it changes other settings than the learning rates.
     """
     shared = {id(p): p for group in scheduler.optimizer.param_groups for p in group["params"]}
     scheduler = deepcopy(scheduler, shared)

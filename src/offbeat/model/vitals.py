@@ -1,4 +1,4 @@
-"""Measures for the watchdog how large a model's weights and gradients are, in a few microseconds at any size."""
+"""Measures the magnitude of a model's weights and gradients for the watchdog, in a few microseconds at any size."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from ..kernels.vector import Vector, sample
 from .layout import local
 
 EVERY = 8
-"""A worker measures at every so many steps."""
+"""The number of steps between two measurements."""
 TENSORS, ELEMENTS = 6, 2048
-"""The most tensors in the sample, and the most elements of each."""
+"""The maximum number of tensors in the sample, and of elements from each."""
 
 
 class VitalsGauge:
-    """The sizes of a fixed sample of ``parameters``: the beginnings of some matrices, evenly spread over the model."""
+    """Measures a fixed sample of ``parameters``: the first elements of a few matrices, spread evenly over the model."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         dense = [p for p in parameters if local(p).numel()]
@@ -36,7 +36,7 @@ class VitalsGauge:
         return _size(self.sample)
 
     def gradient(self) -> float:
-        """The same of its gradients; nan if it has none."""
+        """The root mean square of the sample's gradients; nan if it has none."""
         return _size([p.grad for p in self.sample if p.grad is not None and p.grad.layout is torch.strided])
 
 
