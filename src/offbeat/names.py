@@ -51,7 +51,7 @@ def method_of(text: str) -> Method:
     cls = find(name.strip())
     value = read(f"{cls.__name__}({rest if bracket else ')'}", {**names(), cls.__name__: cls})
     if not isinstance(value, Method):
-        raise ValueError(f"{text} is no method: offbeat methods lists them")
+        raise ValueError(f"{text} is not a method: offbeat methods lists them")
     return value
 
 

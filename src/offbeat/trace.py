@@ -1,7 +1,7 @@
 """The record of a run: a header that describes the run, an event for each gradient, and notes about workers and model.
 
 On disk a trace is JSON lines: the header, then events and notes in the order in which they occurred. Numbers that are
-not finite are written as null and read as nan. A method's own figures are fields of the event's line. If the name of
+not finite are written as null and read as nan. A method's own metrics are fields of the event's line. If the name of
 one is already taken there, it is in the object ``extra`` of that line. The line of a `Traffic` note also has empty
 ``operations``: a reader of this format that does not know the note takes it for those.
 
@@ -51,13 +51,15 @@ class Event(NamedTuple):
     step: int
     """Number of this worker's gradients before this one."""
     lag: int
-    """Updates of the master since the worker read it; between peers, visits by others."""
+    """The number of updates of the server's model since the worker read it; without a server, visits by other
+    workers."""
     gap: float
-    """RMSE between the master's point and the point the gradient was taken at."""
+    """RMSE between the run's current model and the parameters at which the gradient was computed."""
     normalised_gap: float
-    """Mean over parameters of |master - point| / root-mean-square update of that parameter."""
+    """The mean over all parameters of that difference's magnitude, divided by the parameter's root-mean-square
+    update."""
     loss: float
-    """Minibatch loss at that point."""
+    """The loss of the minibatch."""
     compute: float = 0.0
     """Seconds that the gradient took."""
     waited: float = 0.0
@@ -67,7 +69,7 @@ class Event(NamedTuple):
     transit: float = 0.0
     """Mean seconds from sending to arrival, of the messages to the worker since its last event."""
     extra: dict[str, float] = {}  # noqa: RUF012
-    """The method's own figures; never modified."""
+    """The method's own metrics; never modified."""
 
 
 class Incident(NamedTuple):
@@ -87,13 +89,14 @@ class Incident(NamedTuple):
     what: str
     """One of joined, left, crashed, diverged, lost message, left out (of a round), set aside (minibatches)."""
     lost: int = 0
-    """Gradients that it was computing or sending, and that others compute again; minibatches set aside."""
+    """The number of gradients that it was computing or sending, which others compute again; or of minibatches set
+    aside."""
     undone: int = 0
-    """Gradients that only its own model had, so that their effect is lost."""
+    """The number of gradients that had reached only its own model, so that their effect is lost."""
 
 
 class Evaluation(NamedTuple):
-    """The problem's figures for the model that would have been shipped at that moment."""
+    """The problem's metrics for the run's model at that moment."""
 
     seconds: float
     gradients: int
@@ -132,20 +135,21 @@ class Traffic(NamedTuple):
     """Bytes of payloads that are in no `Event.sent`, since the last such note with this ``worker`` and ``what``."""
 
     seconds: float
-    worker: int  # -1: a connection on which no worker has joined, such as one that lends frozen parameters
+    worker: int  # -1: a connection on which no worker has joined, such as one that serves frozen parameters
     what: str  # replies (of a server, with the first one), models, frozen and buffers, messages (without a gradient)
     sent: float  # by the worker
     received: float  # by the worker, from the server or the coordinator
 
 
 class Notice(NamedTuple):
-    """What the run has to say about itself."""
+    """A message from the run about its own state."""
 
     seconds: float
     gradients: int
     what: str
-    """``choice``: what the run expects, or how it goes on. ``rise``: the loss has risen, perhaps on purpose. ``alarm``:
-    training goes wrong. At the end, ``failed``: it has ended so; ``incomplete``: one of its checks does not hold."""
+    """``choice``: what the run expects, or how it continues. ``rise``: the loss has risen, perhaps on purpose.
+    ``alarm``: training is going wrong. At the end, ``failed``: the run has ended in that state; ``incomplete``: one of
+    its final checks has failed."""
     text: str
 
 
@@ -163,7 +167,7 @@ _RESERVED = (
     "load",
     "notice",
     "format",
-)  # names in a line that a method's own figures cannot have
+)  # names in a line that a method's own metrics cannot have
 
 
 def line(what: Event | Note | dict[str, Any]) -> str:
@@ -212,7 +216,7 @@ class Trace(Sequence[Event]):
         self.cut = ""  # a message if the end of its file was damaged, and is left out
         self._notes: list[tuple[int, Note]] = []  # each with the number of events before it
         self._rows = array("d")  # the fields of all events but ``extra``, one event after the other
-        self._extra: dict[str, array[float]] = {}  # a column for each of the method's own figures
+        self._extra: dict[str, array[float]] = {}  # a column for each of the method's own metrics
 
     def add(self, event: Event) -> None:
         """Append an event."""
@@ -226,7 +230,7 @@ class Trace(Sequence[Event]):
                 figures.append(extra.get(name, math.nan))
 
     def extend(self, row: tuple[float, ...]) -> None:
-        """Append an event without figures of the method's own. ``row`` has its fields except ``extra``."""
+        """Append an event without the method's own metrics. ``row`` has its fields except ``extra``."""
         self._rows.frombytes(_ROW.pack(*row))
 
     def note(self, note: Note) -> None:
@@ -250,7 +254,7 @@ class Trace(Sequence[Event]):
 
     @property
     def verdict(self) -> str:
-        """Why the run has failed although it is complete and finite; empty if it has not."""
+        """Why the run counts as failed, although it has finished with finite parameters; empty if it has not failed."""
         last = self.notices[-1:]
         return last[0].text if last and last[0].what == "failed" and last[0].gradients >= len(self) else ""
 
@@ -275,8 +279,8 @@ class Trace(Sequence[Event]):
         return float(self.column("sent").sum()) + sum(note.sent + note.received for note in self.traffic)
 
     def work(self) -> Work:
-        """What the run gains from its workers. ``work().waiting`` has the share of waiting of each worker, and
-        ``work().figures()`` the figures that `Run.summary` has of it.
+        """How well the run uses its workers. ``work().waiting`` has the fraction of time that each worker waited, and
+        ``work().figures()`` has the statistics that `Run.summary` includes.
 
         Examples:
             >>> cluster = ob.Cluster(workers=2, speed=ob.Fixed(1.0))
@@ -305,9 +309,9 @@ class Trace(Sequence[Event]):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The names that `column` takes: the fields of `Event`, and the method's own figures.
+        """The names that `column` takes: the fields of `Event`, and the method's own metrics.
 
-        A figure that is named like a field has the prefix ``extra.``, as in ``extra.loss``.
+        A metric that is named like a field has the prefix ``extra.``, as in ``extra.loss``.
         """
         return (*_COLUMNS, *(f"extra.{name}" if name in _COLUMNS else name for name in self._extra))
 

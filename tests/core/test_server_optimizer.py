@@ -153,9 +153,9 @@ REFUSED = [
     (ob.GEM(), lambda p: torch.optim.SGD(p, 0.1), "GEM matches the energy of momentum.*GapAware"),
     (ob.NAGASGD(), torch.optim.Adam, "NAGASGD is Nesterov momentum.*DanaZero"),
     (ob.GapAwareAdam(), lambda p: torch.optim.SGD(p, 0.1), "gap-aware-adam is Adam.*GapAware"),
-    (ob.DanaSlim(), torch.optim.Adam, "DanaSlim steps at its workers.*DanaGA"),
-    (ob.EASGD(), torch.optim.Adam, "EASGD steps at its workers.*LocalSGD"),
-    (ob.DanaGA(0.3), torch.optim.Adam, "DanaGA has lr = 0.3, and Adam has 0.001: leave out"),
+    (ob.DanaSlim(), torch.optim.Adam, "DanaSlim has its own update rule at the workers.*DanaGA"),
+    (ob.EASGD(), torch.optim.Adam, "EASGD has its own update rule at the workers.*LocalSGD"),
+    (ob.DanaGA(0.3), torch.optim.Adam, "DanaGA has lr = 0.3, and Adam has 0.001: remove the method"),
     (ob.DanaGA(momentum=0.5), torch.optim.Adam, "DanaGA has momentum = 0.5, and Adam has 0.9"),
     (ob.DanaGA(), torch.optim.RMSprop, "RMSprop is code.*LocalSGD"),
     (ob.DanaGA(), lambda p: torch.optim.Adam(p, amsgrad=True), "amsgrad = True.*LocalSGD"),
@@ -172,7 +172,7 @@ def test_a_pair_without_meaning_is_refused_with_one_that_fits(method, make, mess
 def test_a_simulation_refuses_what_it_cannot_follow():
     optimizer = torch.optim.Adam(net().parameters())
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=20)
-    with pytest.raises(ValueError, match="has a scheduler, whose rates would be missing"):
+    with pytest.raises(ValueError, match="has a scheduler, whose learning rates would be missing"):
         ob.simulate(ob.DanaGA(), TASK, gradients=9, optimizer=optimizer)
     with pytest.raises(ValueError, match="OneCycleLR changes more than the learning rate"):
         ob.simulate(ob.DanaGA(), TASK, gradients=9, optimizer=optimizer, scheduler=scheduler)

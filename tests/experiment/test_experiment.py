@@ -74,7 +74,7 @@ def test_a_damaged_comparison_is_named(comparison: Comparison, tmp_path: Path) -
     comparison.write(tmp_path)
     text = (tmp_path / "comparison.json").read_text()
     (tmp_path / "comparison.json").write_text(text[: len(text) // 2])
-    with pytest.raises(ValueError, match=r"comparison\.json is not what `offbeat compare` has written"):
+    with pytest.raises(ValueError, match=r"comparison\.json was not written by `offbeat compare`"):
         Comparison.read(tmp_path)
 
 

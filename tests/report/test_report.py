@@ -182,7 +182,7 @@ def test_the_page_of_a_script_begins_with_its_optimizer_result_and_gain(tmp_path
     (tmp_path / "model.pt").touch()
     text = check_page(page(Single(trace, EMPTY_SUMMARY), tmp_path))
     order = ["Adadelta on 4 workers</h1>", "Adadelta(lr=1.0)", str(tmp_path / "model.pt"), "leaves no gain"]
-    order += ["work</small> 2.6 times", "waiting</small> 23 %", "gain</small> 2.0", "Loss over time", "Who computed"]
+    order += ["work</small> 2.6 times", "waiting</small> 23 %", "gain</small> 2.0", "Loss over time", "When each"]
     places = [text.index(part) for part in order]
     assert places == sorted(places)
     table = table_of(text)
@@ -269,7 +269,7 @@ def test_the_error_for_an_incomplete_header_names_the_missing_part(
 ) -> None:
     header = {key: value for key, value in comparison.header.items() if key != name}
     Comparison(header, []).write(tmp_path)
-    with pytest.raises(ValueError, match=rf"comparison\.json is not what .*its header has no {name}"):
+    with pytest.raises(ValueError, match=rf"comparison\.json was not written by .*its header has no {name}"):
         load(tmp_path)
 
 
@@ -315,7 +315,7 @@ def test_a_run_without_a_summary_is_read_from_its_trace(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", ["", "{}", "[1]", json.dumps({"figures": {}, "failure": ""})])
 def test_the_error_for_a_damaged_summary_names_it(tmp_path: Path, content: str) -> None:
     (tmp_path / "summary.json").write_text(content)
-    with pytest.raises(ValueError, match=r"summary\.json is not what `offbeat simulate` has written"):
+    with pytest.raises(ValueError, match=r"summary\.json was not written by `offbeat simulate`"):
         load(tmp_path)
 
 

@@ -80,7 +80,7 @@ def test_methods_and_clusters_share_the_lone_runs_of_an_optimizer() -> None:
 
 
 def test_bad_requests_are_refused_before_the_run() -> None:
-    with pytest.raises(ValueError, match="the figures of TimeOnly are"):
+    with pytest.raises(ValueError, match="the metrics of TimeOnly are"):
         ob.simulate(ob.ASGD(), ob.tasks.TimeOnly(), gradients=10, speedup=True, watch=pytest.fail)
     with pytest.raises(ValueError, match="speedup = 4: must be True, False, or an Alone"):
         ob.simulate(ob.ASGD(), BOWL, gradients=10, speedup=4)

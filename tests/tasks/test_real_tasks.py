@@ -620,13 +620,13 @@ def pickled(value: Any) -> bytes:
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        (b"", "no pickle of images"),
-        (b"<html>moved</html>", "no pickle of images"),
-        (pickled(cifar_batch(8, 0, "labels", 10))[:9000], "no pickle of images"),
+        (b"", "not a pickle of images"),
+        (b"<html>moved</html>", "not a pickle of images"),
+        (pickled(cifar_batch(8, 0, "labels", 10))[:9000], "not a pickle of images"),
         (pickled([1, 2]), "it holds a list"),
         (pickled({b"data": 1}), "it has no 'labels'"),
-        (pickled(cifar_batch(8, 0, "labels", 10) | {b"data": 3}), "no array of bytes"),
-        (pickled(cifar_batch(8, 0, "labels", 10) | {b"data": np.zeros((8, 3072))}), "no array of bytes"),
+        (pickled(cifar_batch(8, 0, "labels", 10) | {b"data": 3}), "not an array of bytes"),
+        (pickled(cifar_batch(8, 0, "labels", 10) | {b"data": np.zeros((8, 3072))}), "not an array of bytes"),
         (
             pickled(cifar_batch(8, 0, "labels", 10) | {b"data": np.zeros((8, 3000), "u1")}),
             r"\[8, 3000\], not of \[n, 3072\]",
@@ -728,7 +728,7 @@ def test_files_without_text_are_refused(data_folder, content):
         ("multi30k/train.de", Multi30k()),
     ):
         (data_folder / path).write_bytes(content)
-        with pytest.raises(DataCorrupt, match=r"it is no UTF-8 text|it has no words") as error:
+        with pytest.raises(DataCorrupt, match=r"it is not UTF-8 text|it has no words") as error:
             task.x0()
         assert str(data_folder / path) in str(error.value)
 

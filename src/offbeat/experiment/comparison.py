@@ -1,4 +1,4 @@
-"""The results of a grid: its cells, their figures over seeds, and the folder that holds them."""
+"""The results of a grid: its cells, their metrics over seeds, and the folder that holds them."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Key(NamedTuple):
 
 @dataclass(frozen=True)
 class Cell:
-    """The result of the run of one cell."""
+    """The result of one run of a grid: one method, with one number of workers and one seed."""
 
     key: Key
     figures: dict[str, float]
@@ -101,7 +101,7 @@ class Comparison:
 
     @property
     def figures(self) -> list[str]:
-        """The names of the task's own figures, the most important one first."""
+        """The names of the task's own metrics, the most important one first."""
         found = {name: None for cell in self.cells for e in cell.trace.evaluations for name in e.figures}
         return sorted(found, key=lambda name: (name != "accuracy", name != "loss"))
 
@@ -184,7 +184,9 @@ class Comparison:
         except formats.OtherVersion:
             raise
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"{path} is not what `offbeat compare` has written: {error!r}; run it again") from None
+            raise ValueError(
+                f"{path} was not written by `offbeat compare`, or is damaged: {error!r}; run it again"
+            ) from None
         return cls(header, cells)
 
 

@@ -56,8 +56,8 @@ class Grid(OldNames):
     """Every method with every number of workers and every seed: one cell each, all with the same number of gradients.
 
     ``lr``, ``momentum`` and ``weight_decay`` apply to each method that has such a field, also in its rule or its inner
-    method. An entry of ``methods`` overrides them: a text by naming the field, a value by differing from the default of
-    its class.
+    method. An entry of ``methods`` can override them: a string does so by naming the field, and a method object by
+    differing from the default of its class.
 
     Examples:
         >>> grid = ob.Grid(("asgd", "dana-zero"), ob.tasks.Quadratic(), workers=(2, 4), seeds=(0,), gradients=40)
@@ -77,7 +77,7 @@ class Grid(OldNames):
         "gem",
     )
     """Methods by name (``offbeat methods`` lists them), optionally with settings, as in ``"gem(kappa=2)"``. In Python
-    also values, or pairs of a label and a value."""
+    also method objects, or pairs of a label and a method."""
     task: Problem = Digits()
     """The task to train: a dataclass with a field ``seed``."""
     workers: tuple[int, ...] = (1, 8, 32)
@@ -95,7 +95,7 @@ class Grid(OldNames):
     warmup: float = 0.05
     """Fraction of a run over which the learning rate rises to its full value, 0 to 1."""
     evaluations: int = 20
-    """Number of evaluations of the model that would be shipped, evenly spaced over the run; at least 1."""
+    """Number of evaluations of the model, evenly spaced over the run; at least 1."""
     speed: Speed = Gamma()
     """Seconds per gradient."""
     network: Network = Network()

@@ -55,19 +55,19 @@ def compare(
 ) -> Comparison:
     """Run every cell of ``grid``. A cell that ends with a `Failure` is part of the result.
 
-    The same arguments give the same bits, as with `simulate`. The number of ``jobs`` has no effect on them.
+    As with `simulate`, the same arguments give bit-identical results. The number of ``jobs`` does not affect them.
 
     Args:
         grid: The methods, numbers of workers and seeds.
-        jobs: Processes; None: one for each CPU that this process may use.
-        batched: The most gradients in one call, for all seeds of a cell together. ``"auto"`` measures which number is
+        jobs: The number of processes; None: one for each CPU that this process may use.
+        batched: The maximum gradients per call, for all seeds of a cell together. ``"auto"`` measures which number is
             the fastest, once for each number of workers, and the headers of the traces contain it.
         watch: Called with each cell when it is finished.
         done: Cells to leave out.
         executor: Runs the cells elsewhere, such as on a cluster by `offbeat.ray`, submitit, Dask or MPI.
 
     Raises:
-        ValueError: For bad settings. A task raises its own errors about its data.
+        ValueError: For invalid settings. A task raises its own errors about its data.
         CellFailed: If a process dies.
 
     Examples:

@@ -19,13 +19,13 @@ from .threads import torch_threads
 def rerun(trace: Trace, problem: Problem | None = None, watch: Callable[[Event], None] | None = None) -> Run:
     """Repeat the run that ``trace`` has recorded: simulate it from its header, or replay the order of a real run.
 
-    The events of a simulated run have the same bits on the same kind of machine with the same torch and number of
-    threads (that of the header, if it has one). Two results are equal to rounding only: the events of a comparison's
-    cell with batched gradients, and the final parameters of a real run.
+    The events of a simulated run are bit-identical on the same kind of machine, with the same version of torch and the
+    same number of threads (that of the header, if it has one). Two results are equal only up to rounding: the events of
+    a comparison's cell with batched gradients, and the final parameters of a real run.
 
     Args:
         trace: The record of a simulated or real run.
-        problem: Replaces that of the header. A real run of a user's own script needs it, because the header does not
+        problem: Replaces the header's problem. A real run of a user's own script needs it, because the header does not
             define the gradients of a script.
         watch: Called with every event as it happens.
 

@@ -1,4 +1,4 @@
-"""The figures of a run as text, for tables and messages."""
+"""The metrics of a run as text, for tables and messages."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class Candidate:
     staleness: int
     """A rank: 0 if it learns like one worker with a larger minibatch, and higher the staler its gradients are."""
     highest_lag: float
-    """A mean lag, in updates, up to which it or a part of it has trained in docs/evidence.md. Infinite for
+    """The highest mean lag, in updates, at which it or a part of it has trained in docs/evidence.md. Infinite for
     methods without lag."""
     rule: str
     """A rule of thumb about how well it learns."""
@@ -54,14 +54,14 @@ CANDIDATES = (
         "LocalSGD(period=8)",
         2,
         math.inf,
-        "workers drift apart between averages: more with long periods, high rates and data that differ",
+        "workers drift apart between averages: more with long periods, high learning rates and dissimilar data",
     ),
     Candidate(
         "sgp",
         "SGP()",
         2,
         math.inf,
-        "models differ a little, because each averages with one peer a step: more with many workers",
+        "models differ a little, because each averages with only one peer per step: more with many workers",
     ),
     Candidate(
         "ad-psgd",
@@ -118,7 +118,7 @@ class Advice:
 
 
 def advise(fit: Fit, workers: int, preset: Callable[..., Cluster] | None = None) -> list[Advice]:
-    """All candidates for so many ``workers``, the best first.
+    """All candidates for this number of ``workers``, the best first.
 
     Faster methods come first. Among those that are within `TIE` of the fastest, the one with the least stale gradients
     does. Methods whose lag would exceed their `highest_lag` come last.
@@ -167,5 +167,5 @@ def _explained(advice: Advice, fastest: float) -> Advice:
     if math.isfinite(candidate.highest_lag):
         why += f"; mean lag {prediction.lag:.0f}"
         if prediction.lag > candidate.highest_lag + 1:
-            why += f", beyond the {candidate.highest_lag:.0f} at which it was seen to learn: it comes last"
+            why += f", above the {candidate.highest_lag:.0f} at which it is known to train: it comes last"
     return Advice(candidate, prediction, advice.measured, why)

@@ -36,7 +36,7 @@ SHORT_RECORD = 30.0
 BEGINNING = 0.25
 """Share of a record that is ignored, because workers start then."""
 LONGEST_BEGINNING = 15.0
-"""The highest number of seconds of a real record that are ignored, unless its speed still rises."""
+"""The maximum number of seconds that are ignored at the start of a real record, unless its speed still rises."""
 BINS, RISING = 40, 0.2
 """Number of parts in which the speed of a record is measured. It still rises if the next tenth of the parts is slower
 than all later ones by this share."""
@@ -81,7 +81,7 @@ class Fit:
     task: str = ""
     """The ``repr`` of the recorded problem; empty for a script."""
     length: int = 0
-    """The gradients that the run was to have, or without such a number those that it has had."""
+    """The planned number of gradients of the run, or the actual number if none was planned."""
 
     @property
     def rate(self) -> float:
@@ -123,14 +123,14 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
         )
     span = sum(b - a for a, b in windows)
     if real and span < SHORT_RECORD:
-        notes.append(f"the record is short ({span:.0f} s after its beginning): a minute is more certain")
+        notes.append(f"the record is short ({span:.0f} s after its beginning): a minute is more reliable")
     if not steady:
         notes.append("the record's speed still rose in its second half: record for longer")
     if workers == 1:
         notes.append("one worker was recorded: the record does not show how workers slow each other down; record two")
     if lost:
         notes.append(
-            f"workers crashed in the record (in all: {lost}): its figures are from the {span:.0f} s with {workers} "
+            f"workers crashed in the record (in all: {lost}): its numbers are from the {span:.0f} s with {workers} "
             "workers, and predictions assume no losses"
         )
     sent = trace.column("sent")[inside]
@@ -192,7 +192,7 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
 
 
 def _hides_exchanges(trace: Trace) -> bool:
-    """Whether the workers of the recorded method compute while their messages travel."""
+    """Whether the workers of the recorded method compute while their messages are in transit."""
     try:
         method = read(trace.header.get("method", ""))
     except ValueError:  # the user's own method may be unknown here
@@ -280,7 +280,7 @@ class _Loads:
         return sum(getattr(b, name) - getattr(a, name) for a, b in pairs) / gradients if gradients else 0.0
 
     def visit(self) -> float:
-        """Processor seconds of the server per gradient: a median, so that snapshots and evaluations do not count."""
+        """Processor seconds of the server per gradient: a median, so that checkpoints and evaluations do not count."""
         seconds = [(b.processor - a.processor) / (b.gradients - a.gradients) for a, b in self.pairs.get(-1, ())]
         return median(seconds) if seconds else 0.0
 

@@ -46,7 +46,7 @@ class Prediction:
 def calibrated(fit: Fit, method: Method) -> tuple[Fit, Prediction]:
     """Correct ``fit`` so that it predicts the recorded speed of the recorded ``method``.
 
-    Returns the corrected fit and the uncorrected prediction. The correction is for what the model ignores (snapshots,
+    Returns the corrected fit and the uncorrected prediction. The correction is for what the model ignores (checkpoints,
     caches, a scheduler that is not quite fair), which slows other runs on the same machines as well.
     """
     uncorrected = predict(replace(fit, correction=1.0), "recorded", method, fit.workers)
@@ -56,9 +56,9 @@ def calibrated(fit: Fit, method: Method) -> tuple[Fit, Prediction]:
 def predict(
     fit: Fit, name: str, method: Method, workers: int, preset: Callable[..., Cluster] | None = None
 ) -> Prediction:
-    """Predict a run of ``method`` with so many ``workers``, on the recorded cluster or on that of ``preset``.
+    """Predict a run of ``method`` with this number of ``workers``, on the recorded cluster or on that of ``preset``.
 
-    ``name`` is the method's name in the prediction. Raises ``ValueError`` if the method does not support so many
+    ``name`` is the method's name in the prediction. Raises ``ValueError`` if the method does not support that many
     workers.
     """
     cluster = cluster_of(fit, method, workers, preset)
@@ -73,7 +73,7 @@ def predict(
 
 
 def cluster_of(fit: Fit, method: Method, workers: int, preset: Callable[..., Cluster] | None = None) -> Cluster:
-    """The recorded cluster with so many ``workers``, and with the costs of the messages of ``method``.
+    """The recorded cluster with this number of ``workers``, and with the costs of the messages of ``method``.
 
     With a ``preset``, it has the recorded gradients, the preset's network and faults, and a machine for each worker.
     """
@@ -144,7 +144,7 @@ def _limit(simulation: Simulation, cluster: Cluster, method: Method) -> str:
     card = network.bandwidth if network.server is None else network.server
     replied = sum(simulation.transport.replies.values()) / now  # a reply may have the messages of all other workers
     if server and max(sent, replied) > SATURATED * card * network.shards:
-        return "the server's wire"
+        return "the server's network link"
     if waiting < 0.1:
         return "the workers' compute"
     waited, transit = (float(simulation.trace.column(name).sum()) for name in ("waited", "transit"))
@@ -154,7 +154,7 @@ def _limit(simulation: Simulation, cluster: Cluster, method: Method) -> str:
     waits_for_others = not server or (isinstance(method, ServerMethod) and method.gated)
     rest = waiting - wire - served
     parts = {
-        "the wire": wire,
+        "the network": wire,
         "the server's processor": served,
         "the slowest worker" if waits_for_others else "the server's queue": rest,
     }

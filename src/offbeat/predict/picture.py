@@ -36,7 +36,7 @@ def _picture(fit: Fit, predictions: Sequence[Prediction]) -> Any:
     each = fit.rate / fit.workers
     last = min(workers[-1], top / each)
     line = [each * workers[0], each * last]
-    rates.plot([workers[0], last], line, color=FAINT, ls=":", lw=1.2, label="in proportion to the record")
+    rates.plot([workers[0], last], line, color=FAINT, ls=":", lw=1.2, label="linear scaling")
     for axes, measured in ((rates, fit.rate), (waits, 100 * fit.waiting)):
         axes.plot(fit.workers, measured, "*", color=INK, ms=13, zorder=5, label="recorded")
         axes.set_xscale("log", base=2)

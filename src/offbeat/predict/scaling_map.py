@@ -45,7 +45,7 @@ class MapCell(NamedTuple):
 
 
 def nearest_cell(fit: Fit, workers: int, preset: Callable[..., Cluster] | None = None) -> MapCell:
-    """The cell that is most like the recorded machines, with so many ``workers`` and the network of ``preset``."""
+    """The cell closest to the recorded machines, with this number of ``workers`` and the network of ``preset``."""
     network = fit.network if preset is None else preset(workers, fit.alone).network
     variation = pstdev(map(fmean, fit.speed.seconds)) / fit.alone
     spread = min(SPREADS, key=lambda name: abs(SPREADS[name] - variation))

@@ -1,4 +1,4 @@
-"""What machines like the recorded ones would be worth in the automatic mode, against one of them alone."""
+"""The speed-up of the automatic mode on machines like the recorded ones, relative to one of them alone."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def recorded_recipe(fit: Fit) -> RecordedRecipe:
 
 
 def machines_like(fit: Fit, workers: int, preset: Preset = None) -> Cluster:
-    """The recorded cluster, or that of a ``preset``, with a machine for each of so many ``workers``."""
+    """The recorded cluster, or that of a ``preset``, with one machine for each of the ``workers``."""
     cluster = cluster_of(fit, Automatic().adding(), workers, preset)
     return replace(cluster, machines=cluster.machines and replace(cluster.machines, workers=1, others=0.0))
 

@@ -55,7 +55,9 @@ def load(folder: str | Path) -> Comparison | Single:
         kept: dict[str, Any] = {name: str(summary[name]) for name in ("failure", "message", "command")}
         kept["figures"] = {name: float(value) for name, value in numbers(summary["figures"]).items()}
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"{path} is not what `offbeat simulate` has written: {error!r}; run it again") from None
+        raise ValueError(
+            f"{path} was not written by `offbeat simulate`, or is damaged: {error!r}; run it again"
+        ) from None
     return Single(Trace.read(recorded), kept)
 
 
@@ -77,8 +79,7 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
             lambda: comparison_pictures.over_workers(comparison, main_figure),
         ),
         f"{subject}-over-time": (
-            f"{main_figure.capitalize()} of the model that would be shipped, over {clock_name(header)}: "
-            "mean over the seeds.",
+            f"{main_figure.capitalize()} of the model, over {clock_name(header)}: mean over the seeds.",
             lambda: comparison_pictures.over_time(comparison, main_figure),
         ),
         "loss": (
@@ -87,8 +88,8 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
             lambda: comparison_pictures.losses(comparison),
         ),
         "staleness": (
-            "How stale the gradients were: updates of the master between reading and applying (lag), and the distance "
-            "that the master moved meanwhile, per parameter (gap). Darker is more workers.",
+            "How stale the gradients were: updates of the server's model between reading and applying (lag), "
+            "and how far it moved meanwhile, per parameter (gap). Darker colours mean more workers.",
             lambda: comparison_pictures.staleness(comparison),
         ),
     }
@@ -120,10 +121,10 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
         facts_list(facts),
         note_lines([*notes, *_provenance(header)]),
         *others,
-        "<h2>All figures</h2>",
+        "<h2>All metrics</h2>",
         table(comparison.table(), _best_rows(comparison.rows(), main_figure)),
         "<p>Means over the seeds that finished, ± the sample standard deviation. Speed-up: "
-        "gradients per second, relative to one worker. Bold: the best mean of its number of workers.</p>",
+        "gradients per second, relative to one worker. Bold: the best mean for each number of workers.</p>",
         bullets("Failures", failed),
         bullets("Settings", header["methods"].values()),
     ]
@@ -149,13 +150,13 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
     if caveat := work.caveat():
         body.append(note_lines([caveat]))
     if len(trace) and (learns(trace) or any(e.figures for e in trace.evaluations)):
-        caption = "Loss and figures over time." if trace.evaluations else "Loss over time."
+        caption = "Loss and metrics over time." if trace.evaluations else "Loss over time."
         caption += " Dotted lines: a worker crashed." * bool(run_pictures.crashes(trace))
         body.append(picture(folder, "loss", caption, lambda: run_pictures.progress(trace)))
     elif len(trace) and header.get("engine") == "runtime" and not header.get("problem"):
         body.append(note_lines(["To see the loss over time here, pass it to the step: replica.step(loss)"]))
     if work.waiting:
-        caption = "Who computed and who waited when. Where both colours meet, they show their shares of that time."
+        caption = "When each worker computed and waited. Where both colours appear, they show the fraction of each."
         body.append(picture(folder, "workers", caption, lambda: run_pictures.timeline(trace, work)))
     body += ["<h2>Setting</h2>", _facts(setting)]
     if len(trace):
@@ -165,14 +166,14 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
             if len(finite_values(trace, column)) and (column == "gap" or counts_lag(trace))
         ]
         if own := sorted(trace[0].extra):
-            caption = "The method's own figures at each visit, a running mean."
+            caption = "The method's own metrics at each exchange, as a running mean."
             body.append(picture(folder, "method", caption, lambda: run_pictures.method_figures(trace, own)))
         if stale:
             caption = "How stale the gradients were."
             body.append(picture(folder, "staleness", caption, lambda: run_pictures.staleness(trace, stale)))
     if summary["figures"]:
-        figures = [["figure", "value"], *entries(summary["figures"], trace)]
-        body += ["<h2>All figures</h2>", table(figures, set())]
+        figures = [["metric", "value"], *entries(summary["figures"], trace)]
+        body += ["<h2>All metrics</h2>", table(figures, set())]
     if work.workers:
         body += ["<h2>Workers</h2>", table(_worker_lines(work), set())]
     method, task = (str(header.get(name) or "").partition("(")[0] for name in ("method", "problem"))
@@ -200,7 +201,7 @@ def _results(folder: Path) -> dict[str, str]:
 
 
 def _incidents(trace: Trace) -> str:
-    """The numbers of the incidents as text. It is no incident that a worker begins or ends."""
+    """The numbers of the incidents as text. A worker's normal start and end do not count."""
     counts, lost = Counter[str](), set()
     for incident in trace.incidents:
         counts["restarted" if incident.what == "joined" and incident.worker in lost else incident.what] += 1
@@ -218,7 +219,7 @@ def _worker_lines(work: Work) -> list[list[str]]:
         [str(number), f"{pace.gradients:,}", show("step", pace.usual()[0]), percent(pace.waiting)]
         for number, pace in sorted(work.workers.items())
     ]
-    return [["worker", "gradients", "seconds of a usual step", "waiting"], *lines]
+    return [["worker", "gradients", "seconds of a typical step", "waiting"], *lines]
 
 
 def _provenance(header: dict[str, Any]) -> list[str]:

@@ -38,9 +38,9 @@ BARS = 16
 """Largest number of workers whose bars are divided between the two colours. Thinner bars have a mixture."""
 TITLES = {
     "gain": "gain",
-    "size": "all steps over the fastest worker's",
-    "round": "seconds of a round",
-    "bits": "bits for each parameter",
+    "size": "all steps, relative to the fastest worker's",
+    "round": "seconds per round",
+    "bits": "bits per parameter",
 }
 """Titles of the figures of a method that has a gain."""
 
@@ -164,7 +164,7 @@ def staleness(trace: Trace, columns: Sequence[str]) -> Figure:
 
 
 def method_figures(trace: Trace, names: Sequence[str]) -> Figure:
-    """The method's own figures over time, a panel each."""
+    """The method's own metrics over time, a panel each."""
     titles = TITLES if {"gain", "size"} <= set(names) else {}
     names = [*(name for name in titles if name in names), *(name for name in names if name not in titles)]
     columns = 2 if len(names) == 4 else min(3, len(names))

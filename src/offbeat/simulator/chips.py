@@ -1,4 +1,4 @@
-"""Gradient times of learners with many chips, each of which is interrupted now and then."""
+"""Gradient times of workers with many chips, each of which is interrupted now and then."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ YEAR = 365.25 * 86400
 
 @dataclass(frozen=True)
 class Chips(Speed):
-    """The times of a learner with ``chips`` chips. Each chip is interrupted once in ``between`` seconds on average.
+    """Step times of a worker with ``chips`` chips, each interrupted once in ``between`` seconds on average.
 
-    An elastic learner stops for ``shrink`` seconds after an interruption and continues without the chip. When the chip
-    is back after ``away`` seconds, the learner stops for ``grow`` seconds to take it in again, together with all others
-    that are back by then. A learner that is not elastic stands still for the sum of the three times. Interruptions
-    while a learner stands still have no further effect.
+    An elastic worker stops for ``shrink`` seconds after an interruption and continues without the chip. When the chip
+    is back after ``away`` seconds, the worker stops for ``grow`` seconds to take it in again, together with all others
+    that are back by then. A worker that is not elastic stands still for the sum of the three times. Interruptions
+    while a worker stands still have no further effect.
 
     The interruptions of all chips are one Poisson process, so simulating a million chips costs no more than one. The
-    defaults of the three times are assumed, because Douillard et al. (Decoupled DiLoCo, arXiv:2604.21428) were not
-    found to give any. They are fitted to published figures for a single learner: see the study ``goodput``.
+    defaults of the three times are assumptions, because we found none in Douillard et al. (Decoupled DiLoCo,
+    arXiv:2604.21428), who call a worker a learner. They are fitted to published figures for a single worker: see the
+    study ``goodput``.
 
     Examples:
         >>> times = ob.Chips(chips=1000, seconds=2.0).stream(seed=0, worker=1)
@@ -36,12 +37,12 @@ class Chips(Speed):
     """
 
     chips: int = 100_000
-    """Chips of each learner, at least 1."""
+    """Chips of each worker, at least 1."""
     seconds: float = 10.0
-    """Seconds of a gradient with all chips, above 0."""
+    """Seconds per gradient when all chips work, above 0."""
     _: KW_ONLY
     elastic: bool = True
-    """Whether the learner continues with the remaining chips after an interruption."""
+    """Whether the worker continues with the remaining chips after an interruption."""
     between: float = YEAR
     """Mean seconds between two interruptions of one chip, above 0."""
     shrink: float = 15.0
@@ -49,7 +50,7 @@ class Chips(Speed):
     away: float = 45.0
     """Seconds until the chip is back, at least 0."""
     grow: float = 5.0
-    """Seconds to take it in again, at least 0."""
+    """Seconds to integrate the chip again, at least 0."""
 
     def __post_init__(self) -> None:
         require_count(self, "chips")

@@ -150,7 +150,7 @@ def check_batched(batched: object) -> None:
 
 
 def fastest(problem: Problem, points: Sequence[Point], gradients: int) -> tuple[int, int]:
-    """The numbers of batched and of threaded gradients that are the fastest with so many ``points`` in flight.
+    """The numbers of batched and of threaded gradients that are the fastest with these ``points`` in flight.
 
     The trial takes at most a fortieth of the time of ``gradients`` gradients. Its warnings are dropped.
     """
@@ -230,7 +230,7 @@ def _result(g: Tensor, loss: float, norm: float) -> GradientResult:
 
 
 def _rounded(n: int) -> int:
-    """``n`` or a little less, so that calls have few sizes: tasks/gradients/recorded_graph.py records a graph for each size."""
+    """``n`` or a little less, so that calls come in few sizes, because a graph is recorded for each size."""
     return n - n % (1 << max(0, n.bit_length() - 3))
 
 

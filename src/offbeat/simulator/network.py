@@ -40,7 +40,7 @@ class Link:
     latency: float | None = None
     """Seconds one way, at least 0; None: the network's."""
     bandwidth: float = math.inf
-    """Bytes per second each way, above 0; the cards at its ends keep theirs."""
+    """Bytes per second each way, above 0. The limits of the network cards at its ends still apply."""
 
     def __post_init__(self) -> None:
         require(self, "other", self.other != self.node, "a link joins two nodes; None means all others")
@@ -67,18 +67,19 @@ class Network:
     latency: float = 0.0
     """Seconds one way between any two nodes, at least 0."""
     bandwidth: float = math.inf
-    """Bytes per second that a node's card sends, and also receives without ``download``; above 0."""
+    """Bytes per second that a node can send, above 0. It also limits receiving, unless ``download`` is set."""
     download: float | None = None
-    """Bytes per second that a worker's card receives; None: as many as it sends."""
+    """Bytes per second that a worker can receive; None: the same as ``bandwidth``."""
     server: float | None = None
-    """Bytes per second of the server's card, each way; None: as the workers'."""
+    """Bytes per second of the server's network card, each way; None: the same as ``bandwidth``."""
     shards: int = 1
-    """Number of machines of the server, at least 1. Each has a card, and gets an equal part of every message."""
+    """Number of machines of the server, at least 1. Each has a network card, and gets an equal part of every
+    message."""
     duplex: Literal["full", "half"] = "full"
-    """Whether a card sends and receives at the same time (full) or takes turns (half)."""
+    """Whether a network card sends and receives at the same time (full) or takes turns (half)."""
     dtype: Literal["float64", "float32", "bfloat16", "float16"] | None = None
-    """The type in which the floats of a message are sent. None, and floats that a method has rounded to half precision:
-    as they are. This changes the cost of messages, not their values."""
+    """The type in which the floats of a message are sent; None: their own. Floats that a method has rounded to half
+    precision keep that type. This changes the cost of messages, not their values."""
     links: tuple[Link, ...] = ()
     """Links that differ from these values."""
 
@@ -106,8 +107,9 @@ class Network:
                     refuse(self, "links", link, f"there is no node {node}: workers are {span(known)}, the server is -1")
 
     def size(self, message: Message, scale: float = 1.0, shortest: int = 0) -> float:
-        """The size of ``message`` in bytes. Each entry of a vector stands for ``scale`` numbers, except in floats that
-        are fewer than ``shortest``: these are figures, such as one for each message in a reply."""
+        """The size of ``message`` in bytes. Each element of a vector counts as ``scale`` numbers. Float vectors with
+        fewer than ``shortest`` elements are not scaled: they are metadata, such as one factor for each message in a
+        reply."""
         if isinstance(message, Tensor):
             wide = message.element_size()
             if self.dtype and message.is_floating_point() and wide > 2:

@@ -1,4 +1,4 @@
-"""Puts the settings of a torch optimizer, and the rates of its scheduler, into a method that is to be simulated."""
+"""Puts a torch optimizer's settings, and its scheduler's learning rates, into a method that is to be simulated."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def with_optimizer(
             raise ValueError(f"scheduler = {type(scheduler).__name__} without its optimizer: give optimizer= too")
         return method
     if scheduler is None and "initial_lr" in optimizer.param_groups[0]:
-        raise ValueError(f"{type(optimizer).__name__} has a scheduler, whose rates would be missing: give scheduler=")
+        raise ValueError(
+            f"{type(optimizer).__name__} has a scheduler, whose learning rates would be missing: give scheduler="
+        )
     rule = rule_of(optimizer, in_order(optimizer, shapes_of(problem)))
     grouped(rule).require_size(len(problem.x0()))
     method = with_rule(method, rule) or with_server_rule(method, rule)

@@ -29,7 +29,7 @@ class Population(ABC):
 
     @abstractmethod
     def x(self) -> Tensor:
-        """The model that would be shipped now. [d]"""
+        """The run's current model, which is evaluated and saved. [d]"""
 
     def mean(self) -> Tensor:
         """The model `x` to rounding, at a lower cost, to measure gaps. [d]"""
@@ -67,12 +67,12 @@ class Population(ABC):
         return 0
 
     def measure(self, node: Node, push: Message | None) -> dict[str, float]:
-        """Additional figures for the trace. ``push`` is the message that the node sends to the server, or None."""
+        """Additional metrics for the trace. ``push`` is the message that the node sends to the server, or None."""
         return {}
 
 
 class ServerPopulation(Population):
-    """A run with a server: the model is the server's point.
+    """A run with a server: the model is the server's.
 
     The results of a visit are not checked. A simulation checks each gradient instead, so that it shows how a run
     diverges.
@@ -214,7 +214,7 @@ class PeerPopulation(Population):
         self._start(node, state)
 
     def _revive(self, nodes: list[Node]) -> None:
-        """Let ``nodes`` continue from the state of the last peer, or if it was inside a block, with the next block."""
+        """Let ``nodes`` continue from the last peer's state; with the next period, if it was in the middle of one."""
         assert self.last is not None
         self.membership.begin_run(nodes, self.last.step)
         for node in nodes:

@@ -20,7 +20,7 @@ GIGABIT = 1e9 / 8
 
 
 def nvlink_host(workers: int = 8, seconds: float = 0.25) -> Cluster:
-    """GPUs of one host, joined by NVLink.
+    """GPUs of one machine, joined by NVLink.
 
     150 GB/s for each GPU and direction: a V100 has six links of 25 GB/s (NVIDIA's NVLink page: 300 GB/s both ways; an
     H100 has 450 GB/s for each direction). 3 microseconds: a small peer-to-peer write takes 2.3 to 3.4, measured by
@@ -82,10 +82,10 @@ def home(workers: int = 16, seconds: float = 0.5) -> Cluster:
 
 
 def chips(workers: int = 8, seconds: float = 10.0, chips: int = 1_200_000) -> Cluster:
-    """Learners of equal size, with as many accelerators (``chips``) in all as the largest planned runs.
+    """Workers of equal size that have ``chips`` accelerators in total, by default as many as the largest planned runs.
 
     A chip is interrupted once a year, as in the simulations of Decoupled DiLoCo (arXiv:2604.21428). `Chips` describes
-    the cost of an interruption. A gradient takes ``seconds`` with all chips of a learner. Messages cost nothing.
+    the cost of an interruption. A gradient takes ``seconds`` with all chips of a worker. Messages cost nothing.
     """
     return Cluster(workers, Chips(chips // workers, seconds))
 

@@ -59,7 +59,8 @@ class _ReplayedWorker:
     def step(self, g: Tensor, event: Event) -> Message | None:
         """Use the gradient ``g`` [d]. Returns the message that the worker then sends to the server, or None.
 
-        ``event`` is the gradient in the trace. If it has sent bytes in the middle of a block, the worker has left there.
+        ``event`` is the gradient in the trace. If it has sent bytes in the middle of a period, the worker has left
+        there.
         """
         self.node.clock(event.compute, event.waited)
         request = self.loop.send(g)
@@ -138,7 +139,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
                 except NotFinite as wrong:
                     raise ValueError(
                         f"the trace does not fit: worker {entry.worker}, step {entry.step}: {wrong}, and the server "
-                        "that recorded it took it; give the problem and the method of that run"
+                        "that recorded it accepted it; give the problem and the method of that run"
                     ) from None
             if watch:
                 watch(event)
@@ -162,7 +163,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
 
 
 def _added(trace: Trace, method: Automatic) -> Method:
-    """The method of an automatic run. Raises ``ValueError`` if it has had another one, or has gone back."""
+    """The method of an automatic run. Raises ``ValueError`` if the run has changed its method or was rolled back."""
     if trace.header.get("messages") != "server" or any("goes back" in notice.text for notice in trace.notices):
         raise ValueError("cannot replay an automatic run that has changed its method: record one with a --method")
     return method.adding()

@@ -1,4 +1,4 @@
-"""The result of a run: the model, the trace and the figures."""
+"""The result of a run: the model, the trace and the metrics."""
 
 from __future__ import annotations
 
@@ -24,39 +24,39 @@ class Run:
     """
 
     x: Tensor
-    """The model that would be shipped: a server's master point, no look-ahead. [d]"""
+    """The final model [d]: the server's parameters, without any look-ahead, or else the mean of the workers' models."""
     trace: Trace
-    """Header, events, incidents, evaluations."""
+    """The record of the run: its header, events, incidents and evaluations."""
     seconds: float
     """Virtual seconds that the cluster took."""
     figures: dict[str, float]
-    """The problem's evaluation of ``x``."""
+    """The metrics that the problem's ``evaluate`` returns for ``x``."""
     best: Tensor | None = None
     """If the run has failed (`Trace.verdict`) or its loss has risen, the model [d] with the best training loss before
     that; else None."""
     speedup: Speedup | None = None
-    """How many times faster it has reached its final loss than its fastest machine alone; None unless `simulate` was
-    asked for that."""
+    """How many times faster the run reached its final loss than its fastest machine would alone; None unless `simulate`
+    was called with ``speedup``."""
 
     def summary(self) -> dict[str, float]:
-        """The figures of the problem, and these figures of the cluster:
+        """The problem's metrics, and these statistics of the run:
 
         - ``train_loss``: the mean minibatch loss over the last tenth of the gradients (at least one)
         - ``mean_lag``, ``mean_gap``: means over all gradients
         - ``mean_consensus``: the mean RMSE of the peers' parameters to their mean; 0 with a server
         - ``seconds``, ``gradients``, ``gradients_per_second``
-        - ``relative_work``: the gradients per second, over those of the fastest worker alone; without start-up. It is
+        - ``relative_work``: the gradients per second, relative to the fastest worker alone, without start-up. This is
           throughput, not a speed-up at equal loss
-        - ``mean_waiting``, ``max_waiting``: the share of its time for which a worker has waited, over the workers;
-          ``trace.work().waiting`` has each one's. These three are missing if no worker has taken two steps
+        - ``mean_waiting``, ``max_waiting``: the fraction of its time that a worker waited, as mean and maximum over the
+          workers; ``trace.work().waiting`` has each one's. These three are missing if no worker has taken two steps
         - ``mean_gain``, ``last_gain``: how many times as far the model moves in a round as with the fastest worker alone;
-          only of a method that has a gain
+          only for a method that has a gain
         - ``megabytes``: the messages of all workers
         - ``crashes``, ``lost_messages``
         - ``lost_gradients``: those that crashed workers had begun, and that other workers repeated
         - ``undone_gradients``: those that crashed workers had computed, but not delivered
-        - ``speedup``: only if it was measured; ``speedup_extrapolated`` is 1, and only there, if it is a rough guess
-        - ``failed``: 1, and only there, if the watchdog has found that the run has failed; `Trace.verdict` says why
+        - ``speedup``: only if it was measured; ``speedup_extrapolated``: 1 if it is a rough estimate, else missing
+        - ``failed``: 1 if the watchdog found that the run has failed, else missing; `Trace.verdict` says why
         """
         loss, lag, gap = (self.trace.column(name).double() for name in ("loss", "lag", "gap"))
         last = max(1, len(loss) // 10)

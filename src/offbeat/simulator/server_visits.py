@@ -59,7 +59,7 @@ class ServerVisits:
         self._set_alarm()
 
     def catch_up(self) -> None:
-        """Tell a server whose workers go by the clock the time, before one joins, visits or leaves."""
+        """Update the time of a `ClockedMethod`'s server, before a worker joins, visits or leaves."""
         if isinstance(self.server.method, ClockedMethod):
             self.release(self.server.elapse(self.clock.now))
 

@@ -1,8 +1,8 @@
 """The simulator: runs a method on a cluster of many workers in one process, deterministically, on a virtual clock.
 
 The loop of a worker runs until it makes a request that takes time. The simulation answers requests by discrete events,
-in the order of (time, priority, serial number), and does not depend on the method. The same arguments give the same
-bits.
+in the order of (time, priority, serial number), and does not depend on the method. The same arguments give
+bit-identical results.
 """
 
 from __future__ import annotations
@@ -87,32 +87,34 @@ def simulate(
 ) -> Run:
     """Train ``problem`` with ``method`` on a simulated ``cluster``.
 
-    The same arguments give the same bits, on the same kind of processor with the same torch and number of torch's
-    threads. The last bits of a long sum depend on this number, so the header of the trace has it.
+    Runs with the same arguments are bit-identical on the same kind of processor, with the same version of torch and the
+    same number of torch threads. The last bits of a long sum depend on that number, so the header of the trace records
+    it.
 
-    The gradients of different workers do not depend on each other, so several can be computed at once. The results are
-    equal to those of single gradients to rounding, and have the same bits only with the same number. The header of the
-    trace has the numbers to repeat a run bit for bit.
+    The gradients of different workers do not depend on each other, so several can be computed at once (``batched``,
+    ``threaded``). The results then equal those of single gradients up to rounding, and are bit-identical only with the
+    same setting. The header of the trace records both settings, so that a run can be repeated exactly.
 
     Args:
         method: How the workers train together; ``Automatic()`` needs no tuning.
-        problem: What they train. It has its own seed for its data and minibatches.
+        problem: The model and data to train. It has its own seed for its data and minibatches.
         cluster: The workers, their speed and their network; None: ``Cluster()``.
-        gradients: Minibatch gradients that all workers together compute, at least 1.
+        gradients: The total number of minibatch gradients that the workers compute, at least 1.
         seed: The random seed of the cluster.
-        evaluate_every: Gradients between two evaluations of the shipped model; None: only at the end.
-        batched: Gradients in one call, at least 1. ``"auto"`` measures which way is the fastest, so repeated runs may
-            choose different ones.
-        threaded: Gradients at once, by one thread each, at least 1. This or ``batched`` must be 1.
+        evaluate_every: Gradients between two evaluations of the model; None: only at the end.
+        batched: Gradients per batched call, at least 1. ``"auto"`` measures which way is the fastest, so repeated runs
+            may choose different ones.
+        threaded: Gradients computed at once, each in a thread, at least 1. Either this or ``batched`` must be 1.
         watch: Called with every event as it happens, for example for a progress bar.
         optimizer: A ``torch.optim.SGD``, ``Adam`` or ``AdamW`` over a model like the problem's. The method uses its
             settings as with a `Replica`.
-        scheduler: That of the optimizer. It counts the gradients of all workers. Neither is changed.
+        scheduler: The optimizer's learning-rate scheduler. It counts the gradients of all workers. Neither object is
+            modified.
         speedup: Whether to measure `Run.speedup`. One machine then runs ``optimizer``, or else the method's rule, at
-            several lengths: usually for 2 to 4 times ``gradients`` in all. An `Alone` keeps these runs for later calls.
+            several lengths: usually 2 to 4 times ``gradients`` in total. An `Alone` keeps these runs for later calls.
 
     Raises:
-        ValueError: For a bad argument.
+        ValueError: If an argument is invalid.
         Diverged: If a gradient or loss is not finite, or has the wrong shape.
         Deadlock: If all nodes wait for each other.
         WorkerLost: If no worker is left.
@@ -124,7 +126,9 @@ def simulate(
     """
     cluster = cluster or Cluster()
     if not isinstance(speedup, bool | Alone):
-        raise ValueError(f"speedup = {speedup!r}: must be True, False, or an Alone() that keeps the lone runs")
+        raise ValueError(
+            f"speedup = {speedup!r}: must be True, False, or an Alone() that caches the single-machine runs"
+        )
     method = with_optimizer(method, optimizer, scheduler, problem, gradients, cluster.workers)
     simulation = Simulation(method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch)
     measure = None
@@ -153,7 +157,7 @@ def against_alone(
     wide = widened(problem)
     if "loss" not in (figures := wide.evaluate(wide.x0())):
         raise ValueError(
-            f"a speed-up compares losses, and the figures of {type(problem).__name__} are {list(figures)}: take a "
+            f"a speed-up compares losses, and the metrics of {type(problem).__name__} are {list(figures)}: take a "
             "problem whose evaluate() returns a 'loss', or do not ask for the speed-up"
         )
 
@@ -218,7 +222,7 @@ class Simulation:
         self.step_times: dict[int, StepTimes] = {}  # of workers that were left out of a round, until they begin again
         self.last_sent: defaultdict[int, float] = defaultdict(float)  # bytes of gone workers after their last events
         self.newcomers: dict[int, Node] = {}
-        self.blocked: SimulatedWorker | None = None  # the simulation cannot go on without its gradient
+        self.blocked: SimulatedWorker | None = None  # the simulation cannot continue without its gradient
         self.start_early: Callable[[Point, int], PendingGradient | None] | None = None  # starts a gradient in a thread
         self.trace = Trace(
             {
@@ -351,7 +355,7 @@ class Simulation:
                 self.trace.note(Traffic(seconds, number, "messages", size, 0.0))
 
     def _change_method(self) -> None:
-        """Carry out the pilot's change, as a host does: all workers begin anew, at another model."""
+        """Switch the method as the pilot has decided, as a host does: all workers restart from another model."""
         change, pilot = self.pilot.change, self.pilot
         if change is None or self.automatic is None or len(self.trace) >= self.gradients:
             return

@@ -36,7 +36,7 @@ class Fixed(Speed):
     """
 
     seconds: float | tuple[float, ...] = 1.0
-    """Seconds per gradient, above 0; of a tuple, worker i takes entry i modulo its length."""
+    """Seconds per gradient, above 0. With a tuple, worker i uses entry i modulo its length."""
 
     def __post_init__(self) -> None:
         each = self.seconds if isinstance(self.seconds, tuple) else (self.seconds,)
@@ -75,7 +75,7 @@ class _Spread(Speed):
 
 @dataclass(frozen=True)
 class Gamma(_Spread):
-    """Gamma times by the CVB method: a machine's mean is gamma, and its times are gamma around that mean.
+    """Gamma-distributed step times (the CVB method): each machine's mean is drawn first, and then its times around it.
 
     Ali, Siegel, Maheswaran, Hensgen, Ali. Task execution time modeling for heterogeneous computing systems. HCW 2000.
     ``Gamma(cv=0.1)`` is a homogeneous cluster, ``Gamma(cv=0.1, machine_cv=0.6)`` a heterogeneous one.
@@ -115,7 +115,7 @@ class LogNormal(_Spread):
 class Recorded(Speed):
     """Measured times. When a worker has used all times of its record, it repeats them from the beginning.
 
-    If there are more workers than records, worker i uses record i modulo their number, from another place on.
+    If there are more workers than records, worker i uses record i modulo their number, starting at a random position.
 
     Examples:
         >>> times = ob.Recorded(((1.0,), (2.0, 3.0))).stream(seed=0, worker=1)

@@ -1,7 +1,7 @@
-"""What a cluster is worth: the time that its fastest machine alone needs for a run's final loss, over that of the run.
+"""The speed-up of a cluster: the time that its fastest machine alone needs for a run's final loss, over the run's time.
 
-The machine runs the recipe at several lengths, each with the whole schedule. A point in the middle of one long run would
-not do, because its rate has not fallen yet.
+That machine trains with the same optimizer (the *recipe*) for several lengths, each with the whole schedule. A point in
+the middle of one long run would not be comparable, because its learning rate has not decayed yet.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from .faults import hooks
 T = TypeVar("T")
 
 SHARES = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 2)
-"""The lengths of lone runs, over that of the recipe."""
+"""The lengths of the single-machine runs, as multiples of the length of the cluster's run."""
 STEPS = 1000
-"""The steps of each worker from which its speed is taken."""
+"""The number of steps over which each worker's speed is measured."""
 
 
 class Speedup(NamedTuple):
     """How many times faster a run has reached its final loss than the fastest machine alone."""
 
     value: float
-    """nan if every lone run has diverged."""
+    """The speed-up; nan if every single-machine run has diverged."""
     is_extrapolated: bool
-    """Whether the loss lies beyond those of the lone runs, so that ``value`` is a rough guess."""
+    """Whether the loss is outside the range of the single-machine runs, so that ``value`` is a rough estimate."""
 
     def __str__(self) -> str:
         if math.isnan(self.value):
@@ -48,12 +48,12 @@ class Speedup(NamedTuple):
 
 
 class Alone:
-    """Keeps the lone runs of ``simulate(..., speedup=alone)``, so that other clusters and methods need not repeat them.
+    """Caches the single-machine runs of ``simulate(..., speedup=alone)``, for reuse with other clusters and methods.
 
-    A lone run is reused for the same recipe and the same problem. Do not change a problem between two such calls.
+    A run is reused for the same optimizer settings and the same problem. Do not change a problem between two calls.
 
     Args:
-        watch: Called with every event of a lone run, for example for a progress bar.
+        watch: Called with every event of a single-machine run, for example for a progress bar.
 
     Examples:
         >>> method, problem, alone = ob.ASGD(lr=0.002), ob.tasks.Quadratic(), ob.Alone()
@@ -68,7 +68,7 @@ class Alone:
         self._losses: dict[tuple[object, str, int], float] = {}
 
     def _loss(self, method: Method, problem: Problem, gradients: int, train: Callable[[], float]) -> float:
-        """The final loss of this lone run. ``train`` computes it, unless it is known."""
+        """The final loss of this single-machine run. ``train`` computes it, unless it is known."""
         try:
             self._problems[name := problem] = problem
         except TypeError:  # it has no hash
@@ -91,7 +91,7 @@ class Stretched(Schedule):
 
 
 def stretched(value: T, steps: int, length: int) -> T:
-    """A method or a rule whose schedules have so many ``steps``, with all of them in ``length`` steps."""
+    """A method or a rule whose schedules of ``steps`` steps are stretched or compressed to ``length`` steps."""
     if steps == length:
         return value
     value = replaced(value, Schedule, lambda schedule: Stretched(schedule, steps, length))
@@ -101,7 +101,7 @@ def stretched(value: T, steps: int, length: int) -> T:
 
 
 def recipe_of(method: Method, gradients: int, workers: int) -> Method:
-    """What one machine runs in place of ``method`` with so many ``workers``: its rule, or without one the method itself.
+    """What one machine runs instead of ``method`` on ``workers`` workers: its rule, or without one the method itself.
 
     The schedules of the result count the ``gradients``. Raises ``ValueError`` if one machine cannot run it.
     """
@@ -115,18 +115,19 @@ def recipe_of(method: Method, gradients: int, workers: int) -> Method:
 
 
 def lengths(gradients: int) -> list[int]:
-    """The lengths of the lone runs of a recipe with so many ``gradients``, ascending."""
+    """The lengths of the single-machine runs for a run of ``gradients`` gradients, ascending."""
     return sorted({max(1, round(share * gradients)) for share in SHARES})
 
 
 def speedup_at(loss: float, seconds: float, step: float, gradients: int, lone: Callable[[int], float]) -> Speedup:
-    """The speed-up of a run of so many ``gradients`` that has ended with ``loss`` after ``seconds``.
+    """The speed-up of a run of ``gradients`` gradients that has ended with ``loss`` after ``seconds``.
 
-    ``step``: the seconds of a gradient alone. ``lone`` returns the final loss at one of the `lengths`, not finite if that
-    run diverges. It is asked for none beyond the first that reaches ``loss``, except for a slope.
+    ``step`` is the seconds per gradient of a single machine. ``lone`` returns that machine's final loss at one of the
+    `lengths`, or a number that is not finite if it diverges. It is not called beyond the first length that reaches
+    ``loss``, except to get a slope.
 
-    Between two lengths the loss is linear in the logarithm of the length. Beyond them the nearest line is continued,
-    above the longest to at most twice that length. A line that does not fall is not continued.
+    The loss is interpolated linearly in the logarithm of the length. Outside the lengths, the nearest segment is
+    extrapolated, up to twice the longest length. A segment that does not fall is not extrapolated.
     """
     if not math.isfinite(loss):
         return Speedup(0.0, False)

@@ -1,4 +1,4 @@
-"""Rounds by the clock among simulated peers."""
+"""Timed rounds among simulated peers."""
 
 from __future__ import annotations
 

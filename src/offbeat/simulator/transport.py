@@ -44,7 +44,7 @@ class Transport:
         self._kept: list[Message] = []  # keeps these messages alive, so that their ids stay valid
 
     def rescale(self, parameters: int, length: int, differences: bool) -> None:
-        """Let a vector of this ``length`` stand for so many ``parameters``. See `ServerMethod.differences`."""
+        """Let a vector of this ``length`` stand for ``parameters`` elements. See `ServerMethod.differences`."""
         self.scale, self.shortest = parameters / length, length if differences else 0
 
     def send(self, source: int, to: int, message: Message, act: Callable[..., None], *args: Any) -> None:

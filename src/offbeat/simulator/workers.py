@@ -58,8 +58,8 @@ class SimulatedWorker:
     waited: float = 0.0  # seconds that it had waited before that
     sent: float = 0.0  # bytes since its last event
     transits: list[float] = field(default_factory=list)  # seconds in transit of the messages received since then
-    step_times: StepTimes = field(default_factory=StepTimes)  # measured only in rounds by the clock
-    round_end: float = 0.0  # when its present round by the clock ends
+    step_times: StepTimes = field(default_factory=StepTimes)  # measured only in timed rounds
+    round_end: float = 0.0  # when its present timed round ends
 
 
 @dataclass(eq=False)

@@ -1,4 +1,4 @@
-"""CIFAR-10 and CIFAR-100: 50,000 + 10,000 colour images of 32 x 32 pixels, with a small net or three nets of papers."""
+"""CIFAR-10 and CIFAR-100: 50,000 + 10,000 colour images of 32 x 32 pixels, with a choice of four networks."""
 
 from __future__ import annotations
 
@@ -63,15 +63,15 @@ class Cifar(Recipe):
     """The fields that `Cifar10` and `Cifar100` share."""
 
     model: Model = "resnet20"
-    """The net: convnet, resnet20, resnet18 or wrn-16-4."""
+    """The network: convnet, resnet20, resnet18 or wrn-16-4."""
     batch: int = 128
     """Images per minibatch, 1 to 50,000."""
     augment: bool = True
     """Train on random crops of the images padded by 4 black pixels, mirrored half of the time: True or False."""
     eval_images: int = 10_000
-    """Images at the start of the test set that an evaluation uses, at least 1 (all, if there are fewer)."""
+    """How many test images an evaluation uses, from the start of the set, at least 1 (all, if there are fewer)."""
     seed: int = 0
-    """Any integer: initial weights, order of the images and augmentation follow from it."""
+    """The random seed, any integer. It determines the initial weights, order of the images and augmentation."""
     dtype: Dtype = "float32"
     """Floating-point type of the parameters: float32 or float64."""
 
@@ -86,44 +86,44 @@ class Cifar(Recipe):
 
 @dataclass(frozen=True)
 class Cifar10(Cifar):
-    """CIFAR-10, ten classes of small colour images, with a convolutional net. Cross-entropy loss and accuracy.
+    """CIFAR-10, ten classes of small colour images, with a convolutional network. Cross-entropy loss and accuracy.
 
     Models (`offbeat.tasks.resnet`): ``convnet``, three convolutions for machines without GPU, 25,114 parameters;
-    ``resnet20``, He et al., arXiv:1512.03385, 269,722; ``resnet18``, the wider net of SlowMo's experiments,
+    ``resnet20``, He et al., arXiv:1512.03385, 269,722; ``resnet18``, the wider network of SlowMo's experiments,
     arXiv:1910.00643, 11,173,962; ``wrn-16-4``, Zagoruyko and Komodakis, arXiv:1605.07146, 2,748,890. Weight decay
     belongs to the method, not to the problem.
 
     Looks for the official python version in ``cifar-10-batches-py/`` of the data folder (see `offbeat.tasks.data`) and
     reads its pickles without running any code in them. The first use raises `DataMissing` or `DataCorrupt`, or warns
-    `DataDiffers`. Raises ``ValueError`` for bad fields.
+    `DataDiffers`. Raises ``ValueError`` for invalid arguments.
     """
 
     @classmethod
     def data(cls) -> Where:
-        """Where its files were looked for, and which of them exist."""
+        """Where its files are expected, and which of them exist."""
         return CIFAR10.where(folder())
 
     def build(self) -> Supervised:
-        """The problem with the images of the data folder as it is now."""
+        """Build the problem from the images now in the data folder."""
         return _build(self, load10(folder()), 10, SHADES10)
 
 
 @dataclass(frozen=True)
 class Cifar100(Cifar):
-    """CIFAR-100, a hundred (fine) classes of small colour images, with a convolutional net; else like `Cifar10`.
+    """CIFAR-100, a hundred (fine) classes of small colour images. Otherwise it is like `Cifar10`.
 
     ``convnet`` has 30,964 parameters, ``resnet20`` 275,572, ``resnet18`` 11,220,132, ``wrn-16-4`` 2,772,020. Looks for
     the official python version in ``cifar-100-python/`` of the data folder (see `offbeat.tasks.data`). The first use
-    raises `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for bad fields.
+    raises `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for invalid arguments.
     """
 
     @classmethod
     def data(cls) -> Where:
-        """Where its files were looked for, and which of them exist."""
+        """Where its files are expected, and which of them exist."""
         return CIFAR100.where(folder())
 
     def build(self) -> Supervised:
-        """The problem with the images of the data folder as it is now."""
+        """Build the problem from the images now in the data folder."""
         return _build(self, load100(folder()), 100, SHADES100)
 
 
@@ -174,7 +174,7 @@ def read(file: File, key: str, classes: int) -> tuple[Tensor, Tensor]:
     if pixels.dim() != 2 or pixels.shape[1] != 3 * 32 * 32 or not len(pixels):
         raise file.corrupt(f"its images are an array of {list(pixels.shape)}, not of [n, 3072]")
     if not isinstance(labels, list) or not all(type(v) is int and 0 <= v < classes for v in labels):
-        raise file.corrupt(f"its {key!r} are no list of labels 0 to {classes - 1}")
+        raise file.corrupt(f"its {key!r} are not a list of labels 0 to {classes - 1}")
     if len(labels) != len(pixels):
         raise file.corrupt(f"it has {len(labels)} labels for {len(pixels)} images")
     return pixels.view(-1, 3, 32, 32), torch.tensor(labels)
@@ -229,7 +229,7 @@ def unpickle(file: File) -> Any:
     try:
         return Reader(io.BytesIO(file.content), encoding="bytes").load()
     except Exception as error:  # damaged pickles raise nearly anything
-        raise file.corrupt(f"it is no pickle of images ({type(error).__name__}: {error})") from None
+        raise file.corrupt(f"it is not a pickle of images ({type(error).__name__}: {error})") from None
 
 
 def _plain(value: Any) -> Any:
@@ -250,7 +250,7 @@ def _array(file: File, value: Any) -> Tensor:
     except (AttributeError, TypeError, ValueError, IndexError, UnicodeEncodeError):
         valid = False
     if not valid:
-        raise file.corrupt("its 'data' are no array of bytes")
+        raise file.corrupt("its 'data' are not an array of bytes")
     if math.prod(shape) != len(raw):
         raise file.corrupt(f"its array of {list(shape)} has {len(raw)} values")
     flat = torch.frombuffer(bytearray(raw), dtype=torch.uint8)

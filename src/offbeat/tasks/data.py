@@ -112,7 +112,7 @@ class File:
         try:
             text = _without_windows_marks(self.content).decode("utf-8")
         except UnicodeDecodeError as error:
-            raise self.corrupt(f"it is no UTF-8 text ({error})") from None
+            raise self.corrupt(f"it is not UTF-8 text ({error})") from None
         if not text.strip():
             raise self.corrupt("it has no words")
         return text
@@ -210,5 +210,5 @@ def folder() -> Path:
     try:
         from platformdirs import user_cache_path
     except ImportError as error:
-        raise ImportError("where is the data? Set OFFBEAT_DATA to its folder, or pip install platformdirs") from error
+        raise ImportError("the data folder is unknown: set OFFBEAT_DATA to it, or pip install platformdirs") from error
     return user_cache_path("offbeat", appauthor=False)

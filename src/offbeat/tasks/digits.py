@@ -1,4 +1,4 @@
-"""Digits: scikit-learn's 1,797 handwritten digits of 8 x 8 pixels, and a small net. Needs no files."""
+"""Digits: scikit-learn's 1,797 handwritten digits of 8 x 8 pixels, and a small network. Needs no files."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ TRAIN, TEST = 1437, 360
 
 @dataclass(frozen=True)
 class Digits(Recipe):
-    """Handwritten digits with a net 64 -> ``hidden`` -> 10 and ReLU: seconds to train, about 98 % on the test set.
+    """Handwritten digits with a ReLU network 64 -> ``hidden`` -> 10. Trains in seconds to about 98 % test accuracy.
 
     The images are scikit-learn's (1,797, their pixels 0 to 16): pixels are divided by 16, then normalised with mean
     0.3053 and deviation 0.3760. A fixed 360 of them, the same for every seed and evenly from all ten classes, are the
     test set. Cross-entropy loss.
 
-    The first use raises ``ImportError`` if scikit-learn is missing. Raises ``ValueError`` for bad fields.
+    The first use raises ``ImportError`` if scikit-learn is missing. Raises ``ValueError`` for invalid arguments.
     """
 
     batch: int = 32
@@ -43,7 +43,7 @@ class Digits(Recipe):
     hidden: int = 128
     """Units of the hidden layer, at least 1; the model has 75 * hidden + 10 parameters."""
     seed: int = 0
-    """Any integer: initial weights and order of the images follow from it."""
+    """The random seed, any integer. It determines the initial weights and order of the images."""
     dtype: Dtype = "float32"
     """Floating-point type of parameters and images: float32 or float64."""
 
@@ -69,13 +69,13 @@ class Digits(Recipe):
 
     @staticmethod
     def net(hidden: int) -> nn.Module:
-        """The net with ``hidden`` units in a hidden layer."""
+        """The network with ``hidden`` units in a hidden layer."""
         return nn.Sequential(nn.Linear(64, hidden), nn.ReLU(), nn.Linear(hidden, 10))
 
 
 @dataclass(frozen=True)
 class DigitsMLP(Digits):
-    """Digits with a net with batch normalisation, like the nets of the papers on asynchronous momentum.
+    """Digits with batch normalisation, like the networks in the papers on asynchronous momentum.
 
     64 -> ``hidden`` -> ``hidden`` -> 10, with batch normalisation and ReLU after each hidden layer: 9,354 parameters
     with 64 units. All else is as in `Digits`.

@@ -51,19 +51,19 @@ class ImageNet(Recipe):
     Looks for ``imagenet/train/CLASS/*.JPEG`` and ``imagenet/val/CLASS/*.JPEG`` in the data folder (see
     `offbeat.tasks.data`); classes are numbered in the order of their names. The first use raises `DataMissing`, or
     warns `DataDiffers` if the numbers of images or classes are not ImageNet's. An image that cannot be decoded raises
-    `DataCorrupt` when it is needed. Raises ``ImportError`` without Pillow, and ``ValueError`` for bad fields.
+    `DataCorrupt` when it is needed. Raises ``ImportError`` without Pillow, and ``ValueError`` for invalid arguments.
     """
 
     model: Model = "resnet50"
-    """The net: resnet50, or one of CIFAR's for small sizes (resnet18, resnet20)."""
+    """The network: resnet50, or one of CIFAR's for small sizes (resnet18, resnet20)."""
     batch: int = 64
-    """Images per minibatch, from 1 to those of the training set."""
+    """Images per minibatch, from 1 to the number in the training set."""
     size: int = 224
-    """Height and width of the images for the net, in pixels, 32 or more."""
+    """Height and width of the images for the network, in pixels, 32 or more."""
     eval_images: int = 5000
     """Images of the validation set that an evaluation uses, evenly spread, at least 1 (all, if there are fewer)."""
     seed: int = 0
-    """Any integer: initial weights, order and cuts of the images follow from it."""
+    """The random seed, any integer. It determines the initial weights, order and crops of the images."""
     dtype: Dtype = "float32"
     """Floating-point type of the parameters: float32 or float64."""
 

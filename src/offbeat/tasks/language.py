@@ -61,7 +61,7 @@ class LanguageTask(Recipe):
     """The fields that the tasks of this file share. The defaults are those of `WikiText2`."""
 
     batch: int = 16
-    """Windows per minibatch, from 1 to those of the training text."""
+    """Windows per minibatch, from 1 to the number in the training text."""
     context: int = 32
     """Tokens (words or characters) per window, at least 1."""
     dim: int = 128
@@ -75,7 +75,7 @@ class LanguageTask(Recipe):
     eval_windows: int = 500
     """Windows of the test text that an evaluation uses, evenly spread, at least 1 (all, if there are fewer)."""
     seed: int = 0
-    """Any integer: initial weights, order of the windows and dropout follow from it."""
+    """The random seed, any integer. It determines the initial weights, order of the windows and dropout."""
     dtype: Dtype = "float32"
     """Floating-point type of the parameters: float32 or float64."""
 
@@ -98,12 +98,12 @@ class WikiText2(LanguageTask):
     loss; evaluates ``loss`` in nats per word and ``perplexity``, its exponential. The validation text is not used.
 
     Looks for the official files in ``wikitext-2/`` of the data folder (see `offbeat.tasks.data`); the first use raises
-    `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for bad fields.
+    `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for invalid arguments.
     """
 
     vocabulary: int | None = None
-    """Number of words, at least 2: the most frequent ones, and <unk> for all others; None: all. Few words make a
-    gradient much faster, and the loss lower than published ones."""
+    """Vocabulary size, at least 2: the most frequent words, and <unk> for all others; None: all words. A small
+    vocabulary makes a gradient much faster, and the loss lower than published ones."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -112,25 +112,25 @@ class WikiText2(LanguageTask):
 
     @classmethod
     def data(cls) -> Where:
-        """Where its files were looked for, and which of them exist."""
+        """Where its files are expected, and which of them exist."""
         return SOURCE2.where(folder())
 
     def build(self) -> Supervised:
-        """The problem with the text of the data folder as it is now."""
+        """Build the problem from the text now in the data folder."""
         corpus = words(WIKITEXT2, folder())
         return _build(self, corpus if self.vocabulary is None else most_frequent(corpus, self.vocabulary))
 
 
 @dataclass(frozen=True)
 class WikiText103(LanguageTask):
-    """WikiText-103, a hundred million words of Wikipedia, with a decoder-only transformer; else like `WikiText2`.
+    """WikiText-103, a hundred million words of Wikipedia, with a decoder-only transformer; otherwise like `WikiText2`.
 
     Its vocabulary has 267,735 words, and a gradient computes a score for each of them: plan for memory of about
     3 * 4 * batch * context * 267,735 bytes (1.6 GB by default). By default it has 73,295,616 parameters.
 
     Looks for the official files in ``wikitext-103/`` of the data folder (see `offbeat.tasks.data`); the first use
     raises `DataMissing` or `DataCorrupt`. No hash is known here, so the provenance says ``unchecked``. Raises
-    ``ValueError`` for bad fields.
+    ``ValueError`` for invalid arguments.
     """
 
     batch: int = 8
@@ -141,11 +141,11 @@ class WikiText103(LanguageTask):
 
     @classmethod
     def data(cls) -> Where:
-        """Where its files were looked for, and which of them exist."""
+        """Where its files are expected, and which of them exist."""
         return SOURCE103.where(folder())
 
     def build(self) -> Supervised:
-        """The problem with the text of the data folder as it is now."""
+        """Build the problem from the text now in the data folder."""
         return _build(self, words(WIKITEXT103, folder()))
 
 
@@ -159,7 +159,7 @@ class TinyShakespeare(LanguageTask):
     character.
 
     Looks for the official file in ``tinyshakespeare/`` of the data folder (see `offbeat.tasks.data`); the first use
-    raises `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for bad fields.
+    raises `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for invalid arguments.
     """
 
     batch: int = 32
@@ -173,7 +173,7 @@ class TinyShakespeare(LanguageTask):
         return SHAKESPEARE.where(folder())
 
     def build(self) -> Supervised:
-        """The problem with the text of the data folder as it is now."""
+        """Build the problem from the text now in the data folder."""
         return _build(self, characters(folder()))
 
 

@@ -1,4 +1,4 @@
-"""MNIST: 60,000 + 10,000 handwritten digits of 28 x 28 pixels, and the convolutional net of the GEM paper."""
+"""MNIST: 60,000 + 10,000 handwritten digits of 28 x 28 pixels, and the convolutional network of the GEM paper."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ TRAIN = 60_000
 
 
 class Net(nn.Module):
-    """The net of `Mnist`: pixels ``uint8 Tensor[n, 1, 28, 28]`` in, log-probabilities ``Tensor[n, 10]`` out."""
+    """The network of `Mnist`: pixels ``uint8 Tensor[n, 1, 28, 28]`` in, log-probabilities ``Tensor[n, 10]`` out."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -59,7 +59,7 @@ class Net(nn.Module):
 
 
 class Perceptron(nn.Module):
-    """The net of `MnistMLP`: pixels ``uint8 Tensor[n, 1, 28, 28]`` in, scores ``Tensor[n, 10]`` out."""
+    """The network of `MnistMLP`: pixels ``uint8 Tensor[n, 1, 28, 28]`` in, scores ``Tensor[n, 10]`` out."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -78,25 +78,26 @@ class Perceptron(nn.Module):
 
 @dataclass(frozen=True)
 class Mnist(Recipe):
-    """MNIST with the LeNet-like net of the GEM paper (Hermans and Louppe, arXiv:1805.08469), 163,790 parameters.
+    """MNIST with the LeNet-like network of the GEM paper (Hermans and Louppe, arXiv:1805.08469), 163,790 parameters.
 
     5 x 5 convolution 1 -> 10, max-pooling by 2, ReLU; 5 x 5 convolution 10 -> 20, dropout of whole channels (1/2),
     max-pooling by 2, ReLU; fully connected 320 -> 300 -> 200 -> 10 with ReLU between; log-softmax. As in the authors'
-    program, the cross-entropy gets the log-softmax and not the scores. This makes no difference, because a second
+    code, the cross-entropy gets the log-softmax and not the scores. This makes no difference, because a second
     log-softmax changes nothing. Pixels are scaled to 0..1, then normalised with mean 0.1307 and deviation 0.3081.
 
     Looks for the four official files in ``mnist/`` or ``MNIST/raw/`` of the data folder (see `offbeat.tasks.data`); the
-    first use raises `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for bad fields.
+    first use raises `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. Raises ``ValueError`` for invalid
+    arguments.
     """
 
     batch: int = 64
     """Images per minibatch, 1 to 60,000."""
     seed: int = 0
-    """Any integer: initial weights, order of the images and dropout follow from it."""
+    """The random seed, any integer. It determines the initial weights, order of the images and dropout."""
     dtype: Dtype = "float32"
     """Floating-point type of the parameters: float32 or float64."""
     model: ClassVar[type[nn.Module]] = Net
-    """The net."""
+    """The network."""
 
     def __post_init__(self) -> None:
         require(self, "batch", isinstance(self.batch, int) and 1 <= self.batch <= TRAIN, f"choose 1 to {TRAIN}")
@@ -105,11 +106,11 @@ class Mnist(Recipe):
 
     @classmethod
     def data(cls) -> Where:
-        """Where its files were looked for, and which of them exist."""
+        """Where its files are expected, and which of them exist."""
         return SOURCE.where(folder())
 
     def build(self) -> Supervised:
-        """The problem with the images of the data folder as it is now."""
+        """Build the problem from the images now in the data folder."""
         data = load(folder())
         return Supervised(
             model=self.model,
@@ -125,7 +126,7 @@ class Mnist(Recipe):
 
 @dataclass(frozen=True)
 class MnistMLP(Mnist):
-    """MNIST with a small perceptron with batch normalisation, like the nets of the papers on asynchronous momentum.
+    """MNIST with a small perceptron with batch normalisation, as in the papers on asynchronous momentum.
 
     784 -> 64 -> 64 -> 64 -> 10, with batch normalisation and ReLU after each hidden layer: 59,594 parameters. Images
     and errors are those of `Mnist`.
@@ -134,7 +135,7 @@ class MnistMLP(Mnist):
     batch: int = 128
     """Images per minibatch, 1 to 60,000."""
     model: ClassVar[type[nn.Module]] = Perceptron
-    """The net."""
+    """The network."""
 
 
 @cache

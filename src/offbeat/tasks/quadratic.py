@@ -1,4 +1,4 @@
-"""A noisy quadratic bowl, whose optimum is known: for laws, tests and first experiments."""
+"""A noisy quadratic bowl, whose optimum is known: for exact checks, tests and first experiments."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ class Quadratic:
     """f(x) = 1/2 (x - x*)^T A (x - x*), with A diagonal and eigenvalues spaced evenly in the logarithm.
 
     They go from 1 down to 1/``condition``, so gradient descent is stable for lr < 2. A gradient is A (x - x*) plus
-    independent Gaussian noise in each coordinate, drawn for (seed, worker, step); the loss beside it is f(x), without
-    noise. Starts at 0; the optimum x* is drawn from a standard normal distribution, so that the distance to it per
-    coordinate is about 1 at the start. Raises ``ValueError`` for bad fields.
+    independent Gaussian noise in each coordinate, drawn for (seed, worker, step); the loss returned with it is f(x),
+    without noise. Starts at 0; the optimum x* is drawn from a standard normal distribution, so that the distance to it
+    per coordinate is about 1 at the start. Raises ``ValueError`` for invalid arguments.
     """
 
     d: int = 20
@@ -34,7 +34,7 @@ class Quadratic:
     noise: float = 0.1
     """Standard deviation of the gradient noise per coordinate: at least 0, finite."""
     seed: int = 0
-    """Any integer: optimum and noise follow from it."""
+    """The random seed, any integer. It determines the optimum and noise."""
     dtype: Dtype = "float64"
     """Floating-point type: float32 or float64."""
 

@@ -79,7 +79,7 @@ class Recipe(OldNames, ABC):
         return self.problem.max_batched(point)
 
     def evaluate(self, x: Tensor) -> dict[str, float]:
-        """Figures at ``x`` over the test set: ``"loss"`` and the task's own."""
+        """The metrics at ``x`` on the test set: ``"loss"`` and the task's own."""
         return self.problem.evaluate(x)
 
     @property
@@ -100,7 +100,7 @@ class OnDevice(Recipe):
     device: str = "cuda"
     """The device: cpu, cuda, cuda:1, ..."""
     seed: int = 0
-    """It replaces the seed of the task."""
+    """The random seed, which replaces that of the task."""
 
     def __post_init__(self) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Convolutional nets for images, with residual ones as in their papers. They get bytes and normalise them."""
+"""Convolutional networks for images, with residual ones as in their papers. They get bytes and normalise them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Numbers = tuple[float, float, float]
 
 
 class Classifier(nn.Module):
-    """The base class of the nets in this file: ``uint8 Tensor[n, 3, h, w]`` in, scores ``Tensor[n, classes]`` out.
+    """The base class of the networks in this file: ``uint8 Tensor[n, 3, h, w]`` in, scores ``Tensor[n, classes]`` out.
 
     Pixels are normalised here and not in advance, because as bytes they take a quarter of the memory.
     """
@@ -57,8 +57,9 @@ def resnet20(classes: int, mean: Numbers, std: Numbers) -> Classifier:
 def resnet18(classes: int, mean: Numbers, std: Numbers) -> Classifier:
     """ResNet-18 with a 3 x 3 stem for 32 x 32 images: 11,173,962 parameters for 10 classes.
 
-    The net of the CIFAR experiments of SlowMo (Wang, Tantia, Ballas, Rabbat, arXiv:1910.00643): the ImageNet net of
-    arXiv:1512.03385 with stride 1 and no pooling at the start, and projections (option B) if the shape changes.
+    The network of the CIFAR experiments of SlowMo (Wang, Tantia, Ballas, Rabbat, arXiv:1910.00643): the ImageNet
+    network of arXiv:1512.03385 with stride 1 and no pooling at the start, and projections (option B) if the shape
+    changes.
     """
     body = _stages(
         64, [(64, 2, 1), (128, 2, 2), (256, 2, 2), (512, 2, 2)], lambda c, w, s: Basic(c, w, s, _project(c, w, s))

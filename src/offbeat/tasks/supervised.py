@@ -45,12 +45,13 @@ class Supervised(OldNames):
     pass, each worker goes through its own permutation of the training set, so that it sees no example twice; an
     incomplete batch at the end of a pass is dropped. Dropout and augmentation depend on ``(seed, worker, step)``,
     whether their random numbers come from torch, from Python's ``random`` or from the functions of ``numpy.random``.
-    The caller's random state is never changed. Results have the same bits on the same machine, with the same torch
+    The caller's random state is never changed. Results are bit-identical on the same machine, with the same torch
     version and number of threads.
 
     The flat vector holds the trainable parameters (see `Flat`), and no buffers. Every gradient starts from the buffers
     that the module was built with, so that no forward pass affects later ones through them. There is one module for all
-    workers. A warning names what a forward pass changes in it, such as buffers that learn, or counters in Python.
+    workers. You get a warning if a forward pass changes it, for example through buffers that learn, or counters in
+    Python.
     Batch normalisation: gradients use the statistics of their minibatch only. An evaluation first recomputes the
     running statistics at the evaluated point, as the plain average over a fixed sample of 20 training batches (fewer if
     the set is smaller), without dropout or augmentation, and then uses these.
@@ -60,7 +61,7 @@ class Supervised(OldNames):
 
     Only one call runs at a time in a process; concurrent calls wait for each other. A problem can be pickled if its
     parts can (a lambda cannot); what it builds on first use is not pickled. For a GPU, ``model`` draws the weights on
-    the CPU and moves them, and the data follows. Raises ``ValueError`` for bad fields.
+    the CPU and moves them, and the data follows. Raises ``ValueError`` for invalid arguments.
 
     Examples:
         >>> inputs, labels = torch.eye(3), torch.arange(3)
@@ -89,9 +90,9 @@ class Supervised(OldNames):
     batch: int = 32
     """Examples per minibatch, from 1 to the size of the training set."""
     seed: int = 0
-    """Any integer: initial weights, order of examples, dropout and augmentation follow from it."""
+    """The random seed, any integer. It determines the initial weights, order of examples, dropout and augmentation."""
     metrics: Mapping[str, Callable[[Tensor, Tensor], Tensor]] | None = None
-    """Further figures of `evaluate`: name -> ``metric(outputs, targets) -> Tensor[]``, a mean over the examples.
+    """Additional metrics for `evaluate`: name -> ``metric(outputs, targets) -> Tensor[]``, a mean over the examples.
 
     None: the accuracy, if the targets are one integer label per example and the outputs one score per class."""
     augment: Callable[[Tensor, Generator], Tensor] | None = None
@@ -101,9 +102,9 @@ class Supervised(OldNames):
     provenance: Mapping[str, str] = field(default_factory=dict)
     """For each file of the data: ``"official"``, or how it differs (see `offbeat.tasks.data`)."""
     finish: Callable[[nn.Module, dict[str, float]], dict[str, float]] | None = None
-    """``finish(module, means) -> figures``: what `evaluate` returns, made of the means over the test set and of the
-    module in evaluation mode at ``x``. For figures that are no mean over examples, such as perplexity or BLEU.
-    Called without gradients. None: the means themselves."""
+    """``finish(module, means) -> metrics``: computes what `evaluate` returns, from the means over the test set and the
+    module in evaluation mode at ``x``. Use it for metrics that are not a mean over examples, such as perplexity or
+    BLEU. It is called without gradients. None: return the means."""
     chunk: int | None = None
     """Examples per forward pass of an evaluation, at least 1; None: 250. Choose fewer if they need much memory."""
 
@@ -195,7 +196,7 @@ class Supervised(OldNames):
     def evaluate(self, x: Tensor) -> dict[str, float]:
         """``{"loss": ..., "accuracy": ...}`` (or your ``metrics``) at ``x``: means over the whole test set.
 
-        With ``finish`` it returns the figures of that function.
+        With ``finish`` it returns the metrics of that function.
         """
         built = self._built
         with _LOCK, all_seeded(built.generators, derive(EVALUATE, self.seed)), torch.no_grad():
@@ -312,5 +313,5 @@ def _default_metrics(outputs: Tensor, targets: Tensor) -> Mapping[str, Callable[
 
 
 def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """The share of examples whose highest score (``outputs: Tensor[n, classes]``) is that of their label."""
+    """The fraction of examples whose highest score (``outputs: Tensor[n, classes]``) is that of their label."""
     return (outputs.argmax(1) == targets).double().mean()

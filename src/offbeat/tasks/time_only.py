@@ -15,7 +15,7 @@ class TimeOnly:
     """A problem without learning: gradients are 0, and only the time of gradients and messages on the cluster counts.
 
     The model is one number that stands for ``parameters`` of them. So messages cost as much as those of such a model,
-    and a run of a thousand workers takes seconds. It has no figures. Raises ``ValueError`` for bad fields.
+    and a run of a thousand workers takes seconds. It has no metrics. Raises ``ValueError`` for invalid arguments.
     """
 
     parameters: int = 1_000_000
@@ -36,5 +36,5 @@ class TimeOnly:
         return torch.zeros(1), torch.zeros(())
 
     def evaluate(self, x: Tensor) -> dict[str, float]:
-        """No figures."""
+        """No metrics."""
         return {}

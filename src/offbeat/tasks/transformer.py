@@ -39,7 +39,7 @@ class Attention(nn.Module):
 
 
 class Block(nn.Module):
-    """Attention to itself, to a memory (``cross``), and a net of one hidden layer with four times the width."""
+    """Attention to itself, to a memory (``cross``), and a network of one hidden layer with four times the width."""
 
     def __init__(self, dim: int, heads: int, dropout: float, cross: bool = False) -> None:
         super().__init__()

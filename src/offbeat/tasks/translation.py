@@ -67,11 +67,11 @@ class TranslationTask(Recipe):
     """The fields that the tasks of this file share. The defaults are those of `Multi30k`."""
 
     batch: int = 64
-    """Sentence pairs per minibatch, from 1 to those of the training set."""
+    """Sentence pairs per minibatch, from 1 to the number in the training set."""
     min_count: int = 2
     """Occurrences in the training text that a token needs to be in the vocabulary, at least 1."""
     longest: int = 40
-    """Tokens of the longest sentence, at least 1: longer ones are left out of training and cut in the test set."""
+    """Maximum sentence length in tokens, at least 1. Longer ones are left out of training, and cut in the test set."""
     dim: int = 128
     """Width of the transformer, a multiple of ``heads``."""
     layers: int = 2
@@ -83,7 +83,7 @@ class TranslationTask(Recipe):
     eval_sentences: int = 200
     """Sentences at the start of the test set that an evaluation translates for BLEU; 0 leaves BLEU out."""
     seed: int = 0
-    """Any integer: initial weights, order of the sentences and dropout follow from it."""
+    """The random seed, any integer. It determines the initial weights, order of the sentences and dropout."""
     dtype: Dtype = "float32"
     """Floating-point type of the parameters: float32 or float64."""
 
@@ -102,7 +102,7 @@ class Multi30k(TranslationTask):
     """Multi30k, 29,000 image descriptions in English and German, with a small transformer that translates them.
 
     Words and punctuation are tokens, case is kept, and each language has the words that occur at least ``min_count``
-    times in its training text (6,278 English and 8,018 German by default, with four marks). The model is
+    times in its training text (6,278 English and 8,018 German by default, with four special tokens). The model is
     `offbeat.tasks.transformer.Translator`; by default it has 2,766,592 parameters. It is trained on sentences of up to
     ``longest`` tokens (by default all but 3). Evaluation uses the 2016 Flickr test set (1,000 sentences): ``loss`` in
     nats per token, and ``bleu``, 0 to 100, as sacrebleu computes it by default (13a, mixed case), of the first
@@ -110,16 +110,16 @@ class Multi30k(TranslationTask):
 
     Looks for the official raw text in ``multi30k/`` of the data folder (see `offbeat.tasks.data`); the first use raises
     `DataMissing` or `DataCorrupt`, or warns `DataDiffers`. An evaluation raises ``ImportError`` without sacrebleu.
-    Raises ``ValueError`` for bad fields.
+    Raises ``ValueError`` for invalid arguments.
     """
 
     @classmethod
     def data(cls) -> Where:
-        """Where its files were looked for, and which of them exist."""
+        """Where its files are expected, and which of them exist."""
         return MULTI30K.where(folder())
 
     def build(self) -> Supervised:
-        """The problem with the text of the data folder as it is now."""
+        """Build the problem from the text now in the data folder."""
         return _build(self, load("multi30k", folder(), self.min_count, self.longest))
 
 
@@ -136,7 +136,7 @@ class Wmt16EnDe(TranslationTask):
 
     Looks in ``wmt16_en_de_bpe32k/`` of the data folder (see `offbeat.tasks.data`); the first use raises `DataMissing`
     or `DataCorrupt`. No hash is known here, so the provenance says ``unchecked``. An evaluation raises ``ImportError``
-    without sacrebleu. Raises ``ValueError`` for bad fields.
+    without sacrebleu. Raises ``ValueError`` for invalid arguments.
     """
 
     batch: int = 128
@@ -148,11 +148,11 @@ class Wmt16EnDe(TranslationTask):
 
     @classmethod
     def data(cls) -> Where:
-        """Where its files were looked for, and which of them exist."""
+        """Where its files are expected, and which of them exist."""
         return WMT16.where(folder())
 
     def build(self) -> Supervised:
-        """The problem with the text of the data folder as it is now."""
+        """Build the problem from the text now in the data folder."""
         return _build(self, load("wmt16", folder(), self.min_count, self.longest))
 
 
