@@ -72,7 +72,7 @@ def terminal_table(record: Record) -> Table:
     titles, *lines = record.table()
     table = Table()
     for title in titles:
-        table.add_column(title, justify="right" if title in ("min", "median", "max", "aim") else "left")
+        table.add_column(title, justify="right" if title in ("median", "range", "repeats", "aim") else "left")
     for line in lines:
         table.add_row(*line)
     return table

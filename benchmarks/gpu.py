@@ -26,8 +26,8 @@ from offbeat.tasks.cifar import crop_and_flip
 from offbeat.tasks.recipe import OnDevice
 from offbeat.tasks.resnet import resnet20
 
-from . import runtime
 from .measure import Row, over, seconds
+from .visits import exchange_seconds
 
 WORKERS, GRADIENTS, REPEATS = 32, 400, 5
 IMAGES, EPOCHS = 50_000, 160
@@ -154,7 +154,7 @@ def exchanges(device: str, models: dict[str, int]) -> list[Row]:
         rows.append(bare)
         del host, x
         for server in dict.fromkeys(("cpu", device)):
-            took = runtime.ours("shared", size, 1, count, device, server)
+            took = exchange_seconds("shared", size, 1, count, device, server)
             row = Row(f"with a server on {server}", "ms", tuple(1e3 * s for s in took), group)
             rows += [row, over(row, bare, f"{row.what} / the bare transfer", group)]
     return rows

@@ -51,9 +51,9 @@ from offbeat.tasks.language import SHAKESPEARE
 
 from .alone import ALONE, final_losses, speed_up
 from .measure import Curve, Row
+from .namespaces import BRIDGE, HOST, PORT, RATE, admit_only, machines
 from .peers.finetuner import Job, load
 from .record import OUT, Record
-from .slow_links import BRIDGE, HOST, PORT, RATE, admit_only, machines
 from .systems import SCRIPTS, Failed, last_line
 
 MODEL, CONTEXT, VALIDATION = "distilbert/distilgpt2", 64, 32

@@ -1,4 +1,4 @@
-"""Measured figures, and ratios of two functions that are timed in turn, several times."""
+"""Measured figures, and their ratios."""
 
 from __future__ import annotations
 
@@ -24,20 +24,13 @@ class Row:
     note: str = ""
     """A remark, such as the version of the measured software."""
     aim: float | None = None
-    """The value that it should reach."""
+    """The value that it should reach. Only the terminal shows it."""
     less: bool = False
     """Whether lower values are better."""
     peer: bool = False
     """Whether it is a figure of other software."""
     curve: Curve = ()
     """The points that it adds to a picture over the seconds."""
-
-    @property
-    def missed(self) -> bool:
-        """Whether the median does not reach the aim."""
-        if self.aim is None:
-            return False
-        return self.median > self.aim if self.less else self.median < self.aim
 
     @property
     def low(self) -> float:
@@ -62,9 +55,3 @@ def seconds(act: Callable[[], object]) -> float:
     start = time.perf_counter()
     act()
     return time.perf_counter() - start
-
-
-def ratio(what: str, ours: Callable[[], object], theirs: Callable[[], object], repeats: int) -> Row:
-    """The seconds of ``ours`` over those of ``theirs``. They take turns, after one call of each to warm up."""
-    ours(), theirs()
-    return Row(what, "x", tuple(seconds(ours) / seconds(theirs) for _ in range(repeats)))

@@ -38,8 +38,6 @@ def draw(record: Record) -> Figure:
         panel(axes, unit, rows)
     colours = {colour(row): meaning(row) for row in record.rows if not math.isnan(row.median)}
     dots = [Line2D([], [], marker="o", ls="", color=c, ms=6.5, label=text) for c, text in colours.items()]
-    if any(has_mark(row) for row in record.rows):
-        dots.append(Line2D([], [], marker="|", ls="", color=COLOURS[2], ms=11, mew=2, label="aim"))
     if len(dots) > 1:
         figure.legend(handles=dots, loc="outside lower right", ncols=len(dots), frameon=False, fontsize=9.5)
     return figure
@@ -47,21 +45,12 @@ def draw(record: Record) -> Figure:
 
 def meaning(row: Row) -> str:
     """The meaning of the colour of a measured row, for the legend."""
-    if row.peer:
-        return "others"
-    return "offbeat, short of the aim" if row.missed else "offbeat"
-
-
-def has_mark(row: Row) -> bool:
-    """Whether a mark shows the row's aim. An aim of 1 needs none, because ratios have a line there."""
-    return row.aim is not None and not (row.unit == "x" and row.aim == 1)
+    return "others" if row.peer else "offbeat"
 
 
 def colour(row: Row) -> str:
     """The colour of a row's bar, dot and number."""
-    if row.peer:
-        return COLOURS[7]
-    return COLOURS[1] if row.missed else COLOURS[0]
+    return COLOURS[7] if row.peer else COLOURS[0]
 
 
 def titles(rows: Sequence[Row]) -> list[str]:
@@ -73,7 +62,7 @@ def panel(axes: Axes, unit: str, rows: Sequence[Row]) -> None:
     """Draw all rows of one unit."""
     measured = [row for row in rows if not math.isnan(row.median)]
     marks = [1.0] if unit == "x" else []
-    most = max((max(row.high, row.aim or 0) for row in measured), default=1.0)
+    most = max((row.high for row in measured), default=1.0)
     least = min((*marks, *(row.low for row in measured)), default=1.0)
     most = max((*marks, most))
     if measured and 0 < least < most / LOGARITHMIC:
@@ -126,8 +115,6 @@ def bar(axes: Axes, row: Row, height: float) -> None:
         return
     axes.plot([row.low, row.high], [height] * 2, color=colour(row), alpha=0.35, lw=7, solid_capstyle="round", zorder=2)
     axes.plot(row.median, height, "o", color=colour(row), ms=6.5, mec=PAPER, mew=1, zorder=4)
-    if has_mark(row):
-        axes.plot(row.aim, height, "|", color=COLOURS[2], ms=11, mew=2, zorder=3)
     box = {"facecolor": PAPER, "edgecolor": "none", "pad": 0.8}  # hides the lines of the grid behind the number
     style = {"color": colour(row), "size": 9, "va": "center", "bbox": box}
     axes.annotate(show(row.median), (row.high, height), (8, 0), textcoords="offset points", **style)

@@ -59,11 +59,12 @@ class Record:
 
     def table(self) -> list[tuple[str, ...]]:
         """The titles, then a line for each row. Empty columns are left out."""
-        lines = [("", "what", "unit", "min", "median", "max", "aim", "note")]
+        lines = [("", "what", "unit", "median", "range", "repeats", "aim", "note")]
         group = ""
         for row in self.rows:
             heading, group = row.group if row.group != group else "", row.group
-            values = (show(row.low), show(row.median), show(row.high))
+            spread = f"{show(row.low)} to {show(row.high)}" if len(row.values) > 1 else ""
+            values = (show(row.median), spread, str(len(row.values)))
             lines.append((heading, row.what, row.unit, *values, "" if row.aim is None else show(row.aim), row.note))
         used = [any(line[i] for line in lines[1:]) for i in range(len(lines[0]))]
         return [tuple(text for text, keep in zip(line, used, strict=True) if keep) for line in lines]

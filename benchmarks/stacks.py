@@ -18,9 +18,10 @@ from offbeat.core.tree import leaves
 
 from .footprint import watch
 from .peers.stack import PERIOD
-from .steps import TORCHFT
 from .systems import SCRIPTS, Failed, Start, System, WithLighthouse, free_ports
 
+TORCHFT = "torchft-nightly opentelemetry-sdk==1.39.*"
+"""The packages for torchft. It imports a name that later versions of opentelemetry-sdk no longer have."""
 PLAIN = System("plain loop", "torch_stack.py", "plain", ranks=1, workers=1)
 GRADIENTS = System("plain loop without an optimizer's state", "torch_stack.py", "gradients", ranks=1, workers=1)
 DDP = System("DistributedDataParallel", "torch_stack.py", "ddp")

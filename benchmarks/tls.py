@@ -35,7 +35,7 @@ from offbeat.runtime.protocol.events import Closed, Event, Link, Opened, Receive
 from offbeat.runtime.protocol.parcel import Parcel
 
 from .measure import Row
-from .slow_links import command
+from .namespaces import command
 
 RATES, ROUND_TRIP = (100, 1000), 0.1
 """Mbit/s of the links, and seconds of the round trip of a distant one."""

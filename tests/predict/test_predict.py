@@ -245,8 +245,8 @@ def test_predictions_name_what_limits_a_run() -> None:
     assert limit(apart, asgd, 2) == "the workers' compute"
     assert limit(apart, asgd, 32) == "the server's processor"
     wire = replace(apart, network=ob.Network(bandwidth=4e3), machines=None)  # one message of 4,000 bytes a second
-    assert limit(wire, asgd, 32) == "the server's network link"
-    assert limit(wire, reduce, 8) == "the network"
+    assert limit(wire, asgd, 32) == "the server's wire"
+    assert limit(wire, reduce, 8) == "the wire"
     uneven = replace(wire, network=ob.Network(), speed=ob.Recorded(((1.0,), (3.0,))))
     assert limit(uneven, reduce, 4) == "the slowest worker"
     assert limit(uneven, ob.methods.SSP(), 4) == "the slowest worker"
@@ -570,7 +570,7 @@ def test_the_replies_of_sparse_messages_saturate_the_wire_of_the_server(monkeypa
     monkeypatch.setattr("offbeat.predict.model.MIN_GRADIENTS", 1)
     method, record = ob.SparseLoCo(period=1, overlap=0), fit(simulate_trace(ob.ASGD(), CLUSTER, 200))
     record = replace(record, parameters=10**9, network=ob.Network(server=method.packed(10**9)), known=None)
-    assert predict(record, "sparse", method, 32).limit == "the server's network link"
+    assert predict(record, "sparse", method, 32).limit == "the server's wire"
 
 
 def test_the_table_of_large_runs_agrees_with_the_formulas() -> None:

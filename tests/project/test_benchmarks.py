@@ -1,4 +1,4 @@
-"""The code that the benchmarks share: records, pictures, the page of results, and the processes of other systems."""
+"""The code that the benchmarks share: records, pictures and the page of results."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ from pathlib import Path
 import pytest
 
 import offbeat as ob
-from benchmarks import automatic, exchanges, gpu, internet, page, slow_links, stacks, steps, straggler, systems
+from benchmarks import automatic, gpu, internet, page, stacks, straggler
 from benchmarks.__main__ import benchmarks, main
 from benchmarks.alone import seconds_alone, speed_up
 from benchmarks.measure import Row, over
 from benchmarks.picture import draw
 from benchmarks.record import Record
-from benchmarks.systems import BusyWaiting, Driver, Failed, Running, System, in_turn
 from offbeat.report import png
 from offbeat.trace import Notice
 from tests import ROOT
@@ -34,13 +33,13 @@ RECORD = replace(Record.new("speed", "How fast?", ROWS, 12.0), machine={"process
 
 def test_every_benchmark_is_found_and_can_be_run() -> None:
     found = benchmarks()
-    assert {"steps", "exchanges", "gpu", "simulation", "events"} <= set(found)
+    assert {"automatic", "size", "gpu", "simulation"} <= set(found)
     assert not {"measure", "record", "picture", "page", "systems", "alone"} & set(found)
     assert all(callable(module.run) and module.__doc__ for module in found.values())
 
 
 def test_an_unknown_name_is_refused_with_a_list_of_all_benchmarks() -> None:
-    with pytest.raises(SystemExit, match=r"'nonsense' is no benchmark: choose among .*steps"):
+    with pytest.raises(SystemExit, match=r"'nonsense' is no benchmark: choose among .*size"):
         main(["nonsense"])
 
 
@@ -68,7 +67,8 @@ def test_each_result_with_a_figure_gets_a_page_with_its_method_and_picture(tmp_p
     text = (tmp_path / "speed" / "size.md").read_text("utf-8")
     assert "```text\npython -m benchmarks.size" in text
     assert "](../images/bench-size.png)" in text
-    assert "| a server | ours | steps/s | 900 | 1,000 | 1,100 |" in text
+    assert "| a server | ours | steps/s | 1,000 | 900 to 1,100 | 3 |" in text
+    assert "| aim |" not in text
     assert "| broken |" not in text
     assert "Not measured: broken." in text
     assert "a | b, cores: 2" in text
@@ -82,14 +82,6 @@ def test_the_performance_page_names_every_benchmark() -> None:
 def test_the_ratio_to_a_benchmark_that_did_not_run_is_nan() -> None:
     assert over(ROWS[0], ROWS[1], "x").values[0] == 900 / 250
     assert math.isnan(over(ROWS[0], ROWS[2], "x").median)
-
-
-def test_an_aim_is_a_lower_bound_unless_less_is_better() -> None:
-    row = Row("a", "x", (0.5, 0.6, 0.7))
-    assert not row.missed
-    assert replace(row, aim=0.65).missed
-    assert not replace(row, aim=0.65, less=True).missed
-    assert replace(row, aim=0.55, less=True).missed
 
 
 def test_a_loss_is_converted_to_the_time_alone_and_never_extrapolated() -> None:
@@ -138,59 +130,11 @@ def test_the_automatic_benchmark_runs_at_a_tiny_size(fork_server: ForkServer, mo
     assert max(losses.values()) < math.log(10)
 
 
-@pytest.fixture
-def peers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fork_server: ForkServer) -> Path:
-    """A folder of scripts that report at once, fail, or hang."""
-    (tmp_path / "work.py").write_text((ROOT / "benchmarks" / "peers" / "work.py").read_text())
-    (tmp_path / "good.py").write_text(
-        "import os, time\nfrom work import timed\ntimed(lambda: time.sleep(0.001), int(os.environ['RANK']), '1.0', 1, 5)"
-    )
-    (tmp_path / "bad.py").write_text("raise KeyError('no such thing')")
-    (tmp_path / "slow.py").write_text("import time\ntime.sleep(1000)")
-    monkeypatch.setattr(systems, "SCRIPTS", tmp_path)
-    monkeypatch.setattr(sys, "executable", fork_server.python)
-    return tmp_path
-
-
-def test_systems_take_turns_and_failures_are_reported(peers: Path) -> None:
-    listed = [Driver("good", "good.py"), BusyWaiting("anew", "good.py"), System("bad", "bad.py")]
-    good, busy, bad = in_turn(listed, 2, "steps/s", "group")
-    for row in (good, busy):
-        assert len(row.values) == 2
-        assert all(0 < value < 1000 for value in row.values)
-        assert row.note == "1.0"
-    assert math.isnan(bad.median)
-    assert bad.note == "did not run: KeyError: 'no such thing'"
-
-
-def test_a_system_that_hangs_is_stopped_after_a_timeout(peers: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(systems, "TIMEOUT", 0.5)
-    running = Running(System("slow", "slow.py"), 1)
-    with pytest.raises(Failed, match=r"not done within 0.5 s"), running:
-        raise AssertionError("a system that hangs was reported as ready")
-    assert len(running.working) == 2
-    assert all(process.poll() is not None for process in running.working)
-
-
-def test_a_missing_program_is_named(peers: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(peers))
-    (row,) = in_turn([systems.Mpi("mpi", "good.py")], 1, "ms", "group")
-    assert row.note == "did not run: there is no program mpirun"
-
-
-def test_all_compared_pairs_and_scripts_exist() -> None:
-    listed = [system for group in steps.GROUPS.values() for system in group]
-    names = {system.name for system in listed}
-    assert len(names) == len(listed)
-    for ours, theirs in steps.PAIRS:
-        assert {ours, theirs} <= names
-    assert {system.name for system in listed if not system.ours} == {theirs for _, theirs in steps.PAIRS}
-    scripts = {system.script for groups in (steps.GROUPS, exchanges.GROUPS) for g in groups.values() for system in g}
-    scripts |= {system.script for system in slow_links.SYSTEMS} | {automatic.SCRIPT, straggler.DDP.script}
+def test_all_scripts_exist_and_are_used() -> None:
+    scripts = {automatic.SCRIPT, straggler.DDP.script}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
-    shared = {"work.py", "learner.py", "finetuner.py", "stack.py", "torchft_manager.py"}
+    shared = {"finetuner.py", "stack.py", "torchft_manager.py"}
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}
-    assert any(isinstance(system, BusyWaiting) for system in listed)
 
 
 def test_without_a_gpu_the_result_has_a_note(monkeypatch: pytest.MonkeyPatch) -> None:

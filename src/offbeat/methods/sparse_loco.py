@@ -30,7 +30,7 @@ BINS = 4
 """The number of distinct values that the kept numbers of a group can have. Each value is sent as float32."""
 
 
-class _Blocks(NamedTuple):
+class _Groups(NamedTuple):
     """``rows`` groups of ``width`` numbers, of which `SparseBins` keeps ``keep`` each.
 
     The bytes of a group are its `BINS` values, and then bits. The ascending positions are in the code of Elias and
@@ -60,9 +60,9 @@ class _Blocks(NamedTuple):
 
     def encode(self, x: Tensor) -> Tensor:
         """``x`` [rows * width] as ``uint8 Tensor[bytes]``."""
-        blocks = x.to(torch.promote_types(x.dtype, torch.float32)).reshape(self.rows, self.width)
-        positions = _largest(blocks, self.keep).sort(1).values
-        bins, values = _binned(blocks.gather(1, positions))
+        groups = x.to(torch.promote_types(x.dtype, torch.float32)).reshape(self.rows, self.width)
+        positions = _largest(groups, self.keep).sort(1).values
+        bins, values = _binned(groups.gather(1, positions))
         at, bits = _tables(self, x.device), 2 + self.low
         fields = (positions << 2 | bins) & (1 << bits) - 1
         marks = (positions >> self.low) + (at.ranks + self.keep * bits)
@@ -87,16 +87,16 @@ class _Blocks(NamedTuple):
         byte, bit = divmod(8 * 4 * BINS + self.keep * bits, 8)
         marks = at.bits.take(words.view(torch.uint8)[:, byte:].long()).view(torch.uint8)[:, bit : bit + self.marks]
         if (marks.sum(1, dtype=torch.int32) != self.keep).any():
-            raise Malformed(f"a block that does not have {self.keep} positions")
+            raise Malformed(f"a group that does not have {self.keep} positions")
         positions = (marks.nonzero()[:, 1].view(rows, self.keep) - at.ranks) << self.low | fields >> 2
         if int(pad(positions, (0, 1), value=self.width).diff().min()) <= 0:
-            raise Malformed(f"a block whose positions do not ascend from 0 to at most {self.width - 1}")
+            raise Malformed(f"a group whose positions do not ascend from 0 to at most {self.width - 1}")
         places = positions.view(-1, self.rows, self.keep) + at.starts
         return Entries(places.flatten(1), values.to(dtype).gather(1, fields & 3).view(len(data), -1))
 
 
 class _Tables(NamedTuple):
-    """What is the same for all `_Blocks` of one shape; int64. Making it for each chunk would take much of the time."""
+    """What is the same for all `_Groups` of one shape; int64. Making it for each chunk would take much of the time."""
 
     ranks: Tensor  # 0, 1, 2, ... [keep]
     words: Tensor  # the word of 32 bits in which the bits of each kept number begin [keep]
@@ -106,21 +106,21 @@ class _Tables(NamedTuple):
 
 
 @lru_cache(maxsize=64)
-def _tables(blocks: _Blocks, device: torch.device) -> _Tables:
-    ranks, rows, every, shifts = (torch.arange(n, device=device) for n in (blocks.keep, blocks.rows, 256, 8))
-    first, bits = ranks * (2 + blocks.low), (every[:, None] >> shifts & 1).to(torch.uint8).view(torch.int64)
-    return _Tables(ranks, first >> 5, first & 31, blocks.width * rows[:, None], bits.flatten())
+def _tables(groups: _Groups, device: torch.device) -> _Tables:
+    ranks, rows, every, shifts = (torch.arange(n, device=device) for n in (groups.keep, groups.rows, 256, 8))
+    first, bits = ranks * (2 + groups.low), (every[:, None] >> shifts & 1).to(torch.uint8).view(torch.int64)
+    return _Tables(ranks, first >> 5, first & 31, groups.width * rows[:, None], bits.flatten())
 
 
-def _largest(blocks: Tensor, keep: int) -> Tensor:
-    """The positions [rows, keep] that ``blocks.abs().topk`` finds, in any order, and in half its time."""
-    sizes = blocks.abs()
+def _largest(groups: Tensor, keep: int) -> Tensor:
+    """The positions [rows, keep] that ``groups.abs().topk`` finds, in any order, and in half its time."""
+    sizes = groups.abs()
     if not sizes.is_cpu:  # the search for ties would wait for the device
         return sizes.topk(keep, 1, sorted=False).indices
     positions = _tournament(sizes, keep)
     reached = sizes.ge_(sizes.gather(1, positions).amin(1, keepdim=True)).sum(1)  # a sum of booleans is much slower
     if len(tied := (reached != keep).nonzero().flatten()):
-        positions.index_copy_(0, tied, blocks.index_select(0, tied).abs_().topk(keep, 1, sorted=False).indices)
+        positions.index_copy_(0, tied, groups.index_select(0, tied).abs_().topk(keep, 1, sorted=False).indices)
     return positions
 
 
@@ -129,8 +129,8 @@ def _tournament(sizes: Tensor, keep: int) -> Tensor:
     rows, n = sizes.shape
     if n % 4 or n < 8 * keep:
         return sizes.topk(keep, 1, sorted=False).indices
-    groups = _tournament(sizes.view(rows, 4, -1).amax(1), keep)
-    members = torch.cat([groups + k * (n // 4) for k in range(4)], 1)
+    best = _tournament(sizes.view(rows, 4, -1).amax(1), keep)
+    members = torch.cat([best + k * (n // 4) for k in range(4)], 1)
     return members.gather(1, sizes.gather(1, members).topk(keep, 1, sorted=False).indices)
 
 
@@ -165,14 +165,14 @@ class SparseBins(Code):
         require(self, "keep", self.keep <= self.block, f"must be at most block = {self.block}")
 
     def size(self, n: int) -> int:
-        return sum(blocks.bytes for blocks in self._blocks(n))
+        return sum(groups.bytes for groups in self._groups(n))
 
     def joins(self, n: int) -> bool:
         return not n % self.block
 
     def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
-        kinds = self._blocks(len(x))
-        return torch.cat(list(map(_Blocks.encode, kinds, torch.split(x, [b.rows * b.width for b in kinds]))))
+        kinds = self._groups(len(x))
+        return torch.cat(list(map(_Groups.encode, kinds, torch.split(x, [b.rows * b.width for b in kinds]))))
 
     def decode(self, data: Tensor, n: int, dtype: torch.dtype) -> Tensor:
         places, values = self.entries(data[None], n, dtype)
@@ -181,17 +181,17 @@ class SparseBins(Code):
     def entries(self, data: Tensor, n: int, dtype: torch.dtype) -> Entries:
         if data.shape[1] != self.size(n):
             raise Malformed(f"{data.shape[1]:,} bytes for {n:,} numbers, where {self.size(n):,} are due")
-        first, *rest = self._blocks(n)
+        first, *rest = self._groups(n)
         if not rest:
             return first.entries(data, dtype)
         whole, last = first.entries(data[:, : first.bytes], dtype), rest[0].entries(data[:, first.bytes :], dtype)
         places = torch.cat((whole.places, last.places + first.rows * first.width), 1)
         return Entries(places, torch.cat((whole.values, last.values), 1))
 
-    def _blocks(self, n: int) -> list[_Blocks]:
+    def _groups(self, n: int) -> list[_Groups]:
         """The whole groups of ``n`` numbers, and the rest."""
         shapes = (n // self.block, self.block), (1, n % self.block)
-        return [_Blocks(rows, width, min(self.keep, width)) for rows, width in shapes if rows and width]
+        return [_Groups(rows, width, min(self.keep, width)) for rows, width in shapes if rows and width]
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,6 @@ from itertools import starmap
 import torch
 from torch import Tensor, nn
 from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
-from torch.autograd.graph import increment_version
 
 from ..kernels.home import Home
 from .layout import local, trainable
@@ -22,9 +21,6 @@ if os.name == "posix":
     _memcmp = ctypes.CDLL(None).memcmp
     _memcmp.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
     # memcmp takes a third of the time of torch.equal
-
-TINY = 1 << 18
-"""Bytes of a model up to which it is written without torch, whose calls would take longer than the copies."""
 
 
 class Parameters:
@@ -46,7 +42,6 @@ class Parameters:
         self._describe(module)
         self._bytes = [size * self.dtype.itemsize for size in self._sizes]
         self._mapped = os.name == "posix" and self.whole
-        self._tiny = self._mapped and sum(self._bytes) <= TINY
         self.read()
 
     def _describe(self, module: nn.Module) -> None:
@@ -74,14 +69,9 @@ class Parameters:
 
     def write(self, x: Tensor) -> None:
         """Write ``x`` [d] into the parameters."""
-        if self._tiny and (spans := self._spans(x)):
-            for span in spans:
-                ctypes.memmove(*span)
-            increment_version(self.tensors)  # autograd checks versions to detect changes in place
-        else:
-            with torch.no_grad():
-                parts = self._local()
-                torch._foreach_copy_(parts, _unflatten_dense_tensors(x, parts))  # type: ignore[no-untyped-call]
+        with torch.no_grad():
+            parts = self._local()
+            torch._foreach_copy_(parts, _unflatten_dense_tensors(x, parts))  # type: ignore[no-untyped-call]
         self.held = x
 
     def parts(self, x: Tensor) -> list[Tensor]:

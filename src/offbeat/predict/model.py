@@ -144,7 +144,7 @@ def _limit(simulation: Simulation, cluster: Cluster, method: Method) -> str:
     card = network.bandwidth if network.server is None else network.server
     replied = sum(simulation.transport.replies.values()) / now  # a reply may have the messages of all other workers
     if server and max(sent, replied) > SATURATED * card * network.shards:
-        return "the server's network link"
+        return "the server's wire"
     if waiting < 0.1:
         return "the workers' compute"
     waited, transit = (float(simulation.trace.column(name).sum()) for name in ("waited", "transit"))
@@ -154,7 +154,7 @@ def _limit(simulation: Simulation, cluster: Cluster, method: Method) -> str:
     waits_for_others = not server or (isinstance(method, ServerMethod) and method.gated)
     rest = waiting - wire - served
     parts = {
-        "the network": wire,
+        "the wire": wire,
         "the server's processor": served,
         "the slowest worker" if waits_for_others else "the server's queue": rest,
     }

@@ -1,0 +1,51 @@
+"""Machines as network namespaces, with slow links to a common bridge. This needs root, and `ip` and `tc`."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+RATE = "20mbit"
+BRIDGE, HOST, PORT = "offbeat-bench", "10.79.0.{}", "5000"
+
+
+@contextmanager
+def machines(rates: Sequence[str]) -> Iterator[None]:
+    """Create a network namespace for each machine, with a link of its rate to a common bridge. Remove them at the end."""
+    names = [f"{BRIDGE}-{r}" for r in range(len(rates))]
+    try:
+        command("ip", "link", "add", BRIDGE, "type", "bridge")
+        command("ip", "link", "set", BRIDGE, "up")
+        for r, name in enumerate(names):
+            end = f"{BRIDGE}{r}"
+            command("ip", "netns", "add", name)
+            command("ip", "link", "add", end, "type", "veth", "peer", "name", "wire", "netns", name)
+            command("ip", "link", "set", end, "master", BRIDGE, "up")
+            command("ip", "-n", name, "address", "add", f"{HOST.format(r + 1)}/24", "dev", "wire")
+            for device in ("lo", "wire"):
+                command("ip", "-n", name, "link", "set", device, "up")
+            slow = ["root", "tbf", "rate", rates[r], "burst", "32kb", "latency", "400ms"]
+            command("tc", "qdisc", "add", "dev", end, *slow)
+            command("tc", "-n", name, "qdisc", "add", "dev", "wire", *slow)
+        yield
+    finally:
+        for name in names:
+            with suppress(subprocess.CalledProcessError):
+                command("ip", "netns", "delete", name)
+        with suppress(subprocess.CalledProcessError):
+            command("ip", "link", "delete", BRIDGE)
+
+
+def admit_only(machine: int, port: str) -> None:
+    """Let a machine drop all TCP packets that do not come from this ``port``, as a firewall does."""
+    rule, arriving = ("ip", "-n", f"{BRIDGE}-{machine}", "rule"), ("iif", "wire", "ipproto", "tcp")
+    command(*rule, "add", "priority", "1", *arriving, "sport", port, "lookup", "local")
+    command(*rule, "add", "priority", "2", *arriving, "blackhole")
+    command(*rule, "add", "priority", "3", "lookup", "local")
+    command(*rule, "delete", "priority", "0")  # it would deliver them first
+
+
+def command(*words: str) -> None:
+    """Run a command. Raises ``CalledProcessError`` if it fails."""
+    subprocess.run(words, check=True, capture_output=True, timeout=20)
