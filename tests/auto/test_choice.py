@@ -9,6 +9,7 @@ import torch
 
 import offbeat as ob
 from offbeat.auto.outlook import Outlook
+from offbeat.core.pacing import Pace, Planner, Rung
 from offbeat.core.rates import rate_of
 
 MOMENTUM, ADAM = ob.SGD(0.05, momentum=0.9), ob.Adam(0.01)
@@ -47,6 +48,19 @@ def test_the_first_notice_has_the_measured_exchange():
     assert re.match(r"an exchange takes [1-5](\.\d+)? s", said(linked(20))[0].text)
 
 
+@pytest.mark.parametrize("far", [0, 1])
+def test_the_notice_has_the_exchange_of_the_slowest_link(far):
+    """The other worker stands for that of the host's own machine."""
+    cluster = ob.Cluster(2, ob.Fixed(1.0), network=ob.Network(links=(ob.Link(far, bandwidth=MODEL / 20),)))
+    assert re.match(r"an exchange takes (\d{3} ms|[1-5](\.\d+)? s)", said(cluster)[0].text)
+
+
+def test_a_worker_on_the_hosts_machine_does_not_make_a_dense_trial_look_cheap():
+    rungs = Rung(32_000, 0.0), Rung(4_000, 0.002), Rung(2_000, 0.016)
+    near, far = Pace(1.0, (0.1, 0.0, 0.1), (0.0,) * 3, is_near=True), Pace(1.0, (0.0, 0.0, 8.0), (0.0,) * 3)
+    assert [Planner([near, far], rungs, 100.0).trial(2, age) for age in (100.0, 1000.0, 10_000.0)] == [2, 1, 0]
+
+
 def test_a_run_speaks_again_when_its_gain_is_gone():
     first, second = said(linked(0.01, ob.Straggler(1, 30.0, start=100.0)), 1500)
     assert "times faster" in first.text
@@ -55,7 +69,7 @@ def test_a_run_speaks_again_when_its_gain_is_gone():
 
 def test_a_verdict_that_wavers_does_not_put_off_the_first_notice():
     outlook, figures = Outlook(2), {"planned": 2, "size": 2.0, "exchange": 0.01, "round": 0.1, "bits": 32}
-    events = (SimpleNamespace(seconds=k / 10, compute=0.01, extra=figures | {"worth": 1.0 + k % 2}) for k in range(20))
+    events = (SimpleNamespace(worker=0, seconds=k / 10, compute=0.01, extra=figures | {"worth": 1.0 + k % 2}) for k in range(20))
     assert sum(bool(outlook.observe(event, None, None)) for event in events) == 1
 
 

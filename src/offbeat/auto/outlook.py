@@ -22,6 +22,7 @@ class Outlook:
         self._gains: bool | None = None  # the last verdict that was given
         self._seen: tuple[float, bool] | None = None  # the workers in the last plan, and the verdict on it
         self._messages = 0  # in a row for which that has held
+        self._exchanges: dict[int, float] = {}  # seconds, by worker; the one that has sent last comes last
 
     def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
         """What to say after a gradient; empty if nothing. The run has ``total`` minibatches, and its pass ``in_pass``,
@@ -29,6 +30,9 @@ class Outlook:
         figures, overall = event.extra, event.extra.get("worth", 0.0)
         if not overall > 0 or figures["planned"] < 2:
             return ""
+        self._exchanges.pop(event.worker, None)
+        self._exchanges[event.worker] = figures["exchange"]
+        figures = {**figures, "exchange": max([*self._exchanges.values()][-int(figures["planned"]) :])}
         losses = {in_pass: figures["exchange"], total: LOST_ROUNDS * figures["round"]}  # seconds, by minibatches
         shares = {length: seconds / (length * max(event.compute, 1e-9)) for length, seconds in losses.items() if length}
         overall, length = 1 / (1 / overall + sum(shares.values())), max(shares, key=shares.__getitem__, default=0)

@@ -146,8 +146,12 @@ class Planner(NamedTuple):
         """
         if self.fixed.keeps_rung or not self.knows_link:
             return best
-        most = median_low(self._exchanges(best)) + TRIAL_SECONDS + TRIAL_SHARE * age
-        return next(rung for rung in range(best + 1) if median_low(self._exchanges(rung)) <= most)
+
+        def seconds(rung: int) -> float:  # a worker on the host's machine says nothing about the links
+            return median_low(s for s, pace in zip(self._exchanges(rung), self.paces, strict=True) if not pace.is_near)
+
+        most = seconds(best) + TRIAL_SECONDS + TRIAL_SHARE * age
+        return next(rung for rung in range(best + 1) if seconds(rung) <= most)
 
     def plan(self, rung: int) -> Plan:
         """The best round with ``rung``. Its length suits the workers' steps, so that they end together."""
