@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -127,6 +128,49 @@ def test_help_of_compare_has_the_flags_of_a_grid(capsys: pytest.CaptureFixture[s
         assert part.strip("`") in text
 
 
+@pytest.mark.parametrize(
+    ("command", "new", "old", "value"),
+    [
+        ("launch", "--snapshot-every", "--every", "5"),
+        ("launch", "--memory-limit", "--memory", "2"),
+        ("launch", "--show-worker", "--show", "all"),
+        ("server", "--snapshot-every", "--every", "5"),
+        ("server", "--memory-limit", "--memory", "2"),
+        ("server", "--keep-serving", "--stay", ""),
+        ("server", "--reopen", "--again", ""),
+        ("server", "--address-file", "--where", "file"),
+        ("server", "--idle-timeout", "--linger", "5"),
+        ("worker", "--task", "--problem", "Digits()"),
+        ("replay run", "--task", "--problem", "Digits()"),
+        ("join", "--may-differ", "--own", "lr"),
+        ("join", "--show-worker", "--show", "all"),
+        ("simulate", "--workers", "--learners", "3"),
+    ],
+)
+def test_both_spellings_of_a_flag_mean_the_same_and_the_help_shows_the_preferred_one_first(
+    capsys: pytest.CaptureFixture[str], command: str, new: str, old: str, value: str
+) -> None:
+    name, *arguments = command.split()
+    parsed = partial(cli.flags.parse, cli.COMMANDS[name].load(), name)
+    by_new, by_old = (parsed([*arguments, flag, *value.split()]) for flag in (new, old))
+    assert by_new == by_old != parsed(arguments)
+    assert re.search(rf" {new}( \S+)?,( --no-\S+,)? {old}\b", output(capsys, name, "--help"))
+
+
+@pytest.mark.parametrize("command", ["launch", "server", "simulate", "compare"])
+def test_help_lists_flags_under_their_headings(capsys: pytest.CaptureFixture[str], command: str) -> None:
+    text, groups = output(capsys, command, "--help"), cli.COMMANDS[command].load().GROUPS
+    assert groups
+    for heading, names in groups.items():
+        box = re.split(r" options [─-]{3}", text.partition(f" {heading} options ")[2])[0]
+        assert all(re.search(rf" --{name.replace('imports', 'import')}[ ,]", box) for name in names.split())
+
+
+def test_a_worker_takes_a_task_by_its_name_or_as_a_value() -> None:
+    assert cli.flags.task_of("quadratic") == ob.tasks.Quadratic()
+    assert cli.flags.task_of("Quadratic(d=3)") == ob.tasks.Quadratic(d=3)
+
+
 # simulate
 
 
@@ -196,7 +240,7 @@ def test_a_run_that_diverges_keeps_its_trace(capsys: pytest.CaptureFixture[str])
     assert cli.main(["simulate", "--method", "asgd", *QUICK, "--lr", "1e30", "--out", "x"]) == 3
     errors = capsys.readouterr().err
     assert "ASGD diverged at worker" in errors
-    assert "the trace until then is x/trace.jsonl" in errors
+    assert "the trace up to that point is in x/trace.jsonl" in errors
     assert 0 < len(ob.Trace.read("x/trace.jsonl")) < 60
     assert json.loads(Path("x/summary.json").read_text())["failure"] == "Diverged"
     assert "diverged at worker" in Path("x/index.html").read_text()
@@ -223,7 +267,7 @@ def test_without_matplotlib_only_the_page_is_missing(
         monkeypatch.delitem(sys.modules, module)
     monkeypatch.delitem(vars(ob), "report", raising=False)
     assert cli.main(["simulate", *QUICK, "--out", "x"]) == 0
-    assert "pip install matplotlib, then offbeat report x" in capsys.readouterr().err
+    assert "pip install matplotlib, then run offbeat report x" in capsys.readouterr().err
     assert sorted(path.name for path in Path("x").iterdir()) == ["summary.json", "trace.jsonl"]
     assert cli.main(["report", "x"]) == 2
     assert "pip install matplotlib" in capsys.readouterr().err
@@ -418,15 +462,15 @@ def test_a_missing_script_or_module_is_refused(capsys: pytest.CaptureFixture[str
         ("--lr 0.05 train.py", "--lr needs --method NAME: add it, or set the value in the script"),
         ("--weight-decay=0.1 -m train", "--weight-decay needs --method NAME"),
         ("--warmup 0.5 --gradients 9 train.py", "--warmup needs --method NAME"),
-        ("--method dana-zero --warmup 0.5 train.py", "warmup = 0.5: --warmup needs --gradients"),
+        ("--method dana-zero --warmup 0.5 train.py", "--warmup 0.5: needs --gradients"),
         ("--method dana-zero --batch 9 train.py", "--batch has no effect on a script, only on a task: leave it out"),
         ("--task digits -- train.py", "--task has no effect on a script"),
         ("--on ray --lr 0.1 train.py", "--lr needs --method NAME"),
-        ("--on ray --seed 1 train.py", "LaunchCommand.seed = 1: is not supported with --on ray"),
-        ("--on ray --timeout 9 train.py", "LaunchCommand.timeout = 9.0: is not supported with --on ray"),
-        ("--relay --transport shared train.py", "LaunchCommand.transport = 'shared': --relay needs tcp or auto"),
-        ("--on ray --transport tcp train.py", "LaunchCommand.transport = 'tcp': is not supported with --on ray"),
-        ("--on ray --show all train.py", "LaunchCommand.show = 'all': is not supported with --on ray"),
+        ("--on ray --seed 1 train.py", "--seed 1: is not supported with --on ray"),
+        ("--on ray --timeout 9 train.py", "--timeout 9.0: is not supported with --on ray"),
+        ("--relay --transport shared train.py", "--transport 'shared': --relay needs tcp or auto"),
+        ("--on ray --transport tcp train.py", "--transport 'tcp': is not supported with --on ray"),
+        ("--on ray --show all train.py", "--show-worker 'all': is not supported with --on ray"),
     ],
 )
 def test_flags_without_effect_on_a_script_are_refused(
@@ -499,7 +543,7 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("simulate --gradients 0", "gradients = 0: must be"),
         ("simulate --lr -1", "DanaZero.lr = -1: must be a finite number above 0"),
         ("simulate --momentum 1", "DanaZero.momentum = 1.0: must be in [0, 1)"),
-        ("simulate --warmup 2", "Simulate.warmup = 2.0: must be in [0, 1]"),
+        ("simulate --warmup 2", "--warmup 2.0: must be in [0, 1]"),
         ("simulate --lr Wrmup(3)", "unknown constructor 'Wrmup': did you mean Warmup"),
         ("simulate --lr Warmup(stps=3)", "unexpected keyword argument 'stps'"),
         ("simulate --correction GapPenalty(decay=2)", "GapPenalty.decay = 2: must be in [0, 1)"),
@@ -507,14 +551,14 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("simulate --speed Gamma(mean=0)", "Gamma.mean = 0: must be finite and above 0"),
         ("simulate --events Join(1,3.0)", "worker 1 is in the run already"),
         ("simulate --batch 0", "Digits.batch = 0: choose 1 to 1437"),
-        ("simulate --wrkers 3", "Perhaps you meant: --learners, --workers INT"),
+        ("simulate --wrkers 3", "Perhaps you meant: --workers, --learners INT"),
         ("simulate --method d-psgd --workers 1 --topology Ring", "cannot read 'Ring'"),
         ("simulate --task mnist", "MNIST: train-images-idx3-ubyte is missing"),
         ("compare --task mnist", "MNIST: train-images-idx3-ubyte is missing"),
         ("compare --methods asgd gem(kapa=2)", "unexpected keyword argument 'kapa'"),
         ("compare --methods asgd asgd", "one of them is listed twice"),
         ("compare --workers 1 0", "Cluster.workers = 0"),
-        ("compare --jobs 0", "Compare.jobs = 0: must be at least 1"),
+        ("compare --jobs 0", "--jobs 0: must be at least 1"),
         ("worker --server h:1 --faults Straggler(0) train.py", "are for tasks, and have no effect on a script"),
         ("report nowhere", "nowhere has neither comparison.json nor trace.jsonl: give the folder"),
     ],

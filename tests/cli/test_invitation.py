@@ -62,7 +62,7 @@ def test_a_damaged_invitation_is_refused_and_not_repeated() -> None:
     word = INVITATION.word
     mistyped = [word[:k] + ("a" if word[k] != "a" else "b") + word[k + 1 :] for k in range(3, len(word) - 1)]
     for text in *(word[:k] for k in range(3, len(word))), *mistyped:
-        with pytest.raises(ValueError, match="copy the whole word again") as refusal:
+        with pytest.raises(ValueError, match="copy all of it again") as refusal:
             Invitation.read(text)
         assert word[3:12] not in str(refusal.value)
     with pytest.raises(ValueError, match="install the host's version"):

@@ -104,9 +104,9 @@ def test_a_machine_that_differs_is_told_how_and_starts_no_worker(home: Home) -> 
     host = home.host("launch", "train.py", "--lr", "1")
     (home.folder / "other.py").write_text(SCRIPT + "# changed\n")
     guest = home.guest("laptop", "other.py", "--lr", "2")
-    home.ends(guest, 2, "other.py has another text here than train.py at desktop")
+    home.ends(guest, 2, "other.py has different content here than train.py at desktop")
     home.shows(guest, "the script gets --lr 2 here and --lr 1 at desktop")
-    home.shows(host, "laptop is refused: other.py has another text there")
+    home.shows(host, "laptop is refused: other.py has different content there")
     assert not list(home.folder.glob("laptop-*/logs/worker*"))
 
     right, home.invitation = home.invitation, replace(home.invitation, token="0" * 32)
@@ -221,13 +221,13 @@ def test_a_guest_without_a_host_says_what_it_has_tried(home: Home) -> None:
         ("launch --port 7000 train.py", "needs --invite"),
         ("launch --invite --advertise 127.0.0.1:80 train.py", "give addresses or names without a port"),
         ("launch --invite --advertise 127.0.0.1 --port 70000 train.py", "--port 70000: must be from 1"),
-        ("launch --invite --advertise 127.0.0.1 --name a/b train.py", "--name 'a/b': take up to 64 letters"),
-        ("server --invite --where file", "leave out --where"),
+        ("launch --invite --advertise 127.0.0.1 --name a/b train.py", "--name 'a/b': use up to 64 letters"),
+        ("server --invite --where file", "leave out --address-file"),
         ("join train.py", "no invitation: give it before the script, or in OFFBEAT_INVITATION"),
         ("join ob1abc", "no script"),
         (f"join train.py ob1{'a' * 44}", "the invitation follows the script"),
         ("join ob1abc train.py", "cut short or mistyped"),
-        ("join 127.0.0.1:7460 train.py", "this is no invitation"),
+        ("join 127.0.0.1:7460 train.py", "this is not an invitation"),
         ("join ob1abc missing.py", "missing.py: there is no such file"),
         ("join --workers 0 ob1abc train.py", "workers"),
     ],

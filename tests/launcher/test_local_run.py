@@ -147,7 +147,7 @@ def test_a_killed_server_is_restarted_at_its_address() -> None:
     assert "server 0 was killed by SIGKILL: starting it again in 0.25 s (see run/logs/server-0.log)" in log_lines
     first, second = Path("server.words").read_text().splitlines()
     assert first == "--out run --shard 0 1 --resume"
-    assert second == "--out run --shard 0 1 --again --port 7"
+    assert second == "--out run --shard 0 1 --reopen --port 7"
 
 
 STUCK = "signal.signal(signal.SIGTERM, signal.SIG_IGN)\nopen(number, 'w').write(str(os.getpid()))\ntime.sleep(1000)"
@@ -310,7 +310,7 @@ def test_default_folders_are_numbered() -> None:
 def test_a_named_folder_that_holds_a_run_is_refused() -> None:
     use_folder("mine")
     with pytest.raises(
-        ValueError, match="mine holds a run already: name another folder with --out, or go on with it by --resume"
+        ValueError, match="mine holds a run already: name another folder with --out, or continue it with --resume"
     ):
         use_folder("mine")
     assert use_folder("mine", resume=True) == "mine"
@@ -403,7 +403,7 @@ def test_a_script_that_fails_after_training_leaves_its_model(processes: Processe
     if leaves:
         for i in range(2):
             assert f"worker {i} ended with status 1 after it had left the run" in output
-        assert " failed: the model is complete, but the rest of these scripts' work is not done" in output
+        assert " failed: the model is complete, but the code after their training loops did not finish" in output
     assert "model: run/model.pt" in output
     assert len(ob.Trace.read(processes.folder / "run/trace.jsonl")) == 20
 

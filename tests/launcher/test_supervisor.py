@@ -153,7 +153,7 @@ def test_restarts_are_limited_for_each_worker_and_hour() -> None:
     assert run.start_count("worker 1") == 61
     assert run.running == {"server 0", "worker 0"}
     assert (
-        "10 restarts an hour are allowed (--restarts): it is given up, and the run goes on with 1 other"
+        "10 restarts an hour are allowed (--restarts): it is not restarted, and the run continues with 1 other"
         in run.messages()
     )
     run.exit("worker 0", after=4000)
@@ -208,7 +208,7 @@ def test_a_program_error_before_the_first_step_gets_two_attempts() -> None:
         run.wait(1)
         run.join(1)
     assert run.start_count("worker 1") == 2
-    assert "ended with status 1 2 times in the same way before its first step: it is given up" in run.messages()
+    assert "ended with status 1 2 times in the same way before its first step: it is not restarted" in run.messages()
     assert "TypeError: no such thing" in run.messages()
     run.exit("worker 0")
     expect_end(run, Ending.OVER)
@@ -271,7 +271,7 @@ def test_a_run_that_is_over_waits_for_running_scripts() -> None:
     run.exit("worker 0")
     run.exit("server 0")
     run.wait(500)
-    assert "scripts still go on (worker 1): waiting for them" in run.messages()
+    assert "some scripts are still running (worker 1): waiting for them" in run.messages()
     assert Terminate("worker 1") not in run.effects
     run.exit("worker 1")
     expect_end(run, Ending.OVER)
@@ -464,7 +464,7 @@ def test_a_server_that_never_listens_ends_the_run() -> None:
     run = FakeRun()
     run.wait(START_TIMEOUT + 1)
     expect_end(run, Ending.FAILED)
-    assert "server 0 does not listen after 120 s" in run.machine.why
+    assert "server 0 is not listening after 120 s" in run.machine.why
 
 
 # signals

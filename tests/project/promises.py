@@ -101,7 +101,7 @@ def public_names(more: Iterable[str], inherited: bool = True) -> set[str]:
     for command in cli.COMMANDS:
         with contextlib.redirect_stdout(io.StringIO()) as text, contextlib.suppress(SystemExit):
             cli.main([command, "--help"])
-        flags = re.findall(r"(?m)(?:^. |[A-Z], )(--[a-z][\w.-]*)", text.getvalue())
+        flags = re.findall(r"(?m)(?:^. |[A-Z], |--no-[\w-]+, )(--[a-z][\w.-]*)", text.getvalue())
         names.update([f"offbeat {command}", *(f"offbeat {command} {flag}" for flag in flags)])
     return names
 

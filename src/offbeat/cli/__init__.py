@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 from collections.abc import Sequence
 from importlib import import_module
 from typing import NamedTuple
@@ -28,62 +29,64 @@ class CommandEntry(NamedTuple):
 
 COMMANDS = {
     "methods": CommandEntry("simulate", "Methods", "List all methods, or describe one in full."),
-    "tasks": CommandEntry("simulate", "Tasks", "List all tasks, the data that each needs, and whether it was found."),
+    "tasks": CommandEntry(
+        "simulate", "Tasks", "List the built-in tasks, the data that each needs, and whether it was found."
+    ),
     "simulate": CommandEntry(
         "simulate",
         "Simulate",
-        "Train one method on a simulated cluster; write its trace, a summary and a page with pictures.",
+        "Train with one method on a simulated cluster, and write a trace, a summary and a report with plots.",
     ),
     "compare": CommandEntry(
         "simulate",
         "Compare",
-        "Run each method with each number of workers and seed, for equally many gradients; write results and a page.",
+        "Simulate every combination of method, number of workers and seed for equally long, and write a report.",
     ),
     "reproduce": CommandEntry(
         "reproduce",
         "Reproduce",
-        "Repeat the runs of a paper's claim and compare with the published numbers; without a name, list the studies.",
+        "Rerun a paper's experiment and compare with its published numbers. Without a name, list the studies.",
     ),
     "launch": CommandEntry(
         "launch",
         "LaunchCommand",
-        "Train in several processes: offbeat launch [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK.",
+        "Train with several workers: offbeat launch [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK.",
     ),
     "join": CommandEntry(
         "join",
         "Join",
-        "Train in the run of another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE.",
+        "Join a run on another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE.",
     ),
     "server": CommandEntry(
         "run",
         "Serve",
-        "Host a run for workers of this and other machines. They need its address (HOST:PORT) and OFFBEAT_TOKEN.",
+        "Host a run for workers on this and other machines. They need its address (HOST:PORT) and OFFBEAT_TOKEN.",
     ),
     "worker": CommandEntry(
         "run",
         "Work",
-        "Run one worker: offbeat worker --server HOST:PORT SCRIPT [ARGUMENTS], or -m MODULE, or --problem TASK.",
+        "Run one worker: offbeat worker --server HOST:PORT SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK.",
     ),
     "attach": CommandEntry(
         "attach",
         "Attach",
-        "Watch a running or finished run by its folder alone: in the terminal, on a page or in a tracker.",
+        "Watch a running or finished run from its folder: in the terminal, in a browser or in a tracker.",
     ),
     "replay": CommandEntry(
         "simulate",
         "Replay",
-        "Repeat a recorded run: simulate it from its header, or replay the order of a real run in one process.",
+        "Repeat a recorded run: rerun a simulation, or replay the updates of a real run in one process.",
     ),
-    "report": CommandEntry("simulate", "Report", "Draw the page of an earlier run or comparison again."),
+    "report": CommandEntry("simulate", "Report", "Regenerate the HTML report of an earlier run or comparison."),
     "predict": CommandEntry(
         "predict",
         "Predict",
-        "Predict from a recorded run how fast other methods and numbers of workers are, and what limits them.",
+        "Predict from a recorded run how fast other methods and numbers of workers would be, and what limits them.",
     ),
     "advise": CommandEntry(
         "predict",
         "Advise",
-        "Say what more machines like those of a recorded run are worth against one alone, and rank methods by speed.",
+        "Estimate from a recorded run how much faster more machines would be than one, and rank methods by speed.",
     ),
 }
 
@@ -114,10 +117,14 @@ def main(argv: Sequence[str]) -> int:
 
 def _run(argv: Sequence[str]) -> int:
     from ..experiment import CellFailed
-    from .flags import parse
+    from .flags import SPELLINGS, parse
 
     try:
         return parse(COMMANDS[argv[0]].load(), argv[0], argv[1:]).run(argv)
+    except UsageError as refused:  # `require` names the field of the command, but the user knows only the flag
+        if found := re.match(rf"{COMMANDS[argv[0]].name}\.(\w+) = ", str(refused)):
+            raise UsageError(f"{SPELLINGS.get(found[1], f'--{found[1]}')} {found.string[found.end() :]}") from refused
+        raise
     except CellFailed as failed:
         err.print(f"offbeat: {shown(failed)}")
         return FAILED

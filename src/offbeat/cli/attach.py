@@ -20,20 +20,20 @@ from ..watch.watcher import Watcher, check
 from ..watch.web import listen, url
 from .command import Command, usage_errors
 from .display import board, err, show_work, shown
+from .flags import Trackers
 
 
 @dataclass(frozen=True)
 class Attach(Command):
-    """Watch a running or finished run by its folder alone: in the terminal, on a page or in a tracker."""
+    """Watch a running or finished run from its folder: in the terminal, in a browser or in a tracker."""
 
     folder: Positional[Path]
-    """The folder of the run, which is the --out of `offbeat launch` or `offbeat server`."""
+    """The folder of the run: the --out of `offbeat launch` or `offbeat server`."""
     page: Annotated[str | None, arg(metavar="[HOST:]PORT", help_behavior_hint="(default: none)")] = None
-    """Serve a live page and metrics at this port (0: any free port), until Ctrl-C. A HOST that other machines can reach
-    needs OFFBEAT_TOKEN."""
-    track: Annotated[tuple[str, ...], arg(metavar="TRACKER [TRACKER ...]")] = ()
-    """Trackers that record the figures, from the beginning of the run on: csv, tensorboard, wandb, mlflow, or
-    MODULE:CLASS of your own."""
+    """Serve a live page and metrics on this port until Ctrl-C (0 picks a free port). If other machines can reach HOST,
+    OFFBEAT_TOKEN must be set."""
+    track: Trackers = ()
+    """Log the metrics of the whole run to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
 
     @lines_to(Lines())
     def run(self, argv: Sequence[str]) -> int:
@@ -54,7 +54,7 @@ class Attach(Command):
         except KeyboardInterrupt:
             pass  # it ends the page, as the message above announces
         view = watcher.view
-        how = "is over" if watcher.status.over else f"goes on ({watcher.status.phase})"
+        how = "is over" if watcher.status.over else f"is still running ({watcher.status.phase})"
         lasted = timedelta(seconds=round(view.seconds))
         err.print(
             f"offbeat: the run in {shown(self.folder)} {how}: {view.gradients:,} gradients in {lasted}, "

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import tyro
 
@@ -22,9 +22,13 @@ class UsageError(Exception):
 class Command(ABC):
     """A command, such as ``offbeat launch``. Its fields are its flags."""
 
+    GROUPS: ClassVar[dict[str, str]] = {}
+    """The headings of ``--help``, each with the names of the fields that are listed under it."""
+
     @classmethod
     def defaults(cls, argv: Sequence[str]) -> Any:
-        """The command with its default values. Of ``argv`` only flags count that add others, such as ``--method``."""
+        """The command with its default values. It reads only the flags of ``argv`` that add others, like
+        ``--method``."""
         return tyro.MISSING_NONPROP
 
     @abstractmethod

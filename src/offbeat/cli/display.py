@@ -68,7 +68,7 @@ def page(result: Any, folder: Path) -> None:
     try:
         from .. import report
     except ImportError as error:
-        err.print(f"no page: {shown(error)}, then offbeat report {shown(shlex.quote(str(folder)))}")
+        err.print(f"no page: {shown(error)}, then run offbeat report {shown(shlex.quote(str(folder)))}")
         return
     out.print(f"page: {shown(report.page(result, folder))}", soft_wrap=True)
 
@@ -82,7 +82,7 @@ def show_work(work: Work, header: Mapping[str, Any], console: Console = out) -> 
 
 
 def work_remarks(figures: Mapping[str, float]) -> list[str]:
-    """The `Work.figures` of a run that goes on, in a few words each."""
+    """The `Work.figures` of a run in progress, in a few words each."""
     words: dict[str, Callable[[float], str]] = {
         "relative_work": lambda value: f"{times(value)} times the work of the fastest",
         "mean_waiting": lambda value: f"{percent(value)} waiting",
@@ -200,7 +200,8 @@ def headline(status: dict[str, Any]) -> str:
 def board() -> Iterator[Callable[[dict[str, Any]], None]]:
     """Yields a function that shows the status of a run: as a live table, or without a terminal as lines.
 
-    For a run with an invitation, it also says which machines come and go, and in the end what each has done.
+    For a run with an invitation, it also reports machines that join or leave, and at the end each one's share of the
+    work.
     """
     machines: dict[str, dict[str, Any]] = {}
     with _board() as draw:

@@ -11,7 +11,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import MISSING, field, fields, is_dataclass, make_dataclass
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -48,16 +48,34 @@ PresetName = Annotated[
     str | None,
     arg(
         metavar="NAME",
-        help=f'A cluster to start from: {", ".join(PRESETS)}; also with settings, as in "spot(workers=8)". Other flags '
-        "change it.",
+        help=f'A predefined cluster: {", ".join(PRESETS)}. It can have settings, as in "spot(workers=8)". Other flags '
+        "override it.",
     ),
 ]
 
 
-ModuleNames = Annotated[tuple[str, ...], arg(name="import", metavar="MODULE [MODULE ...]")]
+NONE = arg(help_behavior_hint="(default: none)")
+ModuleNames = Annotated[
+    tuple[str, ...],
+    NONE,
+    arg(name="import", metavar="MODULE [MODULE ...]", help="Modules that define your own methods or other classes."),
+]
+Trackers = Annotated[tuple[str, ...], NONE, arg(metavar="TRACKER [TRACKER ...]")]
 
-ALIASES = {(Cluster, "workers"): ("--learners",)}
-"""Other names of flags. The papers on DiLoCo call workers learners."""
+ALIASES = {(Cluster, "workers"): arg(name="learners", aliases=["--workers"])}
+"""Second names of flags; the help shows ``aliases`` first. The papers on DiLoCo call workers learners."""
+SPELLINGS = {
+    "again": "--reopen",
+    "every": "--snapshot-every",
+    "linger": "--idle-timeout",
+    "memory": "--memory-limit",
+    "own": "--may-differ",
+    "problem": "--task",
+    "show": "--show-worker",
+    "stay": "--keep-serving",
+    "where": "--address-file",
+}
+"""The preferred flags for some fields of commands. A flag with the name of the field works too."""
 
 
 def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
@@ -70,8 +88,30 @@ def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
         default = command.defaults(argv)
     parts = [getattr(default, f.name) for f in fields(command) if hasattr(default, f.name)]
     registry = _registry(command, [type(part) for part in parts if is_dataclass(part)])
-    parsed = tyro.cli(command, prog=f"offbeat {name}", args=list(argv), default=default, registry=registry)
-    return cast(Command, replace(parsed, script=tuple(script)) if script else parsed)
+    parsed = tyro.cli(_grouped(command, default), prog=f"offbeat {name}", args=list(argv), registry=registry)
+    values = dict(vars(parsed))
+    for i in range(len(command.GROUPS)):
+        values |= vars(values.pop(f"group{i}"))
+    with usage_errors():
+        return cast(Command, command(**values | ({"script": tuple(script)} if script else {})))
+
+
+def _grouped(command: Any, default: Any) -> type[Any]:
+    """The dataclass that tyro parses: the fields of ``command``, with a nested dataclass for each of its groups."""
+    hints, helps = get_type_hints(command, include_extras=True), {name: text for name, _, text in described(command)}
+    defaults = {f.name: getattr(default, f.name, f.default) for f in fields(command)}
+
+    def flag(name: str, *more: object) -> tuple[str, Any, Any]:
+        extras = arg(help=helps[name] or None, aliases=[SPELLINGS[name]] if name in SPELLINGS else None), *more
+        value = field() if defaults[name] is MISSING else field(default_factory=lambda: defaults[name])
+        return name, Annotated[hints[name], *extras], value
+
+    groups, names = [], [*defaults]
+    for i, (heading, members) in enumerate(command.GROUPS.items()):
+        group = make_dataclass("Group", [flag(name, arg(prefix_name=False)) for name in members.split()])
+        groups.append((f"group{i}", Annotated[group, arg(name=heading, help="")]))
+        names = [name for name in names if name not in members.split()]
+    return make_dataclass("Flags", [*groups, *map(flag, names)], namespace={"__doc__": command.__doc__}, kw_only=True)
 
 
 def _script(command: Any, argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
@@ -140,7 +180,7 @@ def _registry(command: Any, parts: Sequence[type]) -> ConstructorRegistry:
                 type=cast(
                     Any,
                     Annotated[
-                        hints[f.name], arg(prefix_name=f.name not in free[cls], aliases=ALIASES.get((cls, f.name)))
+                        hints[f.name], arg(prefix_name=f.name not in free[cls]), ALIASES.get((cls, f.name), arg())
                     ],
                 ),
                 default=getattr(info.default, f.name),
@@ -188,6 +228,11 @@ def task_class(name: str) -> type[Any]:
     if name not in TASKS:
         raise ValueError(unknown("task", name, TASKS))
     return TASKS[name]
+
+
+def task_of(text: str) -> Any:
+    """The task that ``text`` describes: a name such as ``digits``, or a value such as ``Digits(batch=16)``."""
+    return TASKS[text]() if text in TASKS else read(text)
 
 
 def preset_of(text: str | None) -> Callable[..., Cluster] | None:

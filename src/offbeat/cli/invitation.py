@@ -1,4 +1,4 @@
-"""What a server says when it begins to listen: how others join, and whether strangers could read along."""
+"""What a server prints when it starts: how others can join, and a warning if its traffic is not encrypted."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ PREFIX = "ob1"
 FILE = "invitation"
 """The file in the run's folder that has it. Only its owner can read it."""
 PORTS = range(7460, 7480)
-"""A run with an invitation listens at the first of these that is free, so that one rule of a firewall lasts."""
+"""A run with an invitation listens on the first free one, so that a firewall rule stays valid for later runs."""
 ADVICE = """What usually helps:
   - The first machine's command must be running.
-  - Its firewall must let this TCP port in.
-  - In WSL, it needs networkingMode=mirrored in .wslconfig, and a rule in the firewall of Hyper-V.
+  - Its firewall must allow incoming connections on this TCP port.
+  - In WSL, it needs networkingMode=mirrored in .wslconfig, and a rule in the Hyper-V firewall.
   - From another network, its router must forward the port, and its command needs --advertise PUBLIC_ADDRESS.
   - Or put both machines into a VPN such as Tailscale, and start the first one again for a new invitation."""
 
@@ -83,7 +83,7 @@ class Invitation:
         word = re.sub(r"[^a-z0-9]", "", text.lower())
         if not word.startswith(PREFIX):
             newer = ", or install the host's version of offbeat" if re.match(r"ob\d", word) else ""
-            raise ValueError(f"this is no invitation: give the word that the host has printed, {PREFIX}...{newer}")
+            raise ValueError(f"this is not an invitation: pass the code that the host has printed, {PREFIX}...{newer}")
         with contextlib.suppress(ValueError):
             digits = word.removeprefix(PREFIX).upper()
             whole = base64.b32decode(digits + "=" * (-len(digits) % 8))
@@ -96,7 +96,7 @@ class Invitation:
                     rest = rest[1 + size :]
                 if all(map(_packed, hosts)):
                     return cls(tuple(hosts), int.from_bytes(data[SECRET : SECRET + 2]), data[:SECRET].hex())
-        raise ValueError(f"the invitation is cut short or mistyped ({len(word)} characters): copy the whole word again")
+        raise ValueError(f"the invitation is cut short or mistyped ({len(word)} characters): copy all of it again")
 
     @classmethod
     def stored(cls, folder: Path) -> Self:
@@ -121,7 +121,7 @@ class Invitation:
         is_private = err.file.isatty()
         err.print(f"\n  offbeat join {self.word if is_private else 'INVITATION'} {shown(shlex.join(script))}\n")
         if not is_private:
-            err.print(f"offbeat: this output is no terminal, so the invitation is only in {shown(folder / FILE)}")
+            err.print(f"offbeat: this output is not a terminal, so the invitation is only in {shown(folder / FILE)}")
         if all(map(is_loopback, self.hosts)):
             err.print("offbeat: other machines cannot reach this address: connect to a network, or give --advertise")
 
@@ -156,7 +156,8 @@ def plain_text_warning(*hosts: str) -> str:
             for *_, address in socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM):
                 if ipaddress.ip_address(address[0]).is_global:
                     return (
-                        f"{host} is a public address, and connections are not encrypted: whoever is on their path can "
+                        f"{host} is a public address, and connections are not encrypted: anyone on the network path "
+                        "can "
                         "read and change the model. Start the server with --tls"
                     )
     return ""

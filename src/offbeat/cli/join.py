@@ -30,31 +30,31 @@ VARIABLE = "OFFBEAT_INVITATION"
 
 @dataclass(frozen=True)
 class Join(Command):
-    """Train in the run of another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE."""
+    """Join a run on another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE."""
 
     invitation: Positional[
         Annotated[str, arg(metavar="INVITATION", help_behavior_hint=f"(default: ${VARIABLE}, or a prompt)")]
     ] = field(default="", repr=False)
-    """The word that `offbeat launch --invite` or `offbeat server --invite` has printed. Other users of this machine can
-    see a command's arguments, so leave it out if there are any."""
-    workers: Annotated[int, arg(help_behavior_hint="(default: one for each GPU, or 1)")] = 1
-    """Number of workers on this machine, at least 1. They get its GPUs in turn."""
-    name: Annotated[str | None, arg(help_behavior_hint="(default: its host name)")] = None
+    """The invitation that `offbeat launch --invite` or `offbeat server --invite` has printed. On a shared machine,
+    leave it out and paste it at the prompt, because other users can see a command's arguments."""
+    workers: Annotated[int, arg(help_behavior_hint="(default: one per GPU, or 1)")] = 1
+    """Number of workers on this machine. GPUs are assigned to them round-robin."""
+    name: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: its host name)")] = None
     """The name of this machine in the run."""
     own: Annotated[str, arg(metavar="FLAG,FLAG", help_behavior_hint="(default: none)")] = ""
-    """Flags of the script that may have other values here than at the host, without their dashes: batch,data-dir."""
+    """Flags of the script whose values may differ from the host's, without their dashes, as in batch,data-dir."""
     model: bool = True
-    """Whether to get the model at the end of the run."""
+    """Download the trained model at the end of the run."""
     patience: Annotated[float, arg(metavar="SECONDS")] = 3600.0
-    """How long to wait for a host that has stopped, or whose link is down."""
+    """How long to wait for a host that has stopped or cannot be reached."""
     restarts: int = 10
-    """Allowed restarts of each worker in an hour, at least 0."""
-    show: str = "0"
-    """The worker whose output is shown: its number among those of this machine, "all" or "none"."""
+    """Maximum restarts per hour for each worker."""
+    show: Annotated[str, arg(metavar="WORKER")] = "0"
+    """Whose output to print: a worker's number on this machine, "all" or "none"."""
     out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/join, runs/join-2, ...)")] = (
         None
     )
-    """The folder for logs and model. It must not hold a run."""
+    """The folder for the logs and the model. It must not already contain a run."""
     script: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
 
     def __post_init__(self) -> None:
@@ -93,7 +93,7 @@ class Join(Command):
                 raise ValueError("no script: give the one that the host trains, as in offbeat join INVITATION train.py")
             if any(re.search(rf"\b{PREFIX}[a-z2-7]{{40}}", word.lower()) for word in self.script):  # logs would have it
                 raise ValueError(
-                    "the invitation follows the script: put it before, as in offbeat join INVITATION train.py"
+                    "the invitation follows the script: put it first, as in offbeat join INVITATION train.py"
                 )
             own = [flag.strip().lstrip("-") for flag in self.own.split(",")]
             request, seconds = introduce(self.name, self.workers, checked(self.script), own), grace()
@@ -130,7 +130,7 @@ class Join(Command):
             err.print(f"offbeat: {shown(end.why)}\nlogs are in {shown(folder / 'logs')}")
         if guest.result is None:
             if end.ending is Ending.STOPPED:
-                err.print("offbeat: this machine has left the run; the same command joins it again")
+                err.print("offbeat: this machine has left the run; run the same command to join again")
             return INTERRUPTED if end.ending is Ending.STOPPED else FAILED
         if self.model:
             show_model(folder)

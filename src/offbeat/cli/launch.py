@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import msgspec
 import torch
@@ -33,86 +33,100 @@ from ..trace import Trace, file_in
 from ..watch.background import prepare_watcher
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
 from .display import board, command_line, err, line_printer, out, page, show_work, shown, table
-from .flags import ModuleNames, TaskName, load, task_class, value_of, words_after
+from .flags import NONE, ModuleNames, TaskName, Trackers, load, task_class, value_of, words_after
 from .invitation import Invitation
 from .machine import default_workers, introduce, worker_variables
 
 
 @dataclass(frozen=True)
 class LaunchCommand(Command):
-    """Train in several processes: offbeat launch [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK."""
+    """Train with several workers: offbeat launch [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK."""
+
+    GROUPS: ClassVar = {
+        "invitation": "invite port advertise name",
+        "checkpoint and recovery": "resume every restarts timeout",
+        "monitoring": "show page track",
+        "cluster": "on gpus shards ranks transport relay memory",
+        "training": "method gradients warmup seed imports",
+        "built-in task": "task evaluations speed faults",
+    }
 
     settings: Annotated[Any, arg(name="method")]
-    """Settings of the method that --method names."""
+    """Settings of the method chosen with --method."""
     data: Annotated[Any, arg(name="task")]
-    """Settings of the task that --task names."""
+    """Settings of the task chosen with --task."""
     method: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: the script's, or dana-zero)")] = (
         None
     )
-    """The method: a name, or a value such as "SlowMo(SGP(), period=8)"."""
+    """The training method: a name from `offbeat methods`, or an expression such as "SlowMo(SGP(), period=8)"."""
     task: TaskName = "digits"
     on: Literal["here", "ray"] = "here"
-    """Where the processes of a script run: on this machine, or on its Ray cluster, whose nodes must all have access to
-    the folder --out."""
-    workers: Annotated[int, arg(help_behavior_hint="(default: 2; with --invite one for each GPU, or 1)")] = 2
-    """Number of workers that this command starts, at least 1."""
+    """Where to run the script: on this machine, or on the Ray cluster that it belongs to. With Ray, every node needs
+    access to the --out folder."""
+    workers: Annotated[int, arg(help_behavior_hint="(default: 2; with --invite, one per GPU, or 1)")] = 2
+    """Number of workers to start."""
     invite: bool = False
-    """Let other machines take part: print an invitation for `offbeat join`, and give each worker here a GPU of its own.
-    Connections are encrypted. The invitation stays valid if the run is resumed."""
-    port: Annotated[int, arg(help_behavior_hint="(default: the first free one from 7460 on)")] = 0
-    """With --invite: the port that other machines dial."""
+    """Let other machines join the run: print an invitation for `offbeat join`, and give each local worker its own GPU.
+    Connections are encrypted. The invitation stays valid when the run is resumed."""
+    port: Annotated[int, arg(help_behavior_hint="(default: the first free port from 7460)")] = 0
+    """With --invite: the port that other machines connect to."""
     advertise: Annotated[str | None, arg(metavar="ADDRESS", help_behavior_hint="(default: this machine's)")] = None
-    """With --invite: the address or name that other machines dial, such as a router's. Commas separate several."""
-    name: Annotated[str | None, arg(help_behavior_hint="(default: its host name)")] = None
+    """With --invite: the address or host name that other machines connect to, such as your router's. Separate several
+    with commas."""
+    name: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: its host name)")] = None
     """With --invite: the name of this machine in the run."""
     gpus: float = 0.0
-    """With --on ray: GPUs of each worker; a fraction lets workers share one."""
-    gradients: Annotated[int | None, arg(help_behavior_hint="(default: 4000; of a script: until its loops end)")] = None
-    """Number of minibatch gradients, over all workers."""
+    """With --on ray: GPUs per worker. Use a fraction to let workers share a GPU."""
+    gradients: Annotated[
+        int | None, arg(metavar="INT", help_behavior_hint="(default: until the script's loop ends; 4000 for a task)")
+    ] = None
+    """Length of the run: the total number of minibatch gradients of all workers."""
     warmup: float = 0.0
-    """Fraction of the run over which the learning rate rises to its full value, 0 to 1. With a script, it needs
-    --method and --gradients."""
+    """Fraction of the run, from 0 to 1, over which the learning rate warms up. With a script, this requires --method
+    and --gradients."""
     seed: int = 0
-    """Random seed of the initial weights and of the order of the data."""
+    """Random seed for the initial weights and the order of the data."""
     speed: Speed | None = None
-    """Minimum seconds per gradient of a task. Workers sleep for the rest, to imitate a cluster."""
-    faults: tuple[Fault, ...] = ()
-    """Workers of a task that are slower than the others, as Straggler(worker, factor)."""
+    """Minimum seconds per gradient, such as "Fixed(0.02)". Workers sleep for the remaining time to imitate a
+    cluster."""
+    faults: Annotated[tuple[Fault, ...], NONE] = ()
+    """Slow some workers down, each given as "Straggler(worker, factor)"."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
-    """How payloads travel. On one machine, auto means shared memory."""
+    """How tensors are sent between processes. On one machine, auto uses shared memory."""
     relay: bool = False
-    """Peers accept no connection, and reach each other through the host, as with offbeat server --relay."""
+    """Send all traffic between workers through the host, so that workers need no open port."""
     shards: int = 1
-    """Number of server processes, each with a part of the model; at least 1."""
+    """Number of server processes. Each holds a part of the model."""
     ranks: int = 1
-    """Number of processes (ranks) that form one worker of a script, started by torchrun; at least 1."""
+    """Number of processes (ranks) per worker of a script. They are started with torchrun."""
     restarts: int = 10
-    """Allowed restarts of each process in an hour, at least 0. A worker that dies more often is given up."""
-    timeout: float = 30.0
-    """Seconds of silence after which a process counts as dead."""
+    """Maximum restarts per hour for each process. If a worker fails more often, the run continues without it."""
+    timeout: Annotated[float, arg(metavar="SECONDS")] = 30.0
+    """Consider a process dead if it has not responded for this long."""
     every: Annotated[float | None, arg(metavar="SECONDS", help_behavior_hint="(default: 30, or longer)")] = None
-    """Seconds between two snapshots. By default the interval grows if they take over a twentieth of the time."""
+    """Time between checkpoints (snapshots). By default, it grows if writing them takes more than 5 % of the time."""
     memory: Annotated[float | None, arg(metavar="GB", help_behavior_hint="(default: the machine's or container's)")] = (
         None
     )
-    """Main memory that each server may use. It refuses a run that needs more."""
+    """Main memory that each server may use. A run that needs more is refused."""
     evaluations: int = 20
-    """Number of evaluations of a task's model, evenly spaced over the run."""
+    """Number of times to evaluate the task's model, evenly spaced over the run."""
     page: Annotated[str | None, arg(metavar="[HOST:]PORT", help_behavior_hint="(default: none)")] = None
-    """Serve a live page and metrics of the run at this port (0: any free port). A HOST that other machines can reach
-    needs OFFBEAT_TOKEN."""
-    track: Annotated[tuple[str, ...], arg(metavar="TRACKER [TRACKER ...]")] = ()
-    """Trackers that record the figures: csv, tensorboard, wandb, mlflow, or MODULE:CLASS of your own."""
-    show: str = "0"
-    """The worker whose output is shown here: its number, "all" or "none". The logs have the output of all workers."""
+    """Serve a live page and metrics on this port (0 picks a free port). If other machines can reach HOST, OFFBEAT_TOKEN
+    must be set."""
+    track: Trackers = ()
+    """Log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
+    show: Annotated[str, arg(metavar="WORKER")] = "0"
+    """Whose output to print: a worker's number, "all" or "none". The log files always have the output of all
+    workers."""
     resume: bool = False
-    """Resume from the newest snapshot in --out, if there is one. All workers are started again."""
+    """Resume from the latest checkpoint in --out, if there is one. All workers are restarted."""
     imports: ModuleNames = ()
-    """Modules with methods and other classes of your own, such as mypackage.methods."""
     out: Annotated[
         Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/launch, runs/launch-2, ...)")
     ] = None
-    """The folder for logs, trace, snapshots, model and page. Without --resume it must not hold a run."""
+    """The folder for the logs, trace, checkpoints, model and report. It must not contain a run, unless you pass
+    --resume."""
     script: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
 
     def __post_init__(self) -> None:
@@ -121,7 +135,9 @@ class LaunchCommand(Command):
         require_count(self, "restarts", least=0)
         require(self, "transport", not self.relay or self.transport != "shared", "--relay needs tcp or auto")
         require(self, "gpus", self.gpus >= 0, "must be 0 or more")
-        require(self, "gpus", not self.gpus or self.on == "ray", "needs --on ray; here the script chooses its GPU")
+        require(
+            self, "gpus", not self.gpus or self.on == "ray", "needs --on ray; without Ray, the script chooses its GPU"
+        )
         require(
             self, "shards", 1 in (self.shards, self.ranks), "must be 1 with --ranks, which gives each rank a server"
         )
@@ -161,16 +177,16 @@ class LaunchCommand(Command):
                     f"{flag} has no effect on a script, only on a task: leave it out, or set the value in the script"
                 )
         known = self.gradients is not None or not self.warmup
-        require(self, "warmup", known, "--warmup needs --gradients, the number of gradients of the whole run")
+        require(self, "warmup", known, "needs --gradients, the number of gradients of the whole run")
 
     def _refuse_beside_invitation(self) -> None:
-        """Raise ``ValueError`` for flags that do not go with ``--invite``, or only with it."""
+        """Raise ``ValueError`` for flags that conflict with ``--invite``, or require it."""
         for name in ("on", "shards", "ranks") if self.invite else ("port", "advertise", "name"):
             if (value := getattr(self, name)) != getattr(type(self), name):
                 cure = "is not supported with --invite: leave it out" if self.invite else "needs --invite: add it"
                 raise ValueError(f"--{name} {value} {cure}")
         if self.invite and self.transport == "shared":
-            raise ValueError("--transport shared cannot reach other machines: leave it out, or --invite")
+            raise ValueError("--transport shared cannot reach other machines: remove it, or remove --invite")
 
     def _run_on_ray(self, argv: Sequence[str]) -> int:
         """Run on a Ray cluster, which starts and restarts the processes."""
@@ -198,7 +214,7 @@ class LaunchCommand(Command):
                 err.print(f"offbeat: {shown(error)}")
                 return FAILED
         for worker, why in failed.items():
-            err.print(f"offbeat: worker {worker} was given up: {shown(why)}")
+            err.print(f"offbeat: worker {worker} has failed and is not restarted: {shown(why)}")
         trace = _read_trace(folder)
         self._show_results(trace, folder, argv, model=True)
         show_model(folder)
@@ -228,7 +244,7 @@ class LaunchCommand(Command):
             check_shards(folder, max(self.shards, self.ranks))
             before = len(_read_trace(folder)) if self.resume else 0
         if self.out is None and folder != default:
-            reason = "it has the last run" if self.resume else "the folders before it have earlier runs"
+            reason = "it has the latest run" if self.resume else "the folders before it contain earlier runs"
             err.print(f"offbeat: the run's folder is {shown(folder)}: {reason}")
         hosts = max(self.shards, self.ranks)
         with lock, watcher(folder) as forward_log, board() as show_status:
@@ -265,7 +281,9 @@ class LaunchCommand(Command):
             try:
                 unite_files(folder, hosts)
             except OSError as error:
-                err.print(f"offbeat: the model stays in parts, in {shown(folder / 'shard-*' / MODEL)}: {shown(error)}")
+                err.print(
+                    f"offbeat: the parts of the model could not be merged, and remain in {shown(folder / 'shard-*' / MODEL)}: {shown(error)}"
+                )
                 return FAILED
         self._show_results(trace, folder, argv, model=end.whole)
         if end.whole:
@@ -273,13 +291,16 @@ class LaunchCommand(Command):
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
         if self.invite and end.ending is Ending.STOPPED:
-            err.print("offbeat: the other machines wait; to go on, repeat this command with --resume before the script")
+            err.print(
+                "offbeat: the other machines are waiting; to continue, repeat this command with --resume before the script"
+            )
         if _show_verdict(trace):
             return FAILED
         if end.failed and end.ending is Ending.OVER:
             err.print(
-                f"offbeat: {', '.join(end.failed)} failed: the model is complete, but the rest of these scripts' work "
-                "is not done"
+                f"offbeat: {', '.join(end.failed)} failed: the model is complete, but the code after their training "
+                "loops "
+                "did not finish"
             )
             return PARTLY
         return status or (0 if end.whole else FAILED)
@@ -301,7 +322,9 @@ class LaunchCommand(Command):
     def _invitation_flags(self) -> list[str]:
         """The flags of a server that takes guests."""
         if not self.script:
-            raise ValueError("--invite: give a script, as in offbeat launch --invite train.py; a task runs here only")
+            raise ValueError(
+                "--invite: give a script, as in offbeat launch --invite train.py; a task runs on this machine only"
+            )
         Invitation.new(self.advertise, self.port)  # raises errors before any process starts
         resident = msgspec.json.encode(introduce(self.name, self.workers, checked(self.script))).decode()
         flags = ["--invite", "--resident", resident, *(["--advertise", self.advertise] if self.advertise else [])]
@@ -311,8 +334,8 @@ class LaunchCommand(Command):
         """The commands of a server and of a worker, and environment variables for both."""
         flags = ["--workers", str(self.workers), "--seed", str(self.seed), "--transport", self.transport]
         flags += ["--timeout", str(self.timeout), "--evaluations", str(self.evaluations)]
-        flags += [] if self.every is None else ["--every", str(self.every)]
-        flags += [] if self.memory is None else ["--memory", str(self.memory)]
+        flags += [] if self.every is None else ["--snapshot-every", str(self.every)]
+        flags += [] if self.memory is None else ["--memory-limit", str(self.memory)]
         flags += ["--relay"] if self.relay else []
         flags += self._invitation_flags() if self.invite else []
         flags += ["--gradients", str(gradients)] if gradients else []
@@ -333,7 +356,7 @@ class LaunchCommand(Command):
             require(self, "ranks", self.ranks == 1, "only the workers of a script can have more than one")
             task = replace(self.data, seed=self.seed)
             task.x0()  # raises errors about its data before any process starts
-            worker = [*offbeat, "worker", "--problem", repr(task), *modules]
+            worker = [*offbeat, "worker", "--task", repr(task), *modules]
             worker += ["--speed", repr(self.speed)] if self.speed else []
             worker += ["--faults", *map(repr, self.faults)] if self.faults else []
         return [*offbeat, "server", "--status", *flags, *modules], worker, variables
@@ -354,7 +377,7 @@ def checked(script: Sequence[str]) -> Sequence[str]:
 
 
 def _show_verdict(trace: Trace) -> bool:
-    """Say what is wrong with a run that has ended. Returns whether it has failed."""
+    """Print what is wrong with a run that has ended. Returns whether it has failed."""
     for text in trace.shortfalls:
         err.print(f"offbeat: the run is incomplete: {shown(text)}")
     if trace.verdict:
@@ -398,5 +421,5 @@ def _write_results(
         (folder / "summary.json").write_text(dumps(summary, indent=1) + "\n", encoding="utf-8")
         page((trace, summary), folder)
     except OSError as error:  # the run is complete, and has its model
-        err.print(f"no summary and no page: {shown(error)}; then offbeat report {shown(folder)}")
+        err.print(f"no summary and no page: {shown(error)}; fix this, then run offbeat report {shown(folder)}")
     return entries(figures, trace) if figures else []

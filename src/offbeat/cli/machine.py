@@ -22,13 +22,13 @@ from .display import printable
 
 
 def introduce(name: str | None, workers: int, script: Sequence[str], own: Sequence[str] = ()) -> Guest:
-    """How this machine presents itself, with so many ``workers`` of a ``script``. Raises ``ValueError`` for bad input."""
+    """Describe this machine, which runs ``script`` in ``workers`` processes. Raises ``ValueError`` for bad input."""
     if name is None:
         name = re.sub(r"[^\w-]", "-", socket.gethostname().partition(".")[0])[:64] or "machine"
     if not re.fullmatch(NAME, name):
-        raise ValueError(f"--name {name!r}: take up to 64 letters, digits, dots and dashes")
+        raise ValueError(f"--name {name!r}: use up to 64 letters, digits, dots and dashes")
     if workers > MAX_WORKERS:
-        raise ValueError(f"--workers {workers}: a machine has at most {MAX_WORKERS:,}")
+        raise ValueError(f"--workers {workers}: a machine can have at most {MAX_WORKERS:,}")
     title, file = (script[1], _module_file(script[1])) if script[0] == "-m" else (Path(script[0]).name, Path(script[0]))
     version = f"{__version__} ({_digest(sorted(Path(__file__).parents[1].rglob('*.py')))[:8]})"
     arguments = [printable(word) for word in script[1 + (script[0] == "-m") :]]
@@ -65,7 +65,7 @@ def default_workers() -> int:
 
 
 def worker_variables(workers: int) -> list[dict[str, str]]:
-    """The variables that give each of so many ``workers`` a GPU, in turn, and an equal share of the cores."""
+    """Environment variables for each worker: they assign GPUs round-robin, and an equal share of the cores."""
     variable, values = gpus()
     threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, cpus() // workers)))}
     return [threads | ({variable: values[k % len(values)]} if values else {}) for k in range(workers)]

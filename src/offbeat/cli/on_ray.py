@@ -28,7 +28,7 @@ def connect() -> None:
         ray.init(address="auto", ignore_reinit_error=True, log_to_driver=True)
     except ConnectionError as error:
         raise UsageError(
-            "--on ray: this machine is part of no Ray cluster: start one with `ray start --head`"
+            "--on ray: this machine is not part of a Ray cluster: start one with `ray start --head`"
         ) from error
 
 

@@ -31,7 +31,7 @@ PlacePreset = Annotated[
     str | None,
     arg(
         metavar="NAME",
-        help="Predict for this cluster, with the recorded gradients and a machine for each worker: "
+        help="Predict for this predefined cluster, using the recorded gradient times and one machine per worker: "
         f"{', '.join(PRESETS)}.",
     ),
 ]
@@ -39,21 +39,20 @@ PlacePreset = Annotated[
 
 @dataclass(frozen=True)
 class Predict(Command):
-    """Predict from a recorded run how fast other methods and numbers of workers are, and what limits them."""
+    """Predict from a recorded run how fast other methods and numbers of workers would be, and what limits them."""
 
     record: RecordPath
-    """The folder or the trace of a recorded run. A minute with at least two workers suffices."""
+    """The folder or trace file of a recorded run. One minute with at least two workers is enough."""
     workers: tuple[int, ...] = (4, 8, 16, 32)
-    """Numbers of workers."""
+    """The numbers of workers to predict for."""
     methods: Annotated[
         tuple[str, ...],
         arg(metavar="METHOD [METHOD ...]", help_behavior_hint="(default: the recorded one, and one of each kind)"),
     ] = ()
-    """Methods by name, optionally with settings, as in "local-sgd(period=4)"."""
+    """The methods to predict for: names, optionally with settings, as in "local-sgd(period=4)"."""
     preset: PlacePreset = None
     imports: ModuleNames = ()
-    """Modules with methods and other classes of your own, such as mypackage.methods."""
-    out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: the record's)")] = None
+    out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: the run's folder)")] = None
     """The folder for predict.png and predict.json."""
 
     def __post_init__(self) -> None:
@@ -97,18 +96,17 @@ class Predict(Command):
 
 @dataclass(frozen=True)
 class Advise(Command):
-    """Say what more machines like those of a recorded run are worth against one alone, and rank methods by speed."""
+    """Estimate from a recorded run how much faster more machines would be than one, and rank methods by speed."""
 
     record: RecordPath
-    """The folder or the trace of a recorded run. A minute with at least two workers suffices."""
-    workers: Annotated[int | None, arg(help_behavior_hint="(default: as many as were recorded)")] = None
-    """Number of workers for which methods are ranked. The worth of 2, 4, 8, ... machines is given up to this number."""
+    """The folder or trace file of a recorded run. One minute with at least two workers is enough."""
+    workers: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: as in the recorded run)")] = None
+    """Number of workers to rank the methods for. The speed-up is shown for 2, 4, 8, ... machines, up to this number."""
     estimate: bool = False
-    """Estimate the worth of machines from times alone, also if the record has a task. That takes seconds, while a
+    """Estimate the speed-up from timings alone, even if the run trained a built-in task. This takes seconds, whereas a
     measurement trains the task about 7 times."""
     preset: PlacePreset = None
     imports: ModuleNames = ()
-    """Modules with methods and other classes of your own, such as mypackage.methods."""
 
     def __post_init__(self) -> None:
         if self.workers is not None:
@@ -149,7 +147,7 @@ class Advise(Command):
         out.print(
             f"The nearest cluster of `offbeat reproduce scaling` has {cell.workers} {cell.spread}, and messages that "
             f"take {cell.cost:g} times as long as a gradient. There, on a small task with one seed, all-reduce took "
-            f"{cell.speed_up:g} times as long to a loss as the best asynchronous method.",
+            f"{cell.speed_up:g} times as long to reach the same loss as the best asynchronous method.",
             soft_wrap=True,
         )
         for note in record.notes:
@@ -172,7 +170,7 @@ def _worths(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) 
                 results = list(measured_worth(record, recipe, counts, preset, counting(show_progress)))
             return (
                 f"Measured by simulation, with one seed: {recipe.gradients:,} gradients of {brief(recipe.problem)} with "
-                f"{type(recipe.rule).__name__} at the recorded rates.",
+                f"{type(recipe.rule).__name__} at the recorded learning rates.",
                 [type(result).__name__.lower() if isinstance(result, Failure) else str(result) for result in results],
             )
     return (
@@ -201,7 +199,7 @@ def _recorded_method(record: Fit) -> Method:
     if isinstance(method, Automatic):
         method = method.adding()
     if not isinstance(method, Method):
-        raise ValueError(f"the record's method is {record.method[:200]!r}, which is no method")
+        raise ValueError(f"the record's method is {record.method[:200]!r}, which is not a method")
     return method
 
 

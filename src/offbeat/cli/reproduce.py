@@ -35,22 +35,25 @@ def clocks() -> dict[str, float]:
 
 @dataclass(frozen=True)
 class Reproduce(Command):
-    """Repeat the runs of a paper's claim and compare with the published numbers; without a name, list the studies."""
+    """Rerun a paper's experiment and compare with its published numbers. Without a name, list the studies."""
 
-    name: Positional[str | None] = None
-    """The study, or all."""
+    name: Annotated[Positional[str | None], arg(metavar="STUDY")] = None
+    """The name of a study, or "all"."""
     scale: Scale = "laptop"
-    """laptop: small networks, for two cores; paper: the paper's network, data and length, for --device cuda."""
+    """laptop uses small models that train on two cores. paper uses the paper's model, data and run length, and is meant
+    for --device cuda."""
     seeds: int = 1
-    """Runs of each cell, with the seeds 0, 1, ... Several show the spread; a later call adds only the missing ones."""
-    jobs: Annotated[int | None, arg(help_behavior_hint="(default: one for each CPU that may be used)")] = None
-    """Number of processes that run cells. The results do not depend on it."""
+    """Number of runs per configuration, with seeds 0, 1, ... Use several to see the spread. A later call adds only the
+    missing runs."""
+    jobs: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: one per available CPU)")] = None
+    """Number of simulations to run in parallel. It does not affect the results."""
     device: str = "cpu"
-    """The device of models and data, such as cuda. Unless --jobs says otherwise, one process uses a GPU."""
+    """The device for models and data, such as cuda. On a GPU, --jobs defaults to 1."""
     on: Literal["here", "ray"] = "here"
-    """Where cells run: on this machine, or on the Ray cluster that it is part of. All its nodes need the data."""
+    """Where to run the simulations: on this machine, or on the Ray cluster that it belongs to. With Ray, every node
+    needs the data."""
     out: Path = Path("runs/reproduce")
-    """The folder for results, tables and pictures. Runs that have a result there are not repeated."""
+    """The folder for results, tables and plots. Runs that already have a result there are not repeated."""
 
     def __post_init__(self) -> None:
         require(self, "seeds", self.seeds >= 1, "must be at least 1")

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import msgspec
 import torch
@@ -32,7 +32,7 @@ from ..watch import status
 from ..watch.background import prepare_watcher
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import board, err, show_work, shown
-from .flags import ModuleNames, load
+from .flags import NONE, ModuleNames, Trackers, load, task_of
 from .invitation import PORTS, Invitation, invitation, plain_text_warning
 from .unblocked import drain, unblocked_output
 
@@ -45,78 +45,90 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Serve(Command):
-    """Host a run for workers of this and other machines. They need its address (HOST:PORT) and OFFBEAT_TOKEN."""
+    """Host a run for workers on this and other machines. They need its address (HOST:PORT) and OFFBEAT_TOKEN."""
+
+    GROUPS: ClassVar = {
+        "connection": "invite host port advertise where tls relay transport",
+        "checkpoint and recovery": "resume again every timeout linger stay",
+        "monitoring": "page track status evaluations",
+        "training": "method gradients seed imports",
+        "large model": "weights shard device memory",
+    }
 
     method: Annotated[str | None, arg(metavar="METHOD", help_behavior_hint="(default: the first worker's)")] = None
-    """The method by name, optionally with settings, as in "dana-zero(lr=0.02)"."""
+    """The training method: a name from `offbeat methods`, optionally with settings, as in "dana-zero(lr=0.02)"."""
     invite: bool = False
-    """Print an invitation, with which other machines run `offbeat join`. It has this machine's addresses, the port and a
-    random secret, and stays valid if the run is resumed. This implies --tls and --relay."""
+    """Print an invitation that other machines pass to `offbeat join`. It contains this machine's addresses, the port
+    and a random secret, and stays valid when the run is resumed. Implies --tls and --relay."""
     host: Annotated[
         str | None,
-        arg(metavar="ADDRESS", help_behavior_hint="(default: 127.0.0.1, or 0.0.0.0 with --where or --invite)"),
+        arg(metavar="ADDRESS", help_behavior_hint="(default: 127.0.0.1, or 0.0.0.0 with --address-file or --invite)"),
     ] = None
-    """The address to listen at. One that other machines can reach needs a secret: see --where. Only --tls encrypts."""
+    """The address to listen on. If other machines can reach it, the run needs a secret: set OFFBEAT_TOKEN, or use
+    --address-file or --invite. Connections are encrypted only with --tls."""
     port: int = 0
-    """The port to listen at; 0: any free port, or with --invite the first free one from 7460 on."""
+    """The port to listen on. 0 picks a free port; with --invite, the first free port from 7460."""
     where: Annotated[Path | None, arg(metavar="FILE", help_behavior_hint="(default: none)")] = None
-    """Write the address and the secret of the run to this file, to which all machines have access. Workers join with
-    OFFBEAT_SERVER=file:FILE, also after the server has moved. Without OFFBEAT_TOKEN, a secret is generated."""
+    """Write the run's address and secret to this file on a shared file system. Workers join with
+    OFFBEAT_SERVER=file:FILE, even after the server has moved. A secret is generated if OFFBEAT_TOKEN is not set."""
     advertise: Annotated[str | None, arg(metavar="ADDRESS", help_behavior_hint="(default: this machine's)")] = None
-    """The address at which workers reach this machine, if the server listens at another one. With --invite, commas
-    separate several."""
+    """The address that workers connect to, if it differs from the one that the server listens on. With --invite,
+    separate several with commas."""
     tls: bool = False
-    """Encrypt connections. Workers join with OFFBEAT_SERVER=tls://HOST:PORT. Large messages then take longer."""
+    """Encrypt connections. Workers join with OFFBEAT_SERVER=tls://HOST:PORT. Encryption slows down large messages."""
     relay: bool = False
-    """Peers accept no connection, and reach each other through this process. Without it, only those do that must."""
+    """Send all traffic between workers through this process, so that workers need no open port. By default, only
+    workers that cannot connect to each other use the relay."""
     weights: Annotated[Path | None, arg(metavar="PATH", help_behavior_hint="(default: none)")] = None
-    """The pretrained model that the script loads: a folder with safetensors, or a file. The first worker then uploads
-    only what differs from it."""
+    """The pretrained model that the script loads: a file, or a folder with safetensors files. The first worker then
+    uploads only the weights that differ from it."""
     workers: int = 1
-    """Number of workers that must end their loops before the run is over. More may join and leave."""
-    gradients: int | None = None
-    """Minibatches that all workers together use; None: until the workers' loops end."""
+    """Number of workers that must finish their training loops before the run ends. More workers may join and leave."""
+    gradients: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: until the loops end)")] = None
+    """Length of the run: the total number of minibatch gradients of all workers."""
     seed: int = 0
-    """Random seed of the order of the data."""
+    """Random seed for the order of the data."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
-    """How payloads travel. auto: through shared memory within a machine, by connections between machines."""
-    shard: tuple[int, int] = (0, 1)
-    """The part of the model that this server has, from 0 on, and the number of parts."""
+    """How tensors are sent. auto uses shared memory within a machine, and TCP between machines."""
+    shard: Annotated[tuple[int, int], arg(metavar="INDEX COUNT")] = (0, 1)
+    """Which part of the model this server holds, counted from 0, and the number of parts."""
     device: str = "cpu"
-    """The device that holds the model and serves messages. cuda is faster for tens of millions of parameters."""
-    timeout: float = 30.0
-    """Seconds of silence after which a worker counts as dead."""
+    """The device on which the server keeps and updates the model, such as cuda."""
+    timeout: Annotated[float, arg(metavar="SECONDS")] = 30.0
+    """Consider a worker dead if it has not responded for this long."""
     every: Annotated[float | None, arg(metavar="SECONDS", help_behavior_hint="(default: 30, or longer)")] = None
-    """Seconds between two snapshots. By default the interval grows if they take over a twentieth of the time."""
+    """Time between checkpoints (snapshots). By default, it grows if writing them takes more than 5 % of the time."""
     memory: Annotated[float | None, arg(metavar="GB", help_behavior_hint="(default: the machine's or container's)")] = (
         None
     )
-    """Main memory that this server may use. It refuses a run that needs more."""
-    linger: float = 60.0
-    """Seconds without a worker after which the run is over, if one has ended its loop and no minibatch is left."""
+    """Main memory that this server may use. A run that needs more is refused."""
+    linger: Annotated[float, arg(metavar="SECONDS")] = 60.0
+    """End the run after this long without any worker, provided that one has finished its loop and no minibatch is
+    left."""
     evaluations: int = 20
-    """Number of evaluations of a task's model, evenly spaced over the run."""
+    """Number of times to evaluate the model of a built-in task, evenly spaced over the run."""
     resume: bool = False
-    """Resume from the newest complete snapshot in --out, if there is one. All workers must be started again."""
+    """Resume from the latest complete checkpoint in --out, if there is one. All workers must be restarted."""
     again: bool = False
-    """Resume after this server alone has ended: its workers reconnect, except those that have ended their loops."""
+    """Resume after only the server has stopped. Workers that are still training reconnect by themselves."""
     stay: bool = False
-    """When the run is over, wait for SIGTERM instead of exiting. A StatefulSet would restart a server that exits."""
+    """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
+    that exits."""
     page: Annotated[str | None, arg(metavar="[HOST:]PORT", help_behavior_hint="(default: none)")] = None
-    """Serve a live page and metrics of the run at this port (0: any free port). A HOST that other machines can reach
-    needs OFFBEAT_TOKEN."""
-    track: Annotated[tuple[str, ...], arg(metavar="TRACKER [TRACKER ...]")] = ()
-    """Trackers that record the figures: csv, tensorboard, wandb, mlflow, or MODULE:CLASS of your own."""
+    """Serve a live page and metrics on this port (0 picks a free port). If other machines can reach HOST, OFFBEAT_TOKEN
+    must be set."""
+    track: Trackers = ()
+    """Log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     status: bool = False
-    """Write the status as JSON lines to the standard output, instead of showing a table."""
+    """Print the status to standard output as JSON lines, instead of showing a table."""
     resident: Annotated[str | None, arg(metavar="JSON", help_behavior_hint="(default: none)")] = None
-    """Set by `offbeat launch --invite`: the name, the workers and the program of this machine."""
+    """Internal. `offbeat launch --invite` uses it to pass this machine's name, workers and script."""
     imports: ModuleNames = ()
-    """Modules with methods and other classes of your own, such as mypackage.methods."""
     out: Annotated[
         Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/server, runs/server-2, ...)")
     ] = None
-    """The folder for trace, snapshots and model. Without --resume it must not hold a run."""
+    """The folder for the trace, checkpoints and model. It must not contain a run, unless you pass --resume or
+    --reopen."""
 
     def _open_with_invitation(
         self, config: RunConfig, folder: Path, weights: Weights | None
@@ -145,7 +157,7 @@ class Serve(Command):
 
     @property
     def _named_host(self) -> str | None:
-        """The address to listen at, if it is a certain one."""
+        """The address to listen on, unless that is all interfaces."""
         return None if self.host in ("0.0.0.0", "::") else self.host
 
     def _address(self, host: str, port: int) -> str:
@@ -179,7 +191,8 @@ class Serve(Command):
         with usage_errors():
             if self.invite and (self.where is not None or self.shard != (0, 1)):
                 raise ValueError(
-                    "--invite is for one server, and takes the place of --where: leave out --where and --shard"
+                    "--invite supports one server only, and replaces the address file: leave out --address-file and "
+                    "--shard"
                 )
             load(self.imports)
             method = None if self.method is None else method_of(self.method)
@@ -246,7 +259,9 @@ class Serve(Command):
             if not self.status:
                 show_work(server.work, server.machine.admission.optimizer_header(), err)
             if self.stay and complete and not server.stop_requested:
-                SERVER.info(f"the run is over, and its files are in {folder}; this process stays until it is stopped")
+                SERVER.info(
+                    f"the run is over, and its files are in {folder}; this process keeps running until it is stopped"
+                )
                 while not server.stop_requested:
                     time.sleep(0.2)
         lock.close()
@@ -260,30 +275,32 @@ class Serve(Command):
 
 @dataclass(frozen=True)
 class Work(Command):
-    """Run one worker: offbeat worker --server HOST:PORT SCRIPT [ARGUMENTS], or -m MODULE, or --problem TASK."""
+    """Run one worker: offbeat worker --server HOST:PORT SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK."""
 
     server: Annotated[str, arg(metavar="HOST:PORT", help_behavior_hint="(default: $OFFBEAT_SERVER)")] = ""
-    """The address of the server; with several shards all addresses, separated by commas."""
-    problem: Annotated[str | None, arg(metavar="TASK")] = None
-    """The task to train, as a value such as "Digits(batch=16)"."""
+    """The address of the server. With several shards, give all their addresses, separated by commas."""
+    problem: Annotated[str | None, NONE, arg(metavar="TASK")] = None
+    """A built-in task to train instead of a script: a name from `offbeat tasks`, or an expression such as
+    "Digits(batch=16)"."""
     imports: ModuleNames = ()
-    """Modules with methods and other classes of your own, such as mypackage.methods."""
-    number: Annotated[int | None, arg(help_behavior_hint="(default: $OFFBEAT_WORKER, or one that is free)")] = None
-    """The worker's number."""
+    number: Annotated[
+        int | None, arg(metavar="INT", help_behavior_hint="(default: $OFFBEAT_WORKER, or a free number)")
+    ] = None
+    """The number of this worker in the run."""
     restarts: int = 0
-    """Allowed restarts of the script in an hour, at least 0. For launchers that do not restart processes, such as srun
-    and mpirun."""
+    """Maximum restarts of the script per hour. Use this with launchers that do not restart processes, such as srun and
+    mpirun."""
     speed: Speed | None = None
-    """Minimum seconds per gradient of a task."""
-    faults: tuple[Fault, ...] = ()
-    """Faults that slow the worker of a task, such as Straggler(worker=0)."""
+    """With --task: minimum seconds per gradient, such as "Fixed(0.02)"."""
+    faults: Annotated[tuple[Fault, ...], NONE] = ()
+    """With --task: faults that slow this worker down, such as "Straggler(worker=0)"."""
     script: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
 
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:
         if self.script and (self.problem is not None or self.speed is not None or self.faults):
             raise UsageError(
-                "--problem, --speed and --faults are for tasks, and have no effect on a script: leave them out"
+                "--task, --speed and --faults are for tasks, and have no effect on a script: leave them out"
             )
         variables = {"OFFBEAT_SERVER": self.server, "OFFBEAT_WORKER": "" if self.number is None else str(self.number)}
         os.environ.update({name: value for name, value in variables.items() if value})
@@ -296,7 +313,7 @@ class Work(Command):
         if self.script:
             os.execv(sys.executable, [sys.executable, *self.script])
         if self.problem is None:
-            raise UsageError("nothing to do: give a script, or a task such as --problem 'Digits()'")
+            raise UsageError("nothing to do: give a script, or a task such as --task digits")
         from ..errors import LinkLost
         from ..replica.exit import ExitGuard
         from ..runtime.rendezvous import Rendezvous
@@ -307,7 +324,7 @@ class Work(Command):
         with usage_errors():
             guard = ExitGuard(WORKER)
             load(self.imports)
-            problem, place = widened(read(self.problem)), Rendezvous.read()
+            problem, place = widened(task_of(self.problem)), Rendezvous.read()
             method = launched_method(place.method)
             try:
                 worker = enter(place, problem.x0(), method, task_hello(problem), read, WORKER, guard.terminating)
@@ -417,7 +434,7 @@ def _resume(server: Host, folder: Path, again: bool) -> None:
             f"{folder} holds a run without a complete snapshot, so it cannot be resumed: choose another folder"
         )
     if (folder / "trace.jsonl").exists():
-        SERVER.warning(f"{folder} holds a run that ended before its first snapshot: it begins again")
+        SERVER.warning(f"{folder} holds a run that ended before its first snapshot: it starts from the beginning")
 
 
 def _read(text: str) -> Any:

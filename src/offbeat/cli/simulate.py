@@ -11,7 +11,7 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
 from rich.markup import escape
@@ -29,7 +29,7 @@ from ..experiment import Cell, Comparison, Grid, compare, rerun, warmed
 from ..experiment.summaries import WATCHDOG, entries, outcome
 from ..launcher.folder import choose
 from ..methods import all_methods, find
-from ..names import method_of, read
+from ..names import method_of
 from ..runtime.host import snapshot
 from ..simulator.chips import Chips
 from ..simulator.cluster import Cluster
@@ -46,10 +46,12 @@ from .flags import (
     ModuleNames,
     PresetName,
     TaskName,
+    Trackers,
     described,
     load,
     preset_of,
     task_class,
+    task_of,
     value_of,
     words_after,
 )
@@ -72,7 +74,7 @@ def sigterm_as_ctrl_c() -> Iterator[None]:
 class Methods(Command):
     """List all methods, or describe one in full."""
 
-    name: Positional[str | None] = None
+    name: Annotated[Positional[str | None], arg(metavar="METHOD")] = None
     """The method to describe."""
 
     def run(self, argv: Sequence[str]) -> int:
@@ -92,7 +94,7 @@ class Methods(Command):
 
 @dataclass(frozen=True)
 class Tasks(Command):
-    """List all tasks, the data that each needs, and whether it was found."""
+    """List the built-in tasks, the data that each needs, and whether it was found."""
 
     def run(self, argv: Sequence[str]) -> int:
         lines = []
@@ -111,42 +113,47 @@ class Tasks(Command):
 
 @dataclass(frozen=True)
 class Simulate(Command):
-    """Train one method on a simulated cluster; write its trace, a summary and a page with pictures."""
+    """Train with one method on a simulated cluster, and write a trace, a summary and a report with plots."""
+
+    GROUPS: ClassVar = {
+        "training": "method task gradients warmup evaluations seed imports",
+        "preset": "preset chips",
+        "simulation speed": "batched threaded",
+    }
 
     settings: Annotated[Any, arg(name="method")]
-    """Settings of the method that --method names."""
+    """Settings of the method chosen with --method."""
     cluster: Cluster
-    """The cluster."""
+    """The simulated cluster."""
     data: Annotated[Any, arg(name="task")]
-    """Settings of the task that --task names."""
+    """Settings of the task chosen with --task."""
     method: MethodName = "dana-zero"
     task: TaskName = "digits"
     preset: PresetName = None
-    chips: Annotated[int | None, arg(help_behavior_hint="(default: those of the preset)")] = None
+    chips: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: the preset's)")] = None
     """With --preset chips: the number of accelerators, which are divided equally among the workers."""
     gradients: int = 4000
-    """Number of minibatch gradients, over all workers."""
+    """Length of the run: the total number of minibatch gradients of all workers."""
     evaluations: int = 20
-    """Number of evaluations of the model that would be shipped, evenly spaced over the run; at least 1."""
+    """Number of times to evaluate the model, evenly spaced over the run."""
     warmup: float = 0.0
-    """Fraction of the run over which the learning rate rises to its full value, 0 to 1."""
+    """Fraction of the run, from 0 to 1, over which the learning rate warms up."""
     seed: int = 0
-    """Random seed of the task (weights, order of the data) and of the cluster."""
+    """Random seed for the initial weights, the order of the data, and the cluster."""
     batched: Count = 1
-    """Number of gradients, of different workers, that are computed in one call. The same number gives the same bits.
-    auto: measure whether --batched or --threaded is the fastest, with which number, and print it."""
+    """Compute the gradients of this many workers in one call. Results are reproducible bit for bit with the same
+    number. auto times --batched and --threaded with several numbers, uses the fastest, and prints it."""
     threaded: int = 1
-    """Number of gradients that are computed at once, each by a thread. For networks that are too large to gain from
-    --batched and too small to use all cores."""
+    """Compute this many gradients in parallel threads. This is for models that are too large to benefit from --batched,
+    but too small to use all cores."""
     speedup: bool = False
-    """Measure how many times faster the run reaches its final loss than the fastest machine alone. That machine runs
-    the recipe at several lengths, for up to 4 times as many gradients in all."""
-    track: Annotated[tuple[str, ...], arg(metavar="TRACKER [TRACKER ...]")] = ()
-    """Trackers that get the figures at the end: csv, tensorboard, wandb, mlflow, or MODULE:CLASS of your own."""
+    """Measure how many times faster the run reaches its final loss than its fastest machine would alone. This simulates
+    that machine for several run lengths, with up to 4 times as many gradients in total."""
+    track: Trackers = ()
+    """At the end, log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     imports: ModuleNames = ()
-    """Modules with methods and other classes of your own, such as mypackage.methods."""
     out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/METHOD-TASK-WORKERSw)")] = None
-    """The folder for trace, summary and page."""
+    """The folder for the trace, summary and report."""
 
     def __post_init__(self) -> None:
         require_count(self, "evaluations")
@@ -194,7 +201,7 @@ class Simulate(Command):
                 run = simulation.run()
             figures = run.summary()
             if measure:
-                err.print("one machine alone runs the recipe at growing lengths, until it has this loss")
+                err.print("simulating one machine alone, in longer and longer runs, until it reaches this loss")
                 with progress(sum(lengths(self.gradients))) as show_progress:
                     alone.watch = counting(show_progress)
                     run.speedup = speedup = measure(run, simulation.cluster, self.seed)
@@ -233,33 +240,34 @@ class Simulate(Command):
             out.print(f"speed-up over the fastest machine alone, at the same loss: {speedup}", soft_wrap=True)
         page((simulation.trace, summary), folder)
         if message:
-            err.print(f"offbeat: {shown(message)}\nthe trace until then is {shown(folder / 'trace.jsonl')}")
+            err.print(f"offbeat: {shown(message)}\nthe trace up to that point is in {shown(folder / 'trace.jsonl')}")
         return status
 
 
 @dataclass(frozen=True)
 class Compare(Command):
-    """Run each method with each number of workers and seed, for equally many gradients; write results and a page."""
+    """Simulate every combination of method, number of workers and seed for equally long, and write a report."""
+
+    GROUPS: ClassVar = {"execution": "jobs on batched"}
 
     grid: Grid
-    """The grid."""
+    """The methods, numbers of workers and seeds to compare, and the settings that they share."""
     data: Annotated[Any, arg(name="task")]
-    """Settings of the task that --task names."""
+    """Settings of the task chosen with --task."""
     task: TaskName = "digits"
     preset: PresetName = None
-    jobs: Annotated[int | None, arg(help_behavior_hint="(default: one for each CPU that may be used)")] = None
-    """Number of processes that run cells. The results do not depend on it."""
+    jobs: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: one per available CPU)")] = None
+    """Number of simulations to run in parallel. It does not affect the results."""
     on: Literal["here", "ray"] = "here"
-    """Where cells run: on this machine, or on the Ray cluster that it is part of."""
+    """Where to run the simulations: on this machine, or on the Ray cluster that it belongs to."""
     batched: Count = 1
-    """Number of gradients that are computed in one call, for all seeds together. The same number gives the same bits.
-    auto: measure which number is the fastest for each number of workers, and print it."""
+    """Compute this many gradients in one call, across all seeds. Results are reproducible bit for bit with the same
+    number. auto finds the fastest number for each number of workers, and prints it."""
     out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/compare-TASK)")] = None
-    """The folder for results, traces and page."""
+    """The folder for the results, traces and report."""
     resume: bool = False
-    """Keep the runs that an interrupted comparison of the same grid has written, and do only the others."""
+    """Continue an interrupted comparison of the same grid: keep its finished runs, and do only the remaining ones."""
     imports: ModuleNames = ()
-    """Modules with methods and other classes of your own, such as mypackage.methods."""
 
     def __post_init__(self) -> None:
         require(self, "jobs", self.jobs is None or self.jobs >= 1, "must be at least 1")
@@ -319,21 +327,20 @@ class Compare(Command):
 
 @dataclass(frozen=True)
 class Replay(Command):
-    """Repeat a recorded run: simulate it from its header, or replay the order of a real run in one process."""
+    """Repeat a recorded run: rerun a simulation, or replay the updates of a real run in one process."""
 
     trace: Positional[Path]
-    """The trace, or the folder of a run."""
-    problem: Annotated[str | None, arg(metavar="TASK", help_behavior_hint="(default: the trace's own)")] = None
-    """The problem of a run of your own script, as a task such as "Digits()"."""
+    """The trace file, or the folder of a run."""
+    problem: Annotated[str | None, arg(metavar="TASK", help_behavior_hint="(default: the recorded task)")] = None
+    """For a run of your own script: a task that computes the same gradients, such as digits or "Digits(batch=16)"."""
     imports: ModuleNames = ()
-    """Modules with methods and other classes of your own, such as mypackage.methods."""
 
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():
             load(self.imports)
             path = self.trace / "trace.jsonl" if self.trace.is_dir() else self.trace
             trace = Trace.read(path)
-            problem = None if self.problem is None else read(self.problem)
+            problem = None if self.problem is None else task_of(self.problem)
             with progress(max(1, len(trace))) as show_progress:
                 run = rerun(trace, problem, watching(show_progress))
         lines = entries(run.summary(), run.trace)
@@ -348,10 +355,10 @@ class Replay(Command):
 
 @dataclass(frozen=True)
 class Report(Command):
-    """Draw the page of an earlier run or comparison again."""
+    """Regenerate the HTML report of an earlier run or comparison."""
 
     folder: Positional[Path]
-    """The folder of a run, or of a comparison by `offbeat compare`."""
+    """The folder of a run, or of a comparison made by `offbeat compare`."""
 
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():

@@ -1,4 +1,5 @@
-"""Output that never blocks. A server must go on if its terminal is paused, or its log's file system does not respond."""
+"""Output that never blocks. A server must keep running if its terminal is paused, or its log's file system does not
+respond."""
 
 from __future__ import annotations
 
@@ -75,7 +76,7 @@ class Unblocked(io.RawIOBase):
             self._busy = False
             self._changed.notify_all()
             self._changed.wait_for(lambda: any(self._waiting) or self.closed)
-            note = f"offbeat: {self._dropped:,} lines are left out, because the output was blocked\n"
+            note = f"offbeat: {self._dropped:,} lines were dropped, because the output was blocked\n"
             data = b"".join([note.encode() * bool(self._dropped), *self._waiting])
             self._waiting.clear()
             self._dropped, self._busy = 0, bool(data)

@@ -59,7 +59,7 @@ class ShortOfMemory:
 
 @dataclass(frozen=True)
 class Dismissed:
-    """This machine is a guest, and cannot go on: its host refuses it, or is gone for good."""
+    """This machine is a guest, and cannot continue: its host refuses it, or is gone for good."""
 
     why: str
 

@@ -25,7 +25,7 @@ RESULTS = (
     "shard-*/*",
 )
 """Files that show that a folder holds a run. Logs do not: they may be of a run that never began."""
-CURE = "name another folder with --out, or go on with it by --resume"
+CURE = "name another folder with --out, or continue it with --resume"
 
 
 class FolderInUse(ValueError):

@@ -36,7 +36,7 @@ BEAT = 1.0
 """Seconds between two requests for news, or a quarter of the run's time-out if that is less."""
 WINDOW = 6
 """Parts of the model that are requested, and have not arrived."""
-OTHER_RUN = "belongs to another run than this invitation: ask for the new one, which a run prints unless it is resumed"
+OTHER_RUN = "belongs to another run than this invitation: ask for the new one (each new run prints its own)"
 
 
 def answering(addresses: Sequence[str], token: str) -> str:
@@ -114,7 +114,7 @@ class Guest(Process):
         host.send(self.request)
         host.network.wait(host.readable)
         if host.frames and isinstance(frame := host.frames[0][0], f.Refused) and frame.code == "refused":
-            raise ValueError(f"this machine does not fit the run:\n{frame.reason}")
+            raise ValueError(f"this machine does not match the run:\n{frame.reason}")
         news, _ = host.receive(f.News, "the status of the run")
         self._round_trips.append(time.monotonic() - began)
         host.timeout = news.timeout
@@ -145,7 +145,7 @@ class Guest(Process):
                     lost_at = time.monotonic()
                     self.logger.warning(
                         f"the host is gone: {str(lost).partition(';')[0]}. This machine waits for up to "
-                        f"{self.patience:,g} s until it is back or resumed; Ctrl-C leaves"
+                        f"{self.patience:,g} s for it to come back; press Ctrl-C to leave"
                     )
                 elif time.monotonic() - lost_at > self.patience:
                     raise LinkLost(f"the host has not come back within {self.patience:,g} s (--patience)") from None
@@ -188,7 +188,9 @@ class Guest(Process):
     def _run(self) -> None:
         try:
             self._follow()
-        except Exception as error:  # the launcher must learn of any, or the workers would go on without their machine
+        except (
+            Exception
+        ) as error:  # the launcher must learn of any, or the workers would continue without their machine
             is_token = isinstance(error, PermissionError) and error.errno is None
             why = f"{self.address} now {OTHER_RUN}" if is_token else str(error) or repr(error)
             self._lines.append(json.dumps({"failure": why}).encode())

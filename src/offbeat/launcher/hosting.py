@@ -57,7 +57,7 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
     out, lock, resumed = claimed
     command = [sys.executable, "-m", "offbeat", "server", "--status", "--port", str(job.port)]
     command += ["--host", any_host() if job.address else "127.0.0.1", "--out", str(out)]
-    command += ["--workers", str(job.size), "--linger", f"{LINGER:g}"]
+    command += ["--workers", str(job.size), "--idle-timeout", f"{LINGER:g}"]
     command += ["--method", run.method] if run.method else []
     command += ["--resume"] if resumed else []
     environment = {**os.environ, "OFFBEAT_TOKEN": run.token}
@@ -81,7 +81,7 @@ def _claim_folder(run: Rendezvous, job: Job) -> tuple[Path, IO[Any], bool] | Non
     """
     resume = os.environ.get("OFFBEAT_RESUME") == "1" or job.restarted
     named = os.environ.get("OFFBEAT_OUT") or (job.name and f"runs/{job.name}")
-    cure = "set OFFBEAT_OUT to another folder, or OFFBEAT_RESUME=1 to go on with it"
+    cure = "set OFFBEAT_OUT to another folder, or OFFBEAT_RESUME=1 to continue it"
 
     def same(folder: Path) -> bool:
         if job.reusable and RunStatus.read(folder).content.get("complete"):

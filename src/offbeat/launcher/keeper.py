@@ -40,7 +40,9 @@ def keep(command: Sequence[str], restarts: int) -> int:
             if not record.code or terminated.is_set():
                 return record.code
             if not record.count_restart(restarts):
-                LAUNCH.warning(f"{record.name} {record.outcome}, more than {restarts} times in an hour: it is given up")
+                LAUNCH.warning(
+                    f"{record.name} {record.outcome}, more than {restarts} times in an hour: it is not restarted again"
+                )
                 return record.code
             pause = record.back_off()
             LAUNCH.warning(f"{record.name} {record.outcome}: it is started again in {pause:g} s")

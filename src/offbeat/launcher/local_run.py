@@ -82,7 +82,7 @@ class LocalRun:
     def run(self) -> Supervisor:
         """Start all processes, and return when none is left. The supervisor then knows how the run has ended.
 
-        SIGINT, SIGTERM and SIGHUP end the run in good order, and a second signal at once. No process is left in any
+        SIGINT, SIGTERM and SIGHUP end the run cleanly, and a second signal at once. No process is left in any
         case; if this process is killed, that depends on the system: see `Process.start`.
         """
         logs = self.folder / "logs"
@@ -191,7 +191,7 @@ class LocalRun:
             folder = self.folder if self.shards == 1 else self.folder / f"shard-{number}"
             command = [*self.server, "--out", str(folder), "--shard", number, str(self.shards)]
             if name in self._addresses:  # a restart: it resumes, at the same address
-                command += ["--again", "--port", self._addresses[name].rpartition(":")[2]]
+                command += ["--reopen", "--port", self._addresses[name].rpartition(":")[2]]
             elif self.resume:
                 command += ["--resume"]
             process.start(command, environment, structured=True)

@@ -66,7 +66,7 @@ class Process:
         """Start the process.
 
         `lines` returns its standard output. If that is ``structured``, only its errors are logged, which it writes to
-        the log itself. Otherwise `lines` logs all of its output, so that a script goes on when the disk is full.
+        the log itself. Otherwise `lines` logs all of its output, so that a script continues when the disk is full.
 
         On Linux the kernel sends SIGTERM to the process when the calling thread ends, in whatever way. On other systems
         a server notices that its output is closed, and workers that their server is gone.

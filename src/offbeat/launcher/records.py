@@ -12,7 +12,7 @@ from enum import Enum, auto
 SHOWN_LINES = 8
 """Lines at the end of a process's output that are shown to the user."""
 HEALTHY = 60.0
-"""After so many seconds of running, the pause before a restart is the shortest again."""
+"""After a process has run for this number of seconds, the pause before its restart is reset to `PAUSE`."""
 PAUSE, MAX_PAUSE = 0.25, 10.0
 """Seconds before the first restart, and at most; they double with each restart."""
 PROGRAM_ERRORS = (

@@ -5,7 +5,7 @@ carries them out. A run goes through these phases:
 
     STARTING  the servers start; when all of them listen, the workers are started
     RUNNING   processes that die are restarted, up to a limit
-    CLOSING   the first server has ended by itself: the run is complete, and scripts may go on
+    CLOSING   the first server has ended by itself: the run is complete, and scripts may continue
     STOPPING  after a signal, or when no worker or server is left: workers leave, then the servers end
     KILLING   after a second signal
 
@@ -46,9 +46,9 @@ GUEST_SETTLING = 120.0
 STATUS_WAIT = 10.0
 """Seconds to wait for a status that shows whether a dead worker had left the run."""
 QUICK = 30.0
-"""A process that fails within so many seconds of its start has failed at the start."""
+"""A process that fails within this number of seconds of its start has failed at the start."""
 TRIES, PROGRAM_TRIES = 3, 2
-"""How often a process may fail at the start in the same way, in general and by an error of the program."""
+"""Allowed identical failures at the start: `TRIES` in general, `PROGRAM_TRIES` for an error in the script."""
 
 
 class Phase(Enum):
@@ -105,7 +105,7 @@ class Supervisor:
         self._signals = 0
         self._began = 0.0
         self._idle: float | None = None  # since when no worker is left
-        self._reported_late = False  # that scripts go on after the end of the run
+        self._reported_late = False  # that scripts continue after the end of the run
         self._effects: list[Effect] = []
 
     @property
@@ -234,7 +234,7 @@ class Supervisor:
     def _while_starting(self, now: float) -> None:
         if now - self._began > START_TIMEOUT:
             late = next(server for server in self.servers if not server.listening)
-            self._stop(now, Ending.FAILED, f"{late.name} does not listen after {START_TIMEOUT:g} s: see {late.log}")
+            self._stop(now, Ending.FAILED, f"{late.name} is not listening after {START_TIMEOUT:g} s: see {late.log}")
 
     def _while_running(self, now: float) -> None:
         if any(worker.state is not ProcessState.ENDED for worker in self.workers):
@@ -291,7 +291,9 @@ class Supervisor:
             self._reported_late = True
             late = [worker.name for worker in self.workers if worker.state is ProcessState.RUNNING]
             if late:
-                self._report(f"the run is over, and scripts still go on ({', '.join(late)}): waiting for them")
+                self._report(
+                    f"the run is over, and some scripts are still running ({', '.join(late)}): waiting for them"
+                )
 
     def _stop(self, now: float, ending: Ending, why: str = "") -> None:
         """Terminate the workers; the servers follow when these have ended."""
@@ -341,10 +343,12 @@ class Supervisor:
             return
         others = sum(worker.state is not ProcessState.ENDED for worker in self.workers if worker is not p)
         rest = (
-            f"the run goes on with {others} other worker{'s' * (others != 1)}" if others else "no other worker is left"
+            f"the run continues with {others} other worker{'s' * (others != 1)}"
+            if others
+            else "no other worker is left"
         )
         rest += " on this machine" * (self.is_guest or self._status.is_busy)
-        self._abandon(p, f"{p.name} {p.outcome} {why}: it is given up, and {rest}:{p.output}")
+        self._abandon(p, f"{p.name} {p.outcome} {why}: it is not restarted, and {rest}:{p.output}")
 
     def _abandon(self, p: ProcessRecord, text: str) -> None:
         p.state = ProcessState.ENDED
