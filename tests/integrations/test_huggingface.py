@@ -218,7 +218,7 @@ def test_one_worker_has_the_groups_and_the_schedule_of_the_trainers_adamw(tmp_pa
         (
             ob.methods.DanaZero(lr=0.3),
             {},
-            r"DanaZero has the learning rate 0.3, and AdamW has 0.01: leave out that of the method",
+            r"DanaZero has the learning rate 0.3, and AdamW has 0.01: leave out the method's",
         ),
         (ob.methods.Overlap(ob.methods.DanaZero(lr=0.3)), {}, r"Overlap has the learning rate 0.3"),
         (ob.methods.LocalSGD(), {"auto_find_batch_size": True}, r"TrainingArguments\(auto_find_batch_size=...\)"),
@@ -426,8 +426,9 @@ def test_a_schedule_free_optimizer_is_evaluated_at_its_average(tmp_path: Path) -
         torch.testing.assert_close(weights(ours), weights(plain), rtol=0, atol=1e-5)
 
 
-def test_repeated_minibatches_are_refused_for_several_workers(serve: Serve, tmp_path: Path) -> None:
-    run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2, beat=0.05, timeout=20.0))
+@pytest.mark.parametrize("others", [{"workers": 2}, {"has_invitation": True}], ids=["launched", "invited"])
+def test_repeated_minibatches_are_refused_for_several_workers(others: Any, serve: Serve, tmp_path: Path) -> None:
+    run = serve(RunConfig(method=ob.methods.AsyncAdam(), **others, beat=0.05, timeout=20.0))
     ours = distribute(trainer(tmp_path), rendezvous=run.rendezvous(0))
     ours.args.num_iterations = 3
     with pytest.raises(ValueError, match=r"num_iterations = 3, .* make gradient_accumulation_steps \(2\) a multiple"):

@@ -376,6 +376,20 @@ def test_a_trainer_resumes_from_its_checkpoint(step: int, tmp_path: Path) -> Non
     assert torch.equal(*results)
 
 
+SEVERAL = {"launched": {"workers": 2}, "invited": {"has_invitation": True}}
+"""Settings of runs that can have several workers. One with an invitation may be launched with a single worker."""
+
+
+@pytest.mark.parametrize("others", SEVERAL.values(), ids=SEVERAL)
+def test_a_scheduler_that_needs_validation_is_refused_for_several_workers(
+    others: Any, serve: Serve, tmp_path: Path
+) -> None:
+    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(), **others, beat=0.05, timeout=20.0))
+    module = Module(scheduler=torch.optim.lr_scheduler.ReduceLROnPlateau, interval="epoch")
+    with pytest.raises(ValueError, match="ReduceLROnPlateau depends on validation, which only worker 0 does"):
+        make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(0))).fit(module, loader(), loader(2))
+
+
 class Overtake(Callback):  # type: ignore[misc]
     """After the third step, worker 1 takes all steps that it can get."""
 
@@ -397,10 +411,11 @@ class Overtake(Callback):  # type: ignore[misc]
     [(loader, 4, None, 100), (loader, 1, 20, 20), (stream, 2, 10, 10)],
     ids=["epochs", "max_steps", "stream"],
 )
+@pytest.mark.parametrize("others", SEVERAL.values(), ids=SEVERAL)
 def test_a_slow_worker_0_validates_and_saves_the_result(
-    data: Any, epochs: int, stop: int | None, steps: int, serve: Serve, tmp_path: Path
+    others: Any, data: Any, epochs: int, stop: int | None, steps: int, serve: Serve, tmp_path: Path
 ) -> None:
-    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=50), workers=2, beat=0.05, timeout=20.0))
+    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=50), **others, beat=0.05, timeout=20.0))
     saving = [ModelCheckpoint(tmp_path, "epoch"), ModelCheckpoint(tmp_path, "steps", every_n_train_steps=10)]
     options = {"max_epochs": epochs} if stop is None else {"max_epochs": None, "max_steps": stop}
     options |= {"val_check_interval": 5, "check_val_every_n_epoch": None, "enable_checkpointing": True}
@@ -488,7 +503,7 @@ def test_a_search_is_left_to_a_script_alone(serve: Serve, tmp_path: Path) -> Non
     assert results[0] == results[1]
     assert trainer.strategy.replica.passes.position == 50
     run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2))
-    with pytest.raises(ValueError, match=r"Tuner.lr_find .* would find another value at each worker"):
+    with pytest.raises(ValueError, match=r"Tuner.lr_find .* would find a different value on each worker"):
         Tuner(make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(0)))).lr_find(module, loader())
 
 

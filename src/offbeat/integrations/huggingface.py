@@ -3,9 +3,9 @@
     trainer = Trainer(model=model, args=args, train_dataset=train, eval_dataset=valid)
     distribute(trainer, ob.methods.DiLoCo(period=50)).train()
 
-`distribute` changes an existing trainer, of any subclass, so that a script changes in one place only. The trainer keeps
-its loop, arguments, loader and samplers. It gets the minibatches that the run deals to this worker, a `Replica` as its
-optimizer, and the run's count of steps. A callback could do none of this.
+`distribute` modifies an existing trainer of any subclass, so a script changes in only one place. The trainer keeps its
+loop, arguments, data loader and samplers. It gets the minibatches that the run assigns to this worker, a `Replica` as
+its optimizer, and the run's step count. A callback could not do any of this.
 """
 
 from __future__ import annotations
@@ -56,15 +56,16 @@ def distribute(
 ) -> T:
     """Make ``trainer`` a worker of the run, and return it. The other arguments are those of `Replica`.
 
-    - *Optimizer.* If the method lets workers step (DiLoCo, LocalSGD, ...), the trainer's optimizer takes the steps.
-      Otherwise the method (DANA, ASGD, ...) takes them, with that optimizer's settings; if they do not fit, only its rate.
-    - *Steps.* Epochs, ``max_steps``, the schedule, ``global_step``, and the intervals for logging, evaluating and
-      saving count the steps of all workers together.
-    - *Worker 0* logs, evaluates and saves, with the parameters that the run would ship. If it stops early, the run ends
-      for all workers. ``trainer.is_world_process_zero()`` is True for this worker only.
-    - *End.* ``train`` returns when all workers have ended. Each then has the run's result, or its best checkpoint.
+    - *Optimizer.* If the method updates the model on the workers (the automatic mode, DiLoCo, LocalSGD, ...), the
+      trainer's optimizer takes the steps. Otherwise (DANA, ASGD, ...) the method takes them with that optimizer's
+      settings, or with only its learning rate if the other settings do not apply.
+    - *Steps.* Epochs, ``max_steps``, the learning rate schedule, ``global_step``, and the intervals for logging,
+      evaluating and saving count the steps of all workers together.
+    - *Worker 0* logs, evaluates and saves, using the run's current model. If it stops early, the run ends for all
+      workers. ``trainer.is_world_process_zero()`` is True only on this worker.
+    - *End.* ``train`` returns when all workers have finished. Each then has the final model, or the best checkpoint.
 
-    Raises ``ValueError`` for settings of the trainer that do not allow this.
+    Raises ``ValueError`` if the trainer has settings that are not supported.
     """
     args = trainer.args
     if tuple(map(int, transformers.__version__.split(".")[:2])) < OLDEST:
@@ -76,7 +77,9 @@ def distribute(
             "with offbeat launch, not with torchrun or accelerate launch"
         )
     if args.n_gpu > 1:
-        raise ValueError(f"the Trainer would use {args.n_gpu} GPUs, and a worker has one: set CUDA_VISIBLE_DEVICES")
+        raise ValueError(
+            f"the Trainer would use {args.n_gpu} GPUs, but a worker uses only one: set CUDA_VISIBLE_DEVICES"
+        )
     for name in ("deepspeed", "fsdp", "auto_find_batch_size"):
         if getattr(args, name, None):
             raise ValueError(f"TrainingArguments({name}=...) cannot be combined with distribute: leave it out")
@@ -96,7 +99,7 @@ def distribute(
 
 
 class _Distributed:
-    """The class that `distribute` puts before that of a trainer."""
+    """The mixin that `distribute` adds to a trainer."""
 
     _added = "replica", "_join", "_finish", "_shipped"
     args: Any
@@ -131,7 +134,7 @@ class _Distributed:
     def _init_training_state(
         self, max_steps: int, steps_per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
     ) -> tuple[int, int]:
-        """Join the run. ``checkpoint`` says where a new run begins; one that has begun knows that itself."""
+        """Join the run. ``checkpoint`` says where a new run starts; a run in progress keeps its own position."""
         this: Any = super()
         replica = self._join()
         self._own_checkpoint = _own_checkpoint(replica, Path(self.args.output_dir))
@@ -165,7 +168,7 @@ class _Distributed:
     def _prepare_for_training(self, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
         this: Any = super()
         assert self.replica is not None
-        several = self.replica.workers > 1
+        several = self.replica.worker.terms.has_several
         if several:
             _refuse_repeats(self.args)
         prepared = this._prepare_for_training(max_steps, loader, self._own_checkpoint or checkpoint)
@@ -173,7 +176,7 @@ class _Distributed:
         if isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR":
             if several:
                 raise ValueError(
-                    f"{name} depends on evaluations, which only worker 0 makes: take another lr_scheduler_type"
+                    f"{name} depends on evaluations, which only worker 0 runs: use another lr_scheduler_type"
                 )
         else:
             passes = self.replica.passes
@@ -291,7 +294,7 @@ class _Distributed:
         return self.is_world_process_zero()
 
     def _shipped(self) -> contextlib.AbstractContextManager[None]:
-        """A context in which the model has the parameters that the run would ship."""
+        """A context in which the model has the parameters of the run's current model."""
         return contextlib.nullcontext() if self.replica is None else self.replica.shipped()
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
@@ -312,7 +315,7 @@ class _Distributed:
 
 
 class _NotSaving:
-    """Comes before the class of the arguments at all workers but 0, which then write and delete no files."""
+    """A mixin for the training arguments of all workers except 0, which then write and delete no files."""
 
     should_save = False
 
@@ -321,7 +324,7 @@ class _NotSaving:
 
 
 class _Handler:
-    """Comes before the class of the trainer's handler of callbacks, which do not hear of a `FILLER`."""
+    """A mixin for the trainer's callback handler. It hides each `FILLER` from the callbacks."""
 
     _added = ("fillers",)
     fillers = 0

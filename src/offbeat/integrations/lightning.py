@@ -3,8 +3,8 @@
     trainer = L.Trainer(strategy=OffbeatStrategy(ob.methods.DiLoCo(period=50)), max_epochs=10)
     trainer.fit(model, loader, validation)
 
-`OffbeatStrategy` takes the place of ``"ddp"``, but each process keeps its own pace. Its base class is that of the
-package that the script has imported: ``lightning`` or ``pytorch_lightning``.
+Use `OffbeatStrategy` in place of ``"ddp"``. Each process then trains at its own pace. The strategy works with whichever
+package the script has imported: ``lightning`` or ``pytorch_lightning``.
 """
 
 from __future__ import annotations
@@ -46,18 +46,21 @@ SEARCHES = {"LearningRateFinder": "lr_find", "BatchSizeFinder": "scale_batch_siz
 class OffbeatStrategy(SingleDeviceStrategy):
     """Makes this process one worker of a run, on one device. The arguments are those of `Replica`.
 
-    - *Optimizer.* If the method lets workers step (DiLoCo, LocalSGD, ...), the module's optimizer takes the steps.
-      Otherwise the method (DANA, ASGD, ...) takes them, with that optimizer's settings; if they do not fit, only its rate.
-      A module that steps several optimizers by hand, as a GAN does, needs a method of the first kind. Its worker exchanges
-      after each ``training_step``.
-    - *Steps.* Epochs, ``max_steps``, ``limit_train_batches``, ``val_check_interval`` and schedulers count the steps of all
-      workers together. ``trainer.global_step``, and so the intervals for logging and saving, count those of this worker.
-    - *Worker 0* validates, logs and saves, with the parameters that the run would ship. If it stops early, the run ends
-      for all workers. ``trainer.is_global_zero`` is True for this worker only. The others validate on one minibatch, so
-      that callbacks find the metrics.
-    - *End.* ``fit`` returns when all workers have ended. Each then has the run's result, and knows the best checkpoint.
+    - *Optimizer.* If the method updates the model on the workers (the automatic mode, DiLoCo, LocalSGD, ...), the
+      module's optimizer takes the steps. Otherwise (DANA, ASGD, ...) the method takes them with that optimizer's
+      settings, or with only its learning rate if the other settings do not apply. A module that steps several
+      optimizers manually, like a GAN, needs a method of the first kind. Its worker calls `Replica.exchange` after each
+      ``training_step``.
+    - *Steps.* Epochs, ``max_steps``, ``limit_train_batches``, ``val_check_interval`` and schedulers count the steps of
+      all workers together. ``trainer.global_step`` counts only this worker's steps, and so do the intervals for logging
+      and saving.
+    - *Worker 0* validates, logs and saves, using the run's current model. If it stops early, the run ends for all
+      workers. ``trainer.is_global_zero`` is True only on this worker. The others validate on one minibatch, so that
+      callbacks find their metrics.
+    - *End.* ``fit`` returns when all workers have finished. Each then has the final model, and knows the best
+      checkpoint.
 
-    ``device``: None means one of those that the Trainer's ``accelerator`` and ``devices`` select.
+    ``device`` defaults to one of the devices that the Trainer's ``accelerator`` and ``devices`` select.
     """
 
     strategy_name = "offbeat"
@@ -125,7 +128,8 @@ class OffbeatStrategy(SingleDeviceStrategy):
         self._is_searching = search is not None and self._trainer.state.fn == "fit"
         if search is not None and self._is_searching and self._rendezvous.servers:
             raise ValueError(
-                f"Tuner.{SEARCHES[search]} or {search} would find another value at each worker: run the search in a "
+                f"Tuner.{SEARCHES[search]} or {search} would find a different value on each worker: run the search in "
+                "a "
                 "script that is started alone, and write its result into this one"
             )
 
@@ -147,10 +151,10 @@ class OffbeatStrategy(SingleDeviceStrategy):
         for config in self.lr_scheduler_configs:
             if not config.reduce_on_plateau and can_advance(config.scheduler):
                 fit.follow(config)
-            elif replica.workers > 1 and (config.reduce_on_plateau or config.interval == "step"):
+            elif replica.worker.terms.has_several and (config.reduce_on_plateau or config.interval == "step"):
                 plateau = "depends on validation, which only worker 0 does"
                 reason = plateau if config.reduce_on_plateau else "has no last_epoch by which it could follow the run"
-                raise ValueError(f"{type(config.scheduler).__name__} {reason}: take another scheduler")
+                raise ValueError(f"{type(config.scheduler).__name__} {reason}: use another scheduler")
 
     # the training
 

@@ -1,6 +1,6 @@
-"""Lets the loops of a Lightning Trainer take the steps that the run deals to this worker.
+"""Lets the loops of a Lightning Trainer take the steps that the run assigns to this worker.
 
-The Trainer keeps its loops and its loader. Two classes come before those of the loops, and answer the questions that
+The Trainer keeps its loops and its loader. Two mixins for the loops answer the questions that
 depend on the other workers: which minibatch is next, whether it ends a step or an epoch, and when to validate and end.
 """
 
@@ -144,7 +144,7 @@ class _Unread:
 
 
 class _FitLoop:
-    """Comes before the class of the loop over the epochs."""
+    """A mixin for the loop over the epochs."""
 
     _added = "_is_setting_up", "_loaded", "stand_in", "_follow_run"
     trainer: Any
@@ -237,7 +237,7 @@ class _FitLoop:
         if fit.is_training and fit.replica.main and trainer.should_stop:
             fit.replica.stop()
         result = fit.finish()
-        for callback in trainer.checkpoint_callbacks if fit.replica.workers > 1 else ():
+        for callback in trainer.checkpoint_callbacks if fit.replica.worker.terms.has_several else ():
             # it counts this worker's steps, and would miss the run's last one
             if getattr(callback, "_every_n_train_steps", 0) and not callback._should_skip_saving_checkpoint(trainer):
                 callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
@@ -299,14 +299,14 @@ class _Epoch:
         if fit.is_over or steps.epoch + 1 >= fit.epochs:
             steps.close()
             fit.finish()
-            for callback in fit.trainer.checkpoint_callbacks if fit.replica.workers > 1 else ():
+            for callback in fit.trainer.checkpoint_callbacks if fit.replica.worker.terms.has_several else ():
                 callback._last_global_step_saved = -1  # the model has changed without a step of this worker
         else:
             next(steps, None)  # the pass ends, and the model gets the shipped parameters
 
 
 class _EpochLoop:
-    """Comes before the class of the loop over the minibatches of an epoch."""
+    """A mixin for the loop over the minibatches of an epoch."""
 
     _added = "_epoch", "count_earlier_steps"
     trainer: Any
@@ -317,7 +317,7 @@ class _EpochLoop:
     _epoch: _Epoch | None = None
 
     def count_earlier_steps(self, steps: int) -> None:
-        """Let ``global_step`` go on from the ``steps`` that this worker has taken before a restart."""
+        """Let ``global_step`` continue from the ``steps`` that this worker has taken before a restart."""
         if steps > self._batches_that_stepped:
             self._batches_that_stepped = steps
             automatic = self.automatic_optimization.optim_progress.optimizer.step.total
@@ -330,7 +330,7 @@ class _EpochLoop:
         fit = self.trainer.strategy.fit
         if fit is None or not fit.is_training:
             is_first = self.trainer.current_epoch == 0 or self.trainer.fit_loop.restarting
-            this.run(iter(data_fetcher) if is_first else data_fetcher)  # else it would go on reading an `_Unread`
+            this.run(iter(data_fetcher) if is_first else data_fetcher)  # else it would keep reading an `_Unread`
             return
         fetcher = type(data_fetcher)()
         fetcher.prefetch_batches = 0  # `_Epoch` knows the last minibatch without loading another one

@@ -46,15 +46,15 @@ class OffbeatConfig(BackendConfig):
     workers: int
     """The number of workers, the same as in ``ScalingConfig``."""
     out: str | Path
-    """The folder for snapshots, trace and model, on a file system that all nodes share."""
+    """The folder for checkpoints, trace and model, on a file system that all nodes share."""
     method: Method | None = None
-    """The method. None: the training loop names it."""
+    """The training method. By default, the training loop chooses it."""
     server: dict[str, Any] = field(default_factory=dict)
     """Ray's options for the actor that hosts the run."""
     every: float = 30.0
-    """Seconds between two snapshots."""
+    """Seconds between checkpoints (snapshots)."""
     resume: bool = False
-    """Whether to continue the run in ``out``. Without this, ``out`` must not hold one."""
+    """Whether to continue the run in ``out``. Otherwise ``out`` must not contain a run."""
     token: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
     """The secret that all processes of the run share."""
     name: str = field(default_factory=lambda: f"offbeat-{secrets.token_hex(4)}")
@@ -90,7 +90,7 @@ class OffbeatBackend(Backend):
     def on_shutdown(self, worker_group: Any, backend_config: OffbeatConfig) -> None:
         """Ray calls this for a single worker that it replaces, and for all workers at the end."""
         wait = self.host.end_if_trained if len(worker_group) > 1 else self.host.wait_if_over
-        with contextlib.suppress(RayError):  # the actor is being restarted: the run goes on
+        with contextlib.suppress(RayError):  # the actor is being restarted: the run continues
             ray.get(wait.remote())
 
 

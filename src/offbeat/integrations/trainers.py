@@ -50,7 +50,9 @@ def join(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, A
     inside = set(model.parameters())
     outside = [p for p in stepped if p.requires_grad and p not in inside]
     if loose := [tuple(p.shape) for p in outside if not isinstance(p, nn.Parameter)]:
-        raise ValueError(f"the optimizer has tensors of the shapes {loose} beside the model: make each an nn.Parameter")
+        raise ValueError(
+            f"the optimizer has tensors of shapes {loose} that are not in the model: make each an nn.Parameter"
+        )
     whole = {"model": model, "outside": nn.ParameterList(outside)} if outside else model
     replica = Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers))
     replica._step_supports_amp_scaling = False  # so that the Trainer unscales, clips and skips as for its own optimizer
