@@ -9,7 +9,7 @@ if TYPE_CHECKING:  # a launcher needs these exceptions, and no torch
 
 
 class Failure(RuntimeError):
-    """A run could not go on. ``trace`` is its record up to that moment."""
+    """A run could not continue. ``trace`` is its record up to that moment."""
 
     def __init__(self, message: str, trace: Trace) -> None:
         super().__init__(message)
@@ -17,7 +17,7 @@ class Failure(RuntimeError):
 
 
 class Diverged(Failure):
-    """A gradient or a loss is not finite, or a gradient has the wrong shape: that of ``worker`` at its ``step``."""
+    """The gradient or loss of ``worker`` at ``step`` is not finite, or the gradient has the wrong shape."""
 
     def __init__(self, message: str, trace: Trace, worker: int, step: int) -> None:
         super().__init__(message, trace)
@@ -26,7 +26,7 @@ class Diverged(Failure):
 
 
 class Deadlock(Failure):
-    """Nodes wait for each other, and no event is left that could end this. The message lists what they wait for."""
+    """Processes are waiting for each other, and none can continue. The message lists what each is waiting for."""
 
 
 class WorkerLost(Failure):
@@ -38,7 +38,7 @@ class LinkLost(ConnectionError):
 
 
 class NumberTaken(LinkLost):
-    """This worker's number belongs to another process, which counts as dead after ``timeout`` seconds of silence."""
+    """Another process has this worker's number. It is considered dead after ``timeout`` seconds without a response."""
 
     def __init__(self, message: str, timeout: float) -> None:
         super().__init__(message)
@@ -46,7 +46,7 @@ class NumberTaken(LinkLost):
 
 
 class MessageRejected(LinkLost):
-    """The host has rejected a message of this worker, which is not finite or would make the model so.
+    """The host has rejected an update from this worker, because it contains NaN or inf or would put them in the model.
 
     ``step`` is the worker's step at that time, or -1 if it is not known yet.
     """

@@ -2,8 +2,8 @@
 
     result = ob.ray.launch(train, workers=8, out="/shared/run", worker={"num_gpus": 1})
 
-``train`` is a function without arguments that makes an `offbeat.Replica` and trains it, as a script does. Ray chooses
-the nodes. If a process dies, Ray restarts it wherever there is room, and the run goes on meanwhile.
+``train`` is a function without arguments that creates an `offbeat.Replica` and trains it, like a script. Ray chooses
+the nodes. If a process dies, Ray restarts it wherever resources are free, and the run continues in the meantime.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ class RunResult:
 
     trace: Trace
     model: dict[str, torch.Tensor]
-    """The shipped parameters by name, as in the run's ``model.pt``."""
+    """The final parameters by name, as in the run's ``model.pt``."""
     returned: list[Any]
     """The return value of ``train`` for each worker; None for a worker that failed."""
     failed: dict[int, str]
-    """The last error of each worker that Ray has given up."""
+    """The last error of each worker that Ray no longer restarts."""
 
 
 class HostActor:
@@ -123,7 +123,9 @@ class HostActor:
         Raises ``RuntimeError``, for all workers, if they have not within ``patience`` seconds after this actor.
         """
         if not self.has_begun and time.monotonic() > self.started + patience:
-            raise RuntimeError(f"the cluster had room for {len(self.placed)} of {least} workers within {patience:g} s")
+            raise RuntimeError(
+                f"the cluster had resources for {len(self.placed)} of {least} workers within {patience:g} s"
+            )
         self.placed.add(worker)
         self.has_begun |= len(self.placed) >= least
         return self.has_begun
@@ -185,10 +187,11 @@ class RayRun:
             ray.cancel(task)
 
     def wait(self, watch: Callable[[dict[str, Any]], None] = lambda status: None, model: bool = True) -> RunResult:
-        """Wait until the run is over. ``watch`` is called with its status every few seconds. Without ``model``, the
-        result has no tensors: a large model then stays in the run's files.
+        """Wait until the run is over, and return its result.
 
-        The run goes on if Ray gives up a worker. Raises ``RuntimeError`` if it gives up all, or if the host has failed.
+        ``watch`` is called with the run's status every few seconds. With ``model=False`` the result has no tensors, so
+        a large model stays on disk. The run continues if a worker fails for good. Raises ``RuntimeError`` if all
+        workers fail, or if the host does.
         """
         number = {task: i for i, task in enumerate(self.tasks)}
         returned, failed, running = [None] * len(self.tasks), dict[int, str](), list(self.tasks)
@@ -270,9 +273,7 @@ def start(
     """Start a run and return as soon as its host runs. The arguments are those of `launch`."""
     least, most = (1, workers) if isinstance(workers, int) else workers
     if not 1 <= least <= most:
-        raise ValueError(
-            f"workers = {workers}: must be 1 or more, or the least and the greatest number, such as (2, 8)"
-        )
+        raise ValueError(f"workers = {workers}: must be 1 or more, or a minimum and a maximum, such as (2, 8)")
     token = secrets.token_urlsafe(32)
     host = create_host(most, method, gradients, every, token, out, server or {}, resume, imports, patience)
     defaults = {"num_cpus": 1, "max_retries": restarts, "retry_exceptions": [LinkLost], "scheduling_strategy": "SPREAD"}
@@ -295,23 +296,23 @@ def launch(
 ) -> RunResult:
     """Train with ``workers`` tasks on the cluster that ``ray.init`` has connected to. Returns when the run is over.
 
-    Each worker joins as soon as the cluster has room for it. The others do not wait for it. With ``workers`` =
-    (least, greatest), training begins when there is room for the least number, and goes on if fewer are left later.
+    Each worker joins as soon as the cluster has resources for it, and the others do not wait. With ``workers=(minimum,
+    maximum)``, training starts when the minimum number can run, and continues even if fewer are left later.
 
-    - ``out``: the folder for snapshots, trace and model, on a file system that all nodes share; or a store that fsspec
-      supports, such as ``s3://bucket/run``. If only one node has the folder, the run cannot survive that node.
-    - ``worker``, ``server``: Ray's options for the task of each worker and for the actor of the host, such as
-      ``{"num_gpus": 1}``.
-    - ``restarts``: how often Ray restarts a worker that dies or cannot reach the run. Any other exception in ``train``
-      ends the worker.
-    - ``every``: seconds between two snapshots; None: 30, or more if they would take over a twentieth of the time.
-    - ``patience``: seconds for which a worker tries to reach the run.
-    - ``gradients``: minibatches of the whole run; None: the run lasts until the workers' loops end.
-    - ``resume``: continue the run in ``out``, if there is one. Without it, ``out`` must not hold a run.
-    - ``imports``: modules that all processes import, for methods and other classes of your own.
+    - ``out``: the folder for checkpoints, trace and model, on a file system that all nodes share, or a URL that fsspec
+      supports, such as ``s3://bucket/run``. If only one node has the folder, the run cannot survive the loss of that
+      node.
+    - ``worker``, ``server``: Ray options for each worker's task and for the host's actor, such as ``{"num_gpus": 1}``.
+    - ``restarts``: how many times Ray restarts a worker that dies or cannot reach the run. Any other exception in
+      ``train`` ends the worker.
+    - ``every``: seconds between checkpoints. The default is 30, or longer if writing them takes over 5 % of the time.
+    - ``patience``: how many seconds a worker keeps trying to reach the run.
+    - ``gradients``: the total number of minibatches. By default, the run lasts until the workers' loops end.
+    - ``resume``: continue the run in ``out``, if there is one. Otherwise ``out`` must not contain a run.
+    - ``imports``: modules that define your own methods or other classes. Every process imports them.
     - ``watch``: called with the run's status every few seconds.
 
-    Raises ``RuntimeError`` if the host cannot start, and as `RayRun.wait` does.
+    Raises ``RuntimeError`` if the host cannot start or fails, or if all workers fail.
     """
     return start(train, workers, method, **options).wait(watch)
 

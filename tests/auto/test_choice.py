@@ -28,7 +28,7 @@ def linked(seconds, *faults, speeds=(1.0,) * 2):
 @pytest.mark.parametrize(
     ("cluster", "gradients", "text"),
     [
-        (linked(0.01), 400, "the 2 workers may reach a loss up to 2.0 times faster"),
+        (linked(0.01), 400, "the 2 workers may reach the same loss up to 2.0 times faster"),
         (linked(0.01, speeds=(1.0, 30.0)), 400, "no faster than the fastest one alone: the others add only 3 %"),
         (linked(330, speeds=(0.1, 0.1)), 5000, "no faster than the fastest one alone: exchanges take too long"),
         (linked(120), 20, "no faster than the fastest one alone: 20 minibatches are too few"),
@@ -38,7 +38,7 @@ def linked(seconds, *faults, speeds=(1.0,) * 2):
 def test_a_run_says_early_what_its_machines_are_worth_and_the_cure(cluster, gradients, text):
     notice = said(cluster, gradients)[0]
     assert text in notice.text
-    assert ("Cure: " in notice.text) == ("no faster" in text)
+    assert ("To fix it, " in notice.text) == ("no faster" in text)
     assert notice.seconds <= 65
 
 
@@ -86,7 +86,7 @@ def test_a_schedule_goes_on_with_the_gradients_of_the_run(name):
 def test_after_an_alarm_the_run_goes_back_with_a_smaller_rate_and_ends_well(lr):
     rule, cluster = ob.SGD(lr), ob.Cluster(8, faults=(ob.Straggler(0, 4.0),))
     run = ob.simulate(ob.Automatic(rule), PROBLEM, cluster, gradients=2000)
-    assert any("goes back to its last good model" in notice.text for notice in run.trace.notices)
+    assert any("rolls back to its last good model" in notice.text for notice in run.trace.notices)
     assert not run.trace.verdict
     assert run.figures["loss"] < run.trace[0].loss / 5
 
@@ -118,7 +118,7 @@ class Switch(ob.Problem):
 def test_a_loss_that_rises_on_purpose_is_a_notice_and_the_training_stays():
     run = ob.simulate(ob.Automatic(ob.SGD(0.05)), Switch(1.05), ob.Cluster(2), gradients=1500)
     assert [notice.what for notice in run.trace.notices if notice.what != "choice"] == ["rise", "rise"]
-    assert not any("goes back" in notice.text for notice in run.trace.notices)
+    assert not any("rolls back" in notice.text for notice in run.trace.notices)
     assert (run.trace.verdict, run.figures["x"]) == ("", pytest.approx(1.05))
 
 
@@ -126,7 +126,7 @@ def test_going_back_is_undone_if_the_earlier_model_is_no_better():
     """The weights jump to the new centre, as they would in a collapse."""
     run = ob.simulate(ob.Automatic(ob.SGD(0.05)), Switch(4.0), ob.Cluster(2), gradients=1500)
     back, undone = (notice for notice in run.trace.notices if "\nthe run " in notice.text)
-    assert "goes back to its last good model" in back.text
+    assert "rolls back to its last good model" in back.text
     assert "has not helped" in undone.text
     assert max(event.loss for event in list(run.trace)[undone.gradients :]) < 5.01
     assert run.trace[-1].extra["gain"] >= 1

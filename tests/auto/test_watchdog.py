@@ -125,9 +125,9 @@ def test_default_rates_train_32_workers_without_an_alarm(method):
 @pytest.mark.parametrize(
     ("method", "cause"),
     [
-        (ob.DanaZero(0.05), "momentum, at a lag of 31 updates. Cure: take DanaGA"),
-        (ob.AsyncLocalSGD(outer_lr=0.25), "the outer rate, at a lag of"),
-        (ob.ASGD(0.3), "the learning rate, at a lag of 31 updates. Cure: divide it by 4"),
+        (ob.DanaZero(0.05), "momentum, at a lag of 31 updates. To fix it, use DanaGA"),
+        (ob.AsyncLocalSGD(outer_lr=0.25), "the outer learning rate, at a lag of"),
+        (ob.ASGD(0.3), "the learning rate, at a lag of 31 updates. To fix it, divide it by 4"),
     ],
     ids=lambda part: getattr(part, "name", ""),
 )

@@ -153,7 +153,7 @@ def test_weights_that_a_method_cannot_take_over_are_refused_until_they_are_resto
     before = vector(model)
     with torch.no_grad():
         model[2].bias.add_(1)
-    error = rf"parameter 2\.bias was changed by .* {cls.__name__} cannot .* before the Replica is made.*LocalSGD\(period=1\)"
+    error = rf"parameter 2\.bias was changed by .* {cls.__name__} cannot .* before you create the Replica.*LocalSGD\(period=1\)"
     for _ in range(2):
         with pytest.raises(RuntimeError, match=error):
             step()

@@ -77,7 +77,7 @@ def test_models_that_are_not_modules_are_refused() -> None:
             ob.Replica(model, ob.methods.ASGD())  # type: ignore[arg-type]
     wrapped = object.__new__(DistributedDataParallel)
     nn.Module.__init__(wrapped)
-    with pytest.raises(ValueError, match="name their process group"):
+    with pytest.raises(ValueError, match="pass their process group"):
         ob.Replica({"g": wrapped}, ob.methods.ASGD())
 
 

@@ -437,9 +437,9 @@ def test_loaders_that_cannot_be_shared_are_refused(serve: Serve) -> None:
     with ob.Replica(net(), rendezvous=run.rendezvous(0)) as replica:
         dataset = TensorDataset(random_inputs(0))
         sampler = DistributedSampler(dataset, num_replicas=2, rank=0)
-        with pytest.raises(ValueError, match="has a DistributedSampler: give one without"):
+        with pytest.raises(ValueError, match="has a DistributedSampler: remove it"):
             replica.shard(DataLoader(dataset, 4, sampler=sampler))
-        with pytest.raises(ValueError, match=r"no minibatch \(8 examples\): choose a smaller batch"):
+        with pytest.raises(ValueError, match=r"no minibatch \(8 examples\): use a smaller batch size"):
             replica.shard(DataLoader(dataset, 16, drop_last=True))
     with pytest.raises(RuntimeError, match="has left its run"):
         replica.step()

@@ -29,7 +29,7 @@ __all__ = ["start_run"]
             True,
             r"replica\.step\(\) calls it: leave optimizer\.step\(\) out, or call .*exchange",
         ),
-        (ob.methods.LocalSGD(period=2), False, r"LocalSGD steps by a rule of its own: give Replica optimizer="),
+        (ob.methods.LocalSGD(period=2), False, r"LocalSGD steps by a rule of its own: pass optimizer=... to Replica"),
         (ob.methods.DanaZero(), False, r"DanaZero takes the steps: leave optimizer\.step\(\) out"),
         (ob.methods.EASGD(), False, r"EASGD takes the steps: leave optimizer\.step\(\) out"),
     ],
@@ -48,7 +48,7 @@ def test_a_step_of_an_optimizer_beside_replica_step_is_refused(method: ob.Method
     replica.step()
     model(random_inputs(0)).square().mean().backward()
     optimizers[0].step()
-    with pytest.raises(RuntimeError, match=rf"SGD\.step\(\) was called beside replica\.step\(\).*{message}"):
+    with pytest.raises(RuntimeError, match=rf"SGD\.step\(\) was called in addition to replica\.step\(\).*{message}"):
         replica.step()
     replica.leave()
 
@@ -98,7 +98,7 @@ def test_a_replica_that_must_take_the_steps_refuses_an_exchange() -> None:
     for method, given, message in (
         (ob.methods.DanaZero(), False, "DanaZero takes the steps"),
         (ob.methods.AllReduce(), True, r"AllReduce averages gradients.*LocalSGD\(period=1\)"),
-        (ob.methods.LocalSGD(), False, "make the Replica with optimizer="),
+        (ob.methods.LocalSGD(), False, "create the Replica with optimizer="),
     ):
         replica = ob.Replica(model, method, optimizer=optimizer if given else None)
         with pytest.raises(RuntimeError, match=message):

@@ -89,7 +89,7 @@ def test_a_server_reports_duplicate_work(serve: Serve, has_loss: bool, duplicate
     for worker in workers:
         worker.leave(done=True)
     run.join()
-    assert sum("workers 0 and 1 compute the very same" in line for line in run.log_lines) == duplicate
+    assert sum("workers 0 and 1 compute the same gradients" in line for line in run.log_lines) == duplicate
 
 
 def test_a_replica_gives_its_script_random_numbers_of_its_own(serve: Serve) -> None:

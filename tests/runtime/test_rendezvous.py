@@ -134,7 +134,7 @@ def test_rank_0_hosts_the_run_of_its_job() -> None:
         (SLURM | {"SLURM_STEP_ID": "-6"}, "write srun before python"),
         (OPEN_MPI | {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, "mpirun -x MASTER_ADDR=HOST"),
         (KUBEFLOW | {"PET_NPROC_PER_NODE": "8"}, "start the script with torchrun"),
-        (TORCHRUN, "set OFFBEAT_TOKEN to the same 16 bytes or more for all of them"),
+        (TORCHRUN, "set OFFBEAT_TOKEN to the same secret of 16 bytes or more for all"),
         (TORCHRUN | {"OFFBEAT_TOKEN": "short"}, "set OFFBEAT_TOKEN"),
         ({**TORCHRUN, "RANK": "x"}, "RANK = 'x': must be a whole number"),
         ({"OFFBEAT_WORKER": "x"}, "OFFBEAT_WORKER = 'x': must be a number"),

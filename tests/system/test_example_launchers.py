@@ -243,7 +243,7 @@ def test_accelerate_under_torchrun(start: Start, finish: Finish, tmp_path: Path)
 def test_a_module_that_keeps_workers_in_lockstep_is_refused() -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
-        with pytest.raises(ValueError, match="if each rank is to be a worker, give and train the module inside"):
+        with pytest.raises(ValueError, match="if each rank is to be a worker, pass and train the inner module"):
             ob.Replica(DistributedDataParallel(nn.Linear(2, 2)), ob.methods.SGP())
     finally:
         dist.destroy_process_group()

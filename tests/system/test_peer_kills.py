@@ -82,7 +82,7 @@ def test_a_killed_coordinator_resumes_from_its_snapshot(kind: str, processes: Pr
     run.wait_for("has joined", 6)
     trace = finish(run, 400)
     assert run.read_log("server-0").count("resumed from") == 1
-    assert all("reconnecting as a new incarnation" in run.read_log(f"worker-{i}") for i in range(3))
+    assert all("reconnecting to the run" in run.read_log(f"worker-{i}") for i in range(3))
     assert "server 0 was killed by SIGKILL: starting it again" in run.output()
     assert "starting it again" not in run.output().replace("server 0 was killed by SIGKILL: starting it again", "")
     check_loss(trace, kind)
@@ -106,7 +106,7 @@ def test_a_peer_that_is_suspended_beyond_the_time_out_joins_again(kind: str, pro
     wait_until(lambda: run.gradient_counts()[0] > before[0], "a gradient of worker 0")
     trace = finish(run, 400)
     assert [i.what for i in trace.incidents if i.worker == 0] == ["joined", "crashed", "joined", "left"]
-    assert "reconnecting as a new incarnation" in run.read_log("worker-0")
+    assert "reconnecting to the run" in run.read_log("worker-0")
     assert "starting it again" not in run.output()
     check_loss(trace, kind)
 

@@ -261,7 +261,7 @@ def test_a_tracker_of_the_user_is_named_by_its_module(tmp_path: Path) -> None:
 def test_an_unknown_or_uninstalled_tracker_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(
         ValueError,
-        match="there is no such tracker; choose one of csv, tensorboard, wandb, mlflow, or give MODULE:CLASS",
+        match="there is no such tracker; choose one of csv, tensorboard, wandb, mlflow, or pass your own as MODULE:CLASS",
     ):
         find("tensorbord")
     with pytest.raises(ValueError, match="No module named 'nowhere'"):
@@ -305,7 +305,7 @@ def test_a_hanging_tracker_does_not_delay_the_run(
         messages = [record.getMessage() for record in caplog.records]
         assert "tracker mine is too slow: 50 rows wait for it, and further ones are dropped" in messages
         assert sum("tracker mine" in text for text in messages) == 2
-        assert "tracker mine has not ended after 0.2 s: it is abandoned, and may lack the last figures" in messages
+        assert "tracker mine has not ended after 0.2 s: it is abandoned, and may miss the last metrics" in messages
     finally:
         UserTracker.released.set()
 

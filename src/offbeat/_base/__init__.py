@@ -1,1 +1,1 @@
-"""What all parts need, and what knows nothing of training: logs, files, JSON, formats and the machine."""
+"""Utilities that do not depend on training: logs, files, JSON, formats and the machine."""

@@ -11,7 +11,8 @@ from typing import BinaryIO
 
 @contextmanager
 def whole_file(path: Path, durable: bool = True, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """A file to write to and read back, with the permissions ``mode``. It gets the name ``path`` when the block ends.
+    """A file to write to and read back, with the permissions ``mode``. It gets the name ``path`` at the end of
+    ``with``.
 
     After an error nothing is left of it, and an earlier file of that name is unchanged. ``durable``: it is on the disk
     by then, and survives a power cut.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 INTERNAL = ("docker", "br-", "veth", "virbr", "vmnet", "vboxnet", "cni", "podman")
-"""How the names of interfaces begin that lead only to the machine's own containers and virtual machines."""
+"""Name prefixes of interfaces that lead only to the machine's own containers and virtual machines."""
 MAX_IPV6 = 2
 """How many addresses of IPv6 are listed. An interface has many temporary ones."""
 _UP, _LOOPBACK = 0x1, 0x8

@@ -32,7 +32,7 @@ def require_secret(host: str, token: str) -> None:
     if is_exposed(host, token):
         raise ValueError(
             f"host {host!r} can be reached from other machines: set OFFBEAT_TOKEN to a secret of {SECRET} bytes or "
-            "more (openssl rand -hex 32 makes one) first"
+            "more (openssl rand -hex 32 generates one)"
         )
 
 

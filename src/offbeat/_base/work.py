@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 OCTAVES, RARE = 2, 0.1
-"""A step includes a pause, such as an evaluation, if it is more than so many powers of two above the worker's median,
-and if at most this share of its steps is as long."""
+"""A step includes a pause, such as an evaluation, if it is more than `OCTAVES` powers of two above the worker's median,
+and if at most the fraction `RARE` of its steps is as long."""
 ENOUGH = 10
-"""Steps after which a worker can count as the fastest one, unless no worker has so many."""
+"""Steps after which a worker can count as the fastest one, unless no worker has reached this number."""
 CROWDED = 0.2
 """The share of its time for which the fastest worker may wait for a core before users are told."""
 LISTED = 8

@@ -1,1 +1,1 @@
-"""What spares a user the tuning: the automatic mode, its outlook, and a watchdog. Pure, so simulated and real runs share it."""
+"""The automatic mode, its forecast and the watchdog. They do no I/O, so simulated and real runs share them."""

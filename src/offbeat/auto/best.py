@@ -13,16 +13,17 @@ T = TypeVar("T")
 
 @dataclass
 class BestModel(Generic[T]):
-    """An engine names its models by a ``T``, such as the number of a snapshot, and keeps `best` and `candidate`.
+    """Tracks the best model for a rollback. An engine names its models by a ``T``, such as the number of a snapshot,
+    and must keep `best` and `candidate`.
 
-    A model is judged by the first whole window of gradients after it. Those before it say nothing: they were taken at
-    older models, and it may have been ruined since.
+    A model is judged by the first complete window of gradients after it. Earlier gradients do not count: they were
+    computed at older models, and the model may have diverged since.
     """
 
     best: T
     standing: float = math.inf
     candidate: T | None = None
-    due: int = 0  # the gradients from which on the candidate is judged
+    due: int = 0  # the gradient count at which the candidate is judged
 
     def offer(self, model: T, watchdog: Watchdog) -> None:
         """Make the present ``model`` the candidate, unless an older one has yet to be judged."""
@@ -30,7 +31,8 @@ class BestModel(Generic[T]):
             self.candidate, self.due = model, watchdog.gradients + watchdog.window
 
     def forget(self, standing: bool) -> None:
-        """Drop the candidate, because the run goes on from another model. Drop the ``standing`` of the best one too, if
+        """Drop the candidate, because the run continues from another model. Drop the ``standing`` of the best one too,
+        if
         the loss has changed its meaning."""
         self.candidate, self.standing = None, math.inf if standing else self.standing
 

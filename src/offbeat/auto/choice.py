@@ -15,10 +15,11 @@ from ..methods.added_moves import AddedMoves
 
 @dataclass(frozen=True)
 class Automatic(Local, name="auto"):
-    """No method is named: the run ends with the model of one machine alone, as soon as its machines and links allow.
+    """The default method. It aims for the model that one machine would train, as fast as the machines and network
+    allow.
 
-    That is `AddedMoves` with ``rule``, or with the script's optimizer. After an alarm of the watchdog the run also
-    returns to its last good model, with a lower learning rate. One worker alone only takes the steps of the rule.
+    It runs `AddedMoves` with ``rule``, or with the script's optimizer. If the watchdog raises an alarm, the run rolls
+    back to its last good model and lowers the learning rate. A single worker just takes the steps of the rule.
     Schedules count the gradients of all workers.
 
     Examples:
@@ -39,7 +40,8 @@ class Automatic(Local, name="auto"):
         return AddedMoves(self.rule)
 
     def running(self, method: Method, gradients: int, workers: int) -> Method:
-        """``method`` with this one's rule, for a run of so many ``workers`` that has had ``gradients``."""
+        """``method`` with this one's rule, for a run with ``workers`` workers that has applied ``gradients``
+        gradients."""
         stride = workers // method.horizon(workers, workers)
 
         def paced(rule: Rule) -> Rule:

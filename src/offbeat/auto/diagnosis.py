@@ -19,16 +19,16 @@ HAPPENED = {
     "short": "the run was too short for its workers",
 }
 NOTABLE_LAG = 2.0
-"""The mean lag from which staleness is the likely cause."""
+"""The mean lag at or above which staleness is the likely cause."""
 
 
 def diagnosis(finding: Finding, method: Method) -> str:
     """One message on a ``finding`` in a run of ``method``."""
     cause, cure = _cause(finding, method)
     if finding.what == "rise":
-        on_purpose = "That is as it should be if the script has changed its loss, its data or its learning rate"
-        return f"{finding.evidence}. {on_purpose}. Otherwise the likely cause is {cause}. Cure: {cure}"
-    return f"{happened(finding)}. Likely cause: {cause}. Cure: {cure}"
+        on_purpose = "This is expected if the script has changed its loss, its data or its learning rate"
+        return f"{finding.evidence}. {on_purpose}. Otherwise the likely cause is {cause}. To fix it, {cure}"
+    return f"{happened(finding)}. Likely cause: {cause}. To fix it, {cure}"
 
 
 def happened(finding: Finding) -> str:
@@ -38,17 +38,21 @@ def happened(finding: Finding) -> str:
 
 def _cause(finding: Finding, method: Method) -> tuple[str, str]:
     if finding.what == "short":
-        return "too few steps of each worker", "train longer, or take fewer workers or a shorter period"
+        return "too few steps per worker", "train longer, or use fewer workers or a shorter period"
     inner = _innermost(method)
     if isinstance(inner, ServerMethod) and finding.lag >= NOTABLE_LAG:
         lag = f"a lag of {finding.lag:.0f} updates"
         if hasattr(inner, "outer_lr"):
-            return f"the outer rate, at {lag}", "leave out outer_lr, which then follows the number of workers"
+            return (
+                f"the outer learning rate, at {lag}",
+                "leave out outer_lr, so that it adapts to the number of workers",
+            )
         if _has_momentum(method) and isinstance(inner, Master) and isinstance(inner.correction, Uncorrected):
-            return f"momentum, at {lag}", "take DanaGA(), which corrects for it, or fewer workers"
-        return f"the learning rate, at {lag}", f"divide it by {max(2, round(finding.lag / 8))}, or take fewer workers"
+            return f"momentum, at {lag}", "use DanaGA(), which corrects for it, or fewer workers"
+        return f"the learning rate, at {lag}", f"divide it by {max(2, round(finding.lag / 8))}, or use fewer workers"
     if isinstance(method, OuterMethod) and not isinstance(method, LocalSGD):
-        return "the outer momentum, or the learning rate", "halve the outer rate or take LocalSGD; else lower the rate"
+        cure = "halve the outer learning rate or use LocalSGD; if that does not help, lower the learning rate"
+        return "the outer momentum, or the learning rate", cure
     return "the learning rate", "lower it, or warm it up"
 
 

@@ -1,4 +1,4 @@
-"""`Outlook`: tells the user of `AddedMoves` what the run's machines are worth, and what to change if that is little."""
+"""`Outlook`: tells the user of `AddedMoves` what speed-up to expect, and what to change if there is none."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from collections.abc import Mapping
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
-"""The outlook is given after so many rounds with the same workers, or after so many seconds of the run and one such."""
+"""The forecast comes after `ROUNDS` rounds with the same workers, or at the first round after `SECONDS` seconds."""
 NO_GAIN = 1.05
-"""A speed-up below this is none."""
+"""A speed-up below this counts as no speed-up."""
 LOST_ROUNDS = 1.5
-"""A run loses so many rounds, while its gain rises and while its last moves travel."""
+"""The rounds that a run loses in total: at the start while its gain ramps up, and at the end for its last updates."""
 
 
 class Outlook:
-    """Of a run that was launched with so many ``workers``. It speaks once, and again if its verdict changes for good."""
+    """The forecast for a run launched with ``workers`` workers. It is given once, and again after a lasting change."""
 
     def __init__(self, workers: int) -> None:
         self.workers = workers
@@ -24,8 +24,8 @@ class Outlook:
         self._messages = 0  # in a row for which that has held
 
     def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
-        """What to say after a gradient; empty if nothing. The run has ``total`` minibatches, and its pass ``in_pass``,
-        as far as these are known. A pass ends with an exchange that no steps hide."""
+        """The message to show after a gradient; empty if there is none. The run has ``total`` minibatches and its
+        current pass ``in_pass``, if these are known. A pass ends with an exchange that does not overlap with steps."""
         figures, overall = event.extra, event.extra.get("worth", 0.0)
         if not overall > 0 or figures["planned"] < 2:
             return ""
@@ -46,26 +46,27 @@ class Outlook:
 
 def _facts(figures: Mapping[str, float]) -> str:
     bits = figures["bits"]
-    messages = "dense messages" if bits >= 32 else f"{bits:.2g} bits for each parameter in a message"
+    messages = "dense messages" if bits >= 32 else f"{bits:.2g} bits per parameter in a message"
     return f"an exchange takes {_time(figures['exchange'])}, and a round {_time(figures['round'])}, with {messages}"
 
 
 def _verdict(figures: Mapping[str, float], overall: float, length: int) -> str:
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
-        return f"the {workers} may reach a loss up to {overall:.1f} times faster than the fastest one alone"
+        return f"the {workers} may reach the same loss up to {overall:.1f} times faster than the fastest one alone"
     if figures["worth"] >= NO_GAIN:
-        cause = f"{length:,} minibatches are too few for exchanges of this length"
+        cause = f"{length:,} minibatches are too few for exchanges that take this long"
         cure = "train for longer, or with longer epochs, or use one machine"
     elif figures["size"] < NO_GAIN + 0.1:
         cause = (
-            f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps, as their steps or links are slow"
+            f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps, because they or their links are "
+            "slow"
         )
         cure = "add faster machines or links, or use that machine alone"
     else:
-        cause = "exchanges take too long beside the steps"
-        cure = "use a faster link, train fewer parameters (as with LoRA), take larger minibatches, or use one machine"
-    return f"the {workers} will be no faster than the fastest one alone: {cause}. Cure: {cure}"
+        cause = "exchanges take too long compared with the steps"
+        cure = "use a faster link, train fewer parameters (as with LoRA), use larger minibatches, or use one machine"
+    return f"the {workers} will be no faster than the fastest one alone: {cause}. To fix it, {cure}"
 
 
 def _time(seconds: float) -> str:

@@ -1,4 +1,4 @@
-"""`Pilot`: follows the gradients of a run, raises the alarm, and decides when an automatic run goes back."""
+"""`Pilot`: follows the gradients of a run, raises the alarm, and decides when an automatic run rolls back."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from .outlook import Outlook
 from .watchdog import RISE, UNKNOWN, Finding, Objective, Vitals, Watchdog
 
 RETREATS, SHORT_PATIENCE = 4, 4
-"""How often an automatic run goes back to a good model, and after how many bad windows of the watchdog."""
+"""The maximum number of rollbacks in an automatic run, and the number of bad watchdog windows before each."""
 
 
 class Change(NamedTuple):
-    """The method with which a run is to go on from its `BestModel`, or if it ``is_undo``, from where it went back."""
+    """The method with which a run continues from its `BestModel`. With ``is_undo``, the last rollback is undone
+    instead."""
 
     method: Method
     reason: str
@@ -28,7 +29,7 @@ class Change(NamedTuple):
 
 
 class Trial(NamedTuple):
-    """What shows whether going back has helped. It has not if the good model has a high loss too: then the script has
+    """Checks whether a rollback has helped. It has not if the good model now has a high loss too: then the script has
     changed its loss or its data, and the optimizer is not at fault."""
 
     method: Method  # before the run went back
@@ -40,7 +41,7 @@ class Trial(NamedTuple):
 
 
 class Pilot:
-    """Of a run of ``workers`` workers with ``method``. Only one that ``is_automatic`` goes back.
+    """Supervises a run of ``workers`` workers with ``method``. Only a run that ``is_automatic`` rolls back.
 
     An engine carries out `change`, and then calls `changed`. It gives the method its rule: see `Automatic.running`.
     """
@@ -64,7 +65,7 @@ class Pilot:
             return None
         if self.trial is not None and watchdog.is_between_windows:
             if self.trial.has_failed(loss := watchdog.loss()):
-                reason = f"going back has not helped: the earlier model now has the loss {loss:.3g} too"
+                reason = f"the rollback has not helped: the earlier model now has a loss of {loss:.3g} too"
                 self.change = Change(self.trial.method, reason, is_undo=True)
                 return None
             self.trial = None
@@ -77,18 +78,18 @@ class Pilot:
         return self._notice(event.seconds, "alarm", finding)
 
     def _blames_optimizer(self, finding: Finding) -> bool:
-        """Whether a finding justifies going back. A jolt does only if a loss can show whether that helps, and as long
-        as no jolt has been mistaken."""
+        """Whether a finding justifies a rollback. A jolt does only if there is a loss to show whether the rollback
+        helps, and no earlier rollback had to be undone."""
         is_checkable = not (math.isnan(self.watchdog.loss()) or self.was_mistaken)
         return finding.what == "explosion" or (finding.what in ("collapse", "oscillation") and is_checkable)
 
     def forecast(self, event: Event, total: int | None, in_pass: int | None = None) -> Notice | None:
-        """What the run's machines are worth, if that is to be said after this gradient: see `Outlook.observe`."""
+        """The expected speed-up, if it should be shown after this gradient: see `Outlook.observe`."""
         text = isinstance(self.method, AddedMoves) and self.outlook.observe(event, total, in_pass)
         return Notice(event.seconds, self.watchdog.gradients, "choice", text) if text else None
 
     def retreat(self, reason: str, trial: Trial | None = None) -> bool:
-        """Decide to go back to a good model for this ``reason``, if the run may. Returns whether it does."""
+        """Decide to roll back to a good model for this ``reason``, if the run may. Returns whether it does."""
         if not self.may_go_back or self.retreats >= RETREATS:
             return False
         assert isinstance(self.method, AddedMoves)
@@ -106,7 +107,7 @@ class Pilot:
             self.watchdog.begin_anew()
         else:
             self.retreats += 1
-            action = f"goes back to its last good model, with {change.method.scale:g} times the learning rate"
+            action = f"rolls back to its last good model, with {change.method.scale:g} times the learning rate"
             self.watchdog.go_back()
         return Notice(seconds, self.watchdog.gradients, "choice", f"{change.reason}\nthe run {action}")
 
@@ -120,7 +121,7 @@ class Pilot:
         return {"retreats": self.retreats, "was_mistaken": self.was_mistaken, "watchdog": self.watchdog.state()}
 
     def restore(self, state: Mapping[str, Any], gradients: int) -> None:
-        """Continue from a `state`, which may be empty, after so many ``gradients``."""
+        """Continue from a `state`, which may be empty, with ``gradients`` gradients already applied."""
         self.retreats, self.was_mistaken = state.get("retreats", 0), state.get("was_mistaken", False)
         self.watchdog.restore(state.get("watchdog", {}), gradients)
 

@@ -23,23 +23,24 @@ Objective = Literal["fixed", "moving", "unknown"]
 healthy run, as in reinforcement learning. ``unknown``: it says nothing, as with the two nets of a GAN."""
 
 WINDOW, ROUNDS = 32, 2
-"""A window has at least so many gradients, and so many for each worker."""
+"""A window has at least `WINDOW` gradients, and at least `ROUNDS` per worker."""
 PATIENCE = 12
-"""Windows in a row for which trouble lasts before the alarm."""
+"""The number of consecutive bad windows that raises the alarm."""
 RISE = 1.5
 """The factor by which a loss is clearly above another."""
 JOLT, JOLT_SPEED = 1.15, 0.015
-"""In a jolt the weights grow by this factor within three windows, and by this share in each step of a worker."""
+"""In a jolt, the weights grow by the factor `JOLT` within three windows, and by the fraction `JOLT_SPEED` per step."""
 EXPLOSION = 12.0
 """Weights that grow by this factor within `PATIENCE` windows of trouble have exploded."""
 SWING, SWINGS = 2.0, 3
-"""A loss oscillates if it rises by this factor so many times after a jolt, each time to half of its first value."""
+"""A loss oscillates if, after a jolt, it rises `SWINGS` times by the factor `SWING`, to at least half its first
+value."""
 CALM = 3
-"""Weights are calm after so many windows without fast growth."""
+"""Weights are calm after this number of windows without fast growth."""
 JOLTS, MEMORY = 3, 50
-"""So many separate jolts are an oscillation, until so many windows have passed without one."""
+"""`JOLTS` separate jolts count as an oscillation. The count is reset after `MEMORY` windows without one."""
 UNKNOWN = 1e20
-"""A `Watchdog.standing` from here on is no loss."""
+"""A `Watchdog.standing` at or above this is a rank, not a loss."""
 LEARNT = 0.2
 """The share of its first value below which a loss proves that all earlier trouble is over."""
 
@@ -92,7 +93,7 @@ class _Course:
 
 
 class Watchdog:
-    """Of a run of so many ``workers``. `observe` takes each gradient, and `verdict` judges the end."""
+    """Watches a run with ``workers`` workers. `observe` takes each gradient, and `verdict` judges the end."""
 
     def __init__(self, workers: int, patience: int = PATIENCE) -> None:
         self.workers, self.patience, self.window = workers, patience, max(WINDOW, ROUNDS * workers)
@@ -133,9 +134,9 @@ class Watchdog:
 
     @property
     def standing(self) -> float:
-        """How good the present model is as one to return to; less is better, and inf is none.
+        """The rank of the current model for a rollback. Lower is better, and inf means unusable.
 
-        That is the loss if it should fall. Otherwise it is above any loss, and the latest model without trouble wins.
+        It is the loss, if that should fall. Otherwise it is above `UNKNOWN`, and the newest healthy model ranks best.
         """
         course = self._course
         if course.bad or course.high_for or not course.since_jolt:
@@ -160,7 +161,7 @@ class Watchdog:
         return asdict(self._course)
 
     def restore(self, state: Mapping[str, Any], gradients: int) -> None:
-        """Continue from a `state`, which may be empty, after so many ``gradients``."""
+        """Continue from a `state`, which may be empty, with ``gradients`` gradients already applied."""
         self.gradients, self._course = gradients, _Course(**state)
 
     def _close_window(self) -> None:

@@ -1,9 +1,9 @@
 """Changes the settings of a script's optimizer for the duration of a step, so that script and scheduler keep theirs.
 
-There are two reasons. A method may ask for a `Tempo`. And an adaptive optimizer that begins without a state in the middle
-of a run is warmed up: the first steps of Adam move each weight by the whole learning rate, however small its gradient is,
-which is a spike in the loss of a trained model. The state is not in the run, because it has twice the size of the model
-for each worker.
+There are two reasons. A method may ask for a `Tempo`. Also, an adaptive optimizer that starts without state in the
+middle of a run needs a warm-up: Adam's first steps change each weight by the full learning rate, however small its
+gradient is, which causes a spike in the loss of a trained model. The run does not store optimizer states, because each
+worker's is twice the size of the model.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from .data.passes import Passes
 from .data.rates import Group
 
 MIN_AGE, MAX_STEPS = 10, 100
-"""The warm-up has as many steps as each worker has taken so far: none below the first number, at most the second."""
+"""The warm-up lasts as many steps as a worker has taken so far, up to `MAX_STEPS`. There is none before `MIN_AGE`."""
 SUMS, AVERAGES = (optim.SGD, optim.RMSprop), (optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam)
 """Optimizers whose ``momentum`` adds up gradients, and whose ``betas[0]`` averages them. Others keep their momentum,
 because these keys may mean something else there."""
 
 
 class Adjustment:
-    """Of one optimizer. It acts inside of `applied`, and by hooks also in the steps that the script takes itself."""
+    """Adjusts one optimizer inside `applied`, and through hooks also in the steps that the script takes itself."""
 
     def __init__(self, optimizer: Any, passes: Passes) -> None:
         self.optimizer, self.passes = optimizer, passes
@@ -74,10 +74,10 @@ class Adjustment:
         self._own, self._depth = [], 0
 
     def _tempo(self) -> Tempo:
-        """That of the step which begins now."""
+        """The tempo of the step which begins now."""
         worker, optimizer = self.passes.worker, self.optimizer
         is_adaptive = "eps" in getattr(optimizer, "defaults", ())
-        has_joined, self._joins = self._joins != worker.joins, worker.joins  # a run that goes back empties the state
+        has_joined, self._joins = self._joins != worker.joins, worker.joins  # a rollback empties the state
         if has_joined and is_adaptive and not self.passes.alone and not any(optimizer.state.values()):
             age = max(worker.terms.step, self.passes.position // max(1, worker.terms.workers))
             self.warm_up, self.taken = min(age, MAX_STEPS) if age >= MIN_AGE else 0, 0

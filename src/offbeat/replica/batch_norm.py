@@ -1,4 +1,4 @@
-"""Running statistics of batch norm that fit the parameters which the run would ship.
+"""Running statistics of batch norm that fit the run's current model (the shipped parameters).
 
 A worker collects its own statistics where it takes gradients, which may be far from the shipped parameters: DANA's
 point is a look-ahead. So the worker keeps its last minibatches, and passes them through the model again once it holds

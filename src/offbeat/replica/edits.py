@@ -68,7 +68,7 @@ class StepMonitor:
         if self.seen is None and self._stepped_by(optimizer):
             self.seen = optimizer
         if self._hidden and any(p is self._hidden[0][0] for group in optimizer.param_groups for p in group["params"]):
-            for p, gradient in self._hidden:  # a CUDA graph goes on writing into them
+            for p, gradient in self._hidden:  # a CUDA graph keeps writing into them
                 p.grad = gradient
             self._hidden = []
 
@@ -144,7 +144,7 @@ def cannot_follow(names: list[str], method: Method) -> str:
     more = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
     return (
         f"parameter {names[0]}{more} was changed by something other than this replica, and {type(method).__name__} "
-        "cannot use that: the weights are those of the run. Load a state or initialise weights before the Replica is "
-        "made. Leave out the steps of other optimizers. To clip, prune or project weights after each step, take a "
-        "method whose workers step themselves, such as LocalSGD(period=1)"
+        "cannot accept that, because the run owns the weights. Load or initialise weights before you create the "
+        "Replica, and do not step other optimizers. To clip, prune or project weights after each step, use a method "
+        "that updates the model on the workers, such as LocalSGD(period=1)"
     )

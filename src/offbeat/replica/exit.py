@@ -1,4 +1,4 @@
-"""Makes a worker leave its run in good order, however its script ends.
+"""Makes a worker leave its run cleanly, however its script ends.
 
 An `ExitGuard` is registered with the process before the worker joins, until it has left. It acts on these events:
 
@@ -11,7 +11,7 @@ An `ExitGuard` is registered with the process before the worker joins, until it 
   collector can run anywhere.
 
 Python does not show the status of ``raise SystemExit(1)`` to anything that runs at exit, so it looks like a ``break``. A
-worker whose script ends so, with epochs left, hands in its work, but the run stays open for its restart. A launcher
+worker whose script ends so, with epochs left, sends its last update, but the run stays open for its restart. A launcher
 decides by the exit status. Without one, the run ends after its `RunConfig.linger`.
 """
 
@@ -163,7 +163,7 @@ class ExitGuard:
             if not self.driver.left:
                 undone = self._script_end(error).undone
                 if undone:
-                    self.log.warning(f"worker {self.driver.terms.worker} leaves, and is not done: {undone}")
+                    self.log.warning(f"worker {self.driver.terms.worker} leaves before it is done: {undone}")
                 elif self.epochs_left and not is_certain:
                     self.driver.may_return = True
                     self.log.warning(

@@ -57,7 +57,8 @@ def choose_method(method: Method | None, default: Method | None, rendezvous: Ren
             raise TypeError(f"{name} = {value!r}: give a method such as DanaZero(lr=0.05)")
     if method is not None and default is not None:
         raise ValueError(
-            f"method = {method!r}, default = {default!r}: give one, or the default if the launcher may name another"
+            f"method = {method!r}, default = {default!r}: pass only one; use default if the launcher may choose "
+            "another method"
         )
     launched = launched_method(rendezvous.method)
     if method is not None and launched is not None and repr(launched) != repr(method):
@@ -70,7 +71,7 @@ def choose_method(method: Method | None, default: Method | None, rendezvous: Ren
 
 
 def warn_of_early_copy() -> None:
-    """Say that ``OFFBEAT_EARLY_COPY`` has no effect, if it is set. Raises ``ValueError`` unless it is 0 or 1."""
+    """Warn that ``OFFBEAT_EARLY_COPY`` has no effect, if it is set. Raises ``ValueError`` unless it is 0 or 1."""
     text = os.environ.get("OFFBEAT_EARLY_COPY", "")
     if text not in ("", "0", "1"):
         raise ValueError(f"OFFBEAT_EARLY_COPY = {text!r}: must be 0 or 1")

@@ -1,7 +1,8 @@
 """Keeps the parameters of the user's model in step with the worker.
 
-The model holds one of two things: the worker's own parameters, at which it takes the next gradient, or those that the
-run would ship now, to evaluate or save them. What the script itself writes into the model is passed on to the method.
+The model holds one of two things: the worker's own parameters, at which it computes the next gradient, or the *shipped*
+parameters. These are the run's current model (the server's, or without a server this worker's), which scripts evaluate
+and save. What the script itself writes into the model is passed on to the method.
 
 Where the method allows it, a model in blocks *is* the field of the worker's state that has the parameters: there is no
 copy, and a step between two exchanges costs what the optimizer costs.
@@ -95,7 +96,7 @@ class ModelSync:
             return False  # the script may still load other weights; other peers change the state at any time
         if rule is None:
             return flat.is_exact
-        # a block begins at the last average, which a newcomer gets after the optimizer has stepped
+        # a round begins at the last average, which a newcomer gets after the optimizer has stepped
         return rule.in_place and not (rule.direct and isinstance(method, PeriodicMethod) and self.worker.free)
 
     def begin_step(self) -> None:
@@ -173,6 +174,6 @@ class ModelSync:
             if not torch.equal(self.worker.master(), x):
                 WORKER.warning(
                     f"the weights that the script of worker {self.worker.terms.worker} has loaded are not used: the "
-                    "run has begun, and has its own"
+                    "run has already started from other weights"
                 )
             self.load()

@@ -49,8 +49,8 @@ def _unwrapped(model: nn.Module, ranks: bool) -> nn.Module:
         return model
     if not ranks:
         raise ValueError(
-            "the model is in DistributedDataParallel: if its ranks are to be one worker, name their process group, as "
-            "in group=dist.group.WORLD; if each rank is to be a worker, give and train the module inside"
+            "the model is in DistributedDataParallel: if its ranks are to be one worker, pass their process group, as "
+            "in group=dist.group.WORLD; if each rank is to be a worker, pass and train the inner module"
         )
     inner: nn.Module = model.module
     return inner

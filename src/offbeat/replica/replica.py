@@ -74,62 +74,65 @@ class _NotFinite(Exception):
 
 
 class Replica(Optimizer):
-    """A model that trains together with those of other workers, each at its own pace.
+    """Wraps a model and its optimizer so that they train together with other workers, each at its own pace.
 
-    Joins the run that ``offbeat launch`` (or ``OFFBEAT_SERVER``) describes. A script that is started by itself is a run
-    of one worker. From then on ``model`` holds the parameters at which this worker takes its next gradient.
+    A replica joins the run that ``offbeat launch`` started, or the one that ``OFFBEAT_SERVER`` points to. A script that
+    is started directly is a run with one worker. From then on, ``model`` holds the parameters at which this worker
+    computes its next gradient.
 
-    **Model.** Move and cast it first; each parameter keeps its dtype and device. Its frozen parameters and its buffers
-    are set to those of the first worker.
+    **Model.** Move and cast the model before you create the replica. Each parameter keeps its dtype and device. Frozen
+    parameters and buffers are copied from the first worker.
 
-    **Optimizer.** A replica is a ``torch.optim.Optimizer``. Gradients are those of ``model.parameters()`` until `step`,
-    so they can be clipped, accumulated and scaled as usual, also by ``scaler.step(replica)``. A step that
-    ``GradScaler`` would skip is taken with a gradient of 0, so that no worker waits for it.
+    **Optimizer.** A replica is a ``torch.optim.Optimizer``, and is used in place of yours. Gradients stay in
+    ``model.parameters()`` until `step`, so you can clip, accumulate and scale them as usual, and call
+    ``scaler.step(replica)``. A step that ``GradScaler`` would skip is taken with a zero gradient, so that no other
+    worker waits for it.
 
-    **Learning rate.** ``param_groups[0]["lr"]`` is the rate of this worker's gradients, at the worker or at the server,
-    and schedulers of torch may set it. The rate of a method that was given a schedule cannot be set. With
-    ``optimizer``, groups and state are those of that optimizer. A rate that the script sets during training, by hand or by
-    ``ReduceLROnPlateau``, at one worker or at all, becomes that of all workers.
+    **Learning rate.** ``param_groups[0]["lr"]`` is the learning rate for this worker's gradients, whether the worker or
+    the server applies them. PyTorch's schedulers can set it, unless the method was given a schedule. If you pass
+    ``optimizer``, the replica shares its parameter groups and state. If the script changes the learning rate during
+    training, by hand or with ``ReduceLROnPlateau``, the change applies to all workers, even if only one makes it.
 
-    **Random numbers.** In a run of several workers, torch (on all devices), ``random`` and numpy are seeded here. The
-    seed follows from the script's own seed, the run's seed, the worker's number and the steps that it has taken. So
-    workers of one script draw different minibatches, and a restarted worker does not repeat its own. For a generator of
-    your own, put ``replica.id`` into the seed.
+    **Random numbers.** In a run with several workers, the replica seeds torch (on all devices), ``random`` and numpy.
+    The seed is derived from the script's own seed, the run's seed, the worker's number and its step count. So workers
+    draw different minibatches, and a restarted worker does not repeat its earlier ones. If you use your own generator,
+    include ``replica.id`` in its seed.
 
-    **Failures.** A lost connection is retried for ``OFFBEAT_PATIENCE`` seconds. On SIGTERM the worker finishes its
-    step, leaves and exits; see `offbeat.replica.exit` if no step follows, and `leave` for the end of a script. If the
-    script has set a handler for SIGTERM before, that one is used instead.
+    **Failures.** A worker that loses its connection retries for ``OFFBEAT_PATIENCE`` seconds. On SIGTERM it finishes
+    its step, leaves the run and exits, unless the script has installed its own SIGTERM handler first. See
+    `offbeat.replica.exit` for what happens if no step follows, and `leave` for the end of a script.
 
     Args:
-        model: A module, or a dictionary or list of modules that are trained as one, such as the two of a GAN.
-        method: Must be that of the launcher and of the run, if these have one; None takes theirs.
-        default: The method if neither the launcher nor the run has one. With an ``optimizer`` it is `Automatic`.
-        optimizer: An optimizer of ``torch.optim``, a list of several that each have some of the parameters (the method
-            uses the learning rate of the first), or an object with ``param_groups``, ``state`` and ``step``. If the
-            method's workers step, it takes their steps. If its server steps, that uses the settings of each group of
-            an ``SGD``, ``Adam`` or ``AdamW``: see `ServerOptimizer`.
-        scheduler: A scheduler of ``optimizer``, or a list of them. Its ``step()`` then follows the run: see `schedule`.
-        group: The process group of the ranks that form this worker, with the model in `DistributedDataParallel` or
-            after ``fully_shard``.
-        rendezvous: How to reach the run; None reads it from the environment.
-        buffers: What happens to the model's buffers, such as running statistics, after each pass of `shard`. During a
-            pass each worker changes its own.
+        model: A module, or a dictionary or list of modules that are trained together, such as the two nets of a GAN.
+        method: The training method. If the launcher or the run has a method, this must be the same; None uses theirs.
+        default: The method to use if neither the launcher nor the run has one. If you pass ``optimizer``, it defaults
+            to `Automatic`.
+        optimizer: A ``torch.optim`` optimizer, a list of optimizers for different parameters (the method uses the
+            learning rate of the first), or any object with ``param_groups``, ``state`` and ``step``. If the method
+            updates the model on the workers, this optimizer takes the steps. If it updates the model on the server, the
+            server copies the settings of each group of an ``SGD``, ``Adam`` or ``AdamW``: see `ServerOptimizer`.
+        scheduler: A learning rate scheduler of ``optimizer``, or a list of them. Its ``step()`` then follows the
+            progress of the whole run: see `schedule`.
+        group: The process group of the ranks that together form this worker, for a model that is wrapped in
+            `DistributedDataParallel` or sharded with ``fully_shard``.
+        rendezvous: How to reach the run. By default, this is read from the environment.
+        buffers: What happens to the model's buffers, such as running statistics, after each pass over `shard`. During a
+            pass, each worker updates its own.
 
-            - "fresh": the running statistics of batch norm are recomputed at the shipped parameters, on this worker's
-              last minibatches.
-            - "average": the mean over all workers, for buffers of floating point.
-            - "first": those of the worker with the lowest number.
-            - "own": unchanged, and not set to those of the first worker at the start either.
-        watchdog: Whether the run raises an alarm, and counts as failed, if this worker's training collapses.
-        keep_gradients: Whether `step` leaves the gradients in the model, as an optimizer does, so that the script must
-            clear them. A CUDA graph needs that: it writes into the tensors of its capture.
+            - "fresh": recompute batch norm statistics for the run's current model, on this worker's last minibatches.
+            - "average": average the floating-point buffers over all workers.
+            - "first": use the buffers of the worker with the lowest number.
+            - "own": keep this worker's buffers, and do not copy those of the first worker at the start either.
+        watchdog: If True, the run raises an alarm and counts as failed if this worker's training collapses.
+        keep_gradients: If True, `step` leaves the gradients in the model, as an optimizer does, and the script must
+            clear them. CUDA graphs need this, because they write into the tensors that they captured.
 
     Raises:
-        ValueError: If the model cannot be flattened, if the run has another model or method, or if
-            ``scheduler`` is no scheduler of ``optimizer``.
-        RuntimeError: If this process has trained a model in the run before.
+        ValueError: If the model cannot be flattened, if the run has a different model or method, or if
+            ``scheduler`` is not a scheduler of ``optimizer``.
+        RuntimeError: If this process has already trained a model in this run.
         LinkLost: If the run cannot be reached.
-        PermissionError: For a wrong token.
+        PermissionError: If the token is wrong.
 
     Examples:
         >>> model, data = torch.nn.Linear(2, 1), [(torch.ones(4, 2), torch.zeros(4, 1))] * 50
@@ -145,7 +148,7 @@ class Replica(Optimizer):
     _step_supports_amp_scaling = True  # GradScaler then always calls `step`. Other scalers set these two before:
     grad_scale: Tensor | None
     found_inf: Tensor
-    _keeps_gradients = False  # whether a small model keeps those that its optimizer has used: a Trainer clears them
+    _keeps_gradients = False  # whether a small model keeps its gradients after a step, for a Trainer to clear
 
     team, rule = OldAttribute("ranks"), OldAttribute("the optimizer itself", lambda self: self._binding.rule)
 
@@ -172,7 +175,7 @@ class Replica(Optimizer):
         self.flat.keeps_gradients = keep_gradients
         self.ranks = RankGroup(group, self.flat.whole, self.flat.tensors[0].device)
         if group is None and not self.ranks.whole:
-            raise ValueError("the model is sharded: name the process group of its ranks, as in group=dist.group.WORLD")
+            raise ValueError("the model is sharded: pass the process group of its ranks, as in group=dist.group.WORLD")
         if method is None and default is None and optimizer is not None:
             default = Automatic()
         method = choose_method(method, default, rendezvous, self.ranks.size)
@@ -238,16 +241,17 @@ class Replica(Optimizer):
             self.schedule(one)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Raises ``ValueError``: the parameters are those that the model had when the replica was made."""
+        """Not supported: raises ``ValueError``. A replica's parameters are fixed when it is created."""
         if self.param_groups:
             raise ValueError(
-                "a replica has the parameters that its model had when it was made: give Replica optimizer=... for "
-                "groups"
+                "a replica's parameters are fixed when it is created: for parameter groups, create an optimizer that "
+                "has them, and pass it as Replica(model, optimizer=...)"
             )
         self.param_groups.append(self.defaults | param_group)  # torch's own method imports its compiler, for seconds
 
     def state_dict(self) -> dict[str, Any]:
-        """The state of the script's own optimizer; without one, the learning rate only. The run saves all else."""
+        """Return the state of the script's optimizer, or just the learning rate if it has none. The run saves the
+        rest."""
         own = self._binding.given
         return super().state_dict() if own is None else own.state_dict()
 
@@ -262,29 +266,31 @@ class Replica(Optimizer):
 
     @property
     def id(self) -> int:
-        """The number of this worker in the run, from 0."""
+        """The number of this worker in the run, starting at 0."""
         return self.worker.terms.worker
 
     @property
     def workers(self) -> int:
-        """How many workers the run was launched with. Those of machines that join by an invitation do not count."""
+        """The number of workers that the run was launched with. Workers that join by invitation are not counted."""
         return self.worker.terms.workers
 
     @property
     def main(self) -> bool:
-        """Whether this process should print, evaluate and save for all: True for the first rank of worker 0 only."""
+        """True only on the first rank of worker 0. Use it to print, evaluate or save once for the whole run."""
         return self.id == 0 and self.ranks.rank == 0
 
     def model_state(self) -> dict[str, Any]:
-        """A copy of the ``state_dict`` of the model that the run would ship now.
+        """Return a copy of the ``state_dict`` of the run's current model.
 
-        That is the server's model, or for methods without a server this worker's own. Buffers are this worker's. Names
-        are those of the module without wrappers, which can load it strictly. The model itself is not changed, except in
-        the automatic mode, where this call ends the worker's round. Only
-        after `finish` does it have the last steps of all workers. Raises ``ValueError`` for a sharded model.
+        The run's current model is the server's, or this worker's own if the method has no server. The buffers are this
+        worker's. Keys have no prefixes of wrappers, so the plain module can load the result with ``strict=True``. The
+        last steps of all workers are included only after `finish`.
+
+        This call does not change the model, except in the automatic mode, where it ends the worker's round. Raises
+        ``ValueError`` for a sharded model.
         """
         if not self.flat.whole:
-            raise ValueError("model_state() of a sharded model: no rank has the whole; model.pt has, after the run")
+            raise ValueError("model_state() does not support a sharded model: load model.pt after the run instead")
         if self._lacks_steps_of_peers() and not self.worker.free:
             self.passes.warn_once(
                 "model_state",
@@ -307,19 +313,22 @@ class Replica(Optimizer):
     def step(  # type: ignore[override]
         self, loss: Loss | Closure | None = None, *, closure: Closure | None = None, grad_scaler: Any = None
     ) -> Loss | None:
-        """Hand over the gradients of the parameters, and load the next parameters. The gradients are dropped,
-        unless the replica was made with ``keep_gradients``.
+        """Apply or send the current gradients, and load the next parameters into the model.
 
-        ``loss`` is shown and recorded, and makes the watchdog surer. A ``closure``, also as the first argument, clears the gradients, computes
-        the loss, calls ``backward()`` and returns the loss; the user's optimizer may call it several times, as LBFGS
-        does. Returns the closure's loss. A ``GradScaler`` passes itself as ``grad_scaler``.
+        The gradients are cleared afterwards, unless the replica was created with ``keep_gradients=True``.
 
-        Weights that the script has changed since the last step (by loading, clipping, pruning) are accepted by methods
-        whose workers step themselves. Raises ``RuntimeError`` if the method cannot accept them, if another optimizer
-        has stepped the parameters, if the model has new trainable parameters, and if several steps in a row find no
-        gradient.
+        Pass the ``loss`` if you can: it is displayed and recorded, and makes the watchdog more reliable. As with any
+        optimizer, you can pass a ``closure`` instead, which clears the gradients, computes the loss, calls
+        ``backward()`` and returns the loss. The optimizer may call it several times, as LBFGS does, and `step` returns
+        its loss. ``grad_scaler`` is set by ``GradScaler``.
 
-        A gradient that is not finite is skipped and logged with its minibatch. Several in a row raise `Diverged`.
+        The script may change weights between steps, for example by loading, clipping or pruning, if the method updates
+        the model on the workers. Raises ``RuntimeError`` if the method cannot accept such a change, if another
+        optimizer has stepped the parameters, if the model has new trainable parameters, or if several steps in a row
+        find no gradient.
+
+        A gradient that contains NaN or inf is skipped, and logged with its minibatch. Several in a row raise
+        `Diverged`.
         """
         if callable(loss):
             loss, closure = None, loss
@@ -333,7 +342,8 @@ class Replica(Optimizer):
             if binding.served is not None and not self.worker.terms.step and any(binding.given.state.values()):
                 WORKER.warning(
                     f"the state of {type(binding.given).__name__}, such as its momentum, is not used: the server of "
-                    f"{method.name} takes the steps, and has its own. To go on from it, take a method whose workers step"
+                    f"{method.name} takes the steps, and has its own. To continue from it, use a method such as "
+                    "LocalSGD"
                 )
         scale, skip = self._scaler_reader.read(self, binding.all_given, grad_scaler)
         self.passes.skips.before_step(
@@ -370,7 +380,7 @@ class Replica(Optimizer):
             if self._empty_steps > MAX_EMPTY_STEPS:
                 raise RuntimeError(
                     f"{self._empty_steps} steps in a row have found no gradient: call backward() before step(). If the "
-                    "script writes into the same gradients at each step, as a CUDA graph does, make the Replica with "
+                    "script writes into the same gradients at each step, as a CUDA graph does, create the Replica with "
                     "keep_gradients=True"
                 )
         return False
@@ -409,11 +419,11 @@ class Replica(Optimizer):
         return self.flat.gradient() if scale is None else self.flat.unscaled_gradient(scale)
 
     def count(self, tokens: float | Tensor) -> None:
-        """Add ``tokens`` to the size of the next step's minibatch: a number of tokens or examples, at least 0.
+        """Report the size of the next step's minibatch, in tokens or examples. Several calls before a step add up.
 
-        `StreamingDiLoCo` and `DecoupledDiLoCo` then weigh workers by their tokens instead of their steps, which matters
-        if their minibatches differ in size. With other methods a warning is logged once. Raises ``ValueError`` for
-        anything else than one such number.
+        `StreamingDiLoCo` and `DecoupledDiLoCo` then weight workers by their tokens instead of their steps, which
+        matters if minibatches differ in size. Other methods ignore the count, and log a warning once. Raises
+        ``ValueError`` unless ``tokens`` is a single number of at least 0.
         """
         number = tokens.item() if isinstance(tokens, Tensor) and tokens.numel() == 1 else tokens
         if not isinstance(number, SupportsFloat) or getattr(number, "ndim", 0) > 0 or not 0 <= float(number) < math.inf:
@@ -422,16 +432,17 @@ class Replica(Optimizer):
             used = self.worker.node.count(float(number))
         if not used:
             name = self.worker.terms.method.name
-            self.passes.warn_once("tokens", f"replica.count() has no effect: {name} weighs no worker by tokens")
+            self.passes.warn_once("tokens", f"replica.count() has no effect: {name} does not weight workers by tokens")
 
     def exchange(self, loss: Loss | None = None) -> None:
-        """Continue from where steps of the script's own have brought the model: `step` without the step of the
-        optimizer.
+        """Like `step`, but for a script that has already updated the model itself: the optimizer is not stepped.
 
-        For optimizers that take turns, and for steps that are no ``optimizer.step()``. Make the replica with
-        ``optimizer=``: the method uses its rate and state. ``loss`` is as for `step`. Raises ``RuntimeError`` as `step`
-        does, and if the method needs gradients. A step of a ``torch.optim`` optimizer whose gradients are not finite
+        Use this with optimizers that take turns, as in a GAN, or with updates that do not come from
+        ``optimizer.step()``. Create the replica with ``optimizer=``, because the method uses its learning rate and
+        state. ``loss`` is as in `step`. If the gradients contain NaN or inf, the step of a ``torch.optim`` optimizer
         changes nothing, and is handled as in `step`.
+
+        Raises ``RuntimeError`` in the same cases as `step`, and if the method needs gradients.
         """
         self._check()
         if self._binding.direct is None:
@@ -475,11 +486,11 @@ class Replica(Optimizer):
                 raise SystemExit(self._guard.stop_status)
 
     def train(self) -> None:
-        """Call ``train()`` of the optimizer that takes the steps, if it has modes, as schedule-free ones do."""
+        """Call ``train()`` on the wrapped optimizer if it has that method, as schedule-free optimizers do."""
         self._set_mode("train")
 
     def eval(self) -> None:
-        """Call ``eval()`` of the optimizer that takes the steps, if it has modes."""
+        """Call ``eval()`` on the wrapped optimizer if it has that method."""
         self._set_mode("eval")
 
     def _set_mode(self, mode: str) -> None:
@@ -489,7 +500,7 @@ class Replica(Optimizer):
                 self._evaluating = mode == "eval"
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Drop the gradients, as any optimizer does. `step` does it too, without ``keep_gradients``."""
+        """Clear the gradients, as any optimizer does. `step` also clears them, unless ``keep_gradients`` is set."""
         self.flat.zero_grad(set_to_none)
 
     @overload
@@ -505,69 +516,70 @@ class Replica(Optimizer):
     def shard(
         self, loader: Iterable[Any], epoch: int | None = None, *, accumulate: int | None = None, skip: int = 0
     ) -> Shard[Any]:
-        """Share the minibatches of ``loader`` among all workers. Each iteration over the result is one pass over the
-        data.
+        """Split the minibatches of ``loader`` among all workers. Each loop over the result is one pass over the data.
 
-        How the data are shared depends on ``loader``:
+        How the data is split depends on ``loader``:
 
-        - *A `DataLoader` with a map-style data set.* Each minibatch goes to the next worker that is free, so fast
-          workers get more, and those of a lost worker go to another one. The loader makes the minibatches as always.
-          Their order follows from the run's seed and the pass: the global random states of torch, Python and numpy, and
-          generators of the loader and its samplers, are seeded while it is listed. All workers need the same data, of
-          which 16 examples are read twice to compare them, and the same ``batch_size`` times ``accumulate``. Ranks of a ``group`` share each minibatch: rank r of G gets the examples r, r + G, ...
-        - *A sequence or a map-style data set* is shared in the same way, item by item.
-        - *Any other iterable* is divided item by item: worker i of n gets the items i, i + n, ... A restarted worker
-          reads past those that it has used.
+        - *A `DataLoader` with a map-style dataset.* Each minibatch goes to the next free worker. So fast workers get
+          more, and the minibatches of a failed worker go to another one. The loader builds the minibatches as usual.
+          Their order depends only on the run's seed and the pass, because the global random states of torch, Python and
+          numpy, and the generators of the loader and its samplers, are seeded while the order is drawn. All workers
+          need the same data, and the same product of ``batch_size`` and ``accumulate``. To check the data, 16 examples
+          are read twice. The ranks of a ``group`` split each minibatch: rank r of G gets the examples r, r + G, ...
+        - *A sequence or a map-style dataset* is split in the same way, item by item.
+        - *Any other iterable* is split in a fixed pattern: worker i of n gets the items i, i + n, ... A restarted
+          worker skips the items that it has already used.
 
-        Passes are numbered in the order in which the script begins them, which must be the same at all workers. A
-        script that resumes from its own checkpoint gives the ``epoch`` [0, 1, ...], directly or by `epochs`, and how
-        many minibatches of it to ``skip``. If the run is further than that, the worker continues where the run is.
+        Passes are numbered in the order in which the script starts them, which must be the same on all workers. To
+        resume from your own checkpoint, pass the ``epoch`` (counted from 0) here or use `epochs`, and set ``skip`` to
+        the number of its minibatches that are done. If the run is already further along, the worker continues from
+        there.
 
-        With ``accumulate`` each item is a list of that many minibatches for one step; the last one of a pass may have
-        fewer. Lengths, ``skip`` and positions then count lists.
+        With ``accumulate=k``, each item is a list of k minibatches for one step. The last list of a pass may be
+        shorter. Lengths, ``skip`` and positions then count lists.
 
-        A minibatch that the script skips, without a gradient or a step, goes to the other workers. If all skip it, the
-        run counts it, and says so at its end.
+        If the script skips a minibatch, without a gradient or a step, it is offered to the other workers. If all of
+        them skip it, the run counts it as skipped and reports that at the end.
 
-        ``break`` ends the pass for this worker only. Each worker gets at least one minibatch of a pass, if there are
-        enough. A worker that joins too late for this gets one minibatch of the run's current pass, so that the body of
-        the loop runs. If none is left there either, the loop is empty.
+        ``break`` ends the pass for this worker only. Each worker gets at least one minibatch per pass, if there are
+        enough. A worker that joins too late for a pass gets one minibatch of the run's current pass instead, so that
+        the loop body runs. If none is left there either, the loop is empty.
 
-        After a pass the model holds the parameters that the run would ship now, to evaluate them. The next pass
-        restores this worker's own.
+        After a pass, ``model`` holds the run's current model (see `model_state`), so you can evaluate it. The next pass
+        restores this worker's own parameters.
 
-        Raises ``ValueError`` for data that cannot be shared. The message has the alternative.
+        Raises ``ValueError`` if the data cannot be split. The message says what to use instead.
         """
         return Shard(self.passes, self, loader, epoch, accumulate, skip)
 
     def epochs(self, *bounds: int, scheduler: Any = None) -> Iterator[int]:
-        """Loop over the epochs, beginning at that of the run: ``for epoch in replica.epochs(20)``, or ``epochs(start,
-        stop)``.
+        """Iterate over epochs, starting at the run's current one: ``for epoch in replica.epochs(20)``.
 
-        All passes of `shard` inside of the loop belong to its epoch. So a worker that is restarted or joins late begins
-        where the others are. ``scheduler``, of ``torch.optim.lr_scheduler`` and stepped once an epoch, is advanced to
-        there as well. Raises ``ValueError`` for ``ReduceLROnPlateau``, whose steps depend on a metric.
+        The arguments are those of ``range``, as in ``epochs(start, stop)``. Every pass over `shard` inside the loop
+        belongs to that epoch, so a worker that restarts or joins late starts where the others are. If you pass a
+        ``scheduler`` that is stepped once per epoch, it is advanced to that epoch too. Raises ``ValueError`` for
+        ``ReduceLROnPlateau``, whose steps depend on a metric.
         """
         return self.passes.epochs(range(*bounds), None if scheduler is None else self._schedulers.by_epochs(scheduler))
 
     def steps(self, count: int) -> Shard[int]:
-        """Share the numbers 0, ..., ``count`` - 1 among all workers, which together take ``count`` steps.
+        """Split the numbers 0, ..., ``count`` - 1 among all workers, so that they take ``count`` steps in total.
 
-        For scripts that make their own minibatches, such as random pieces of a text or moves of a game.
+        Use this if the script creates its own minibatches, such as random slices of a text or episodes of a game.
         """
         return self.shard(range(count))
 
     def stop(self) -> None:
-        """End the run for all workers, as for early stopping: all loops over `shard` and `epochs` end."""
+        """End the run for all workers, for example for early stopping. All loops over `shard` and `epochs` end."""
         self.passes.request(LeaseRequest(stop=True))
         self._guard.epochs_left = 0
 
     @contextlib.contextmanager
     def shipped(self) -> Iterator[None]:
-        """Inside of ``with``, the model holds the parameters that the run would ship now, to evaluate or save them
-        during a pass.
+        """A context manager that loads the run's current model (see `model_state`), to evaluate or save it during a
+        pass.
 
-        Afterwards it holds this worker's own parameters and gradients again, and the optimizer is in its earlier mode.
+        On exit, it restores this worker's own parameters and gradients, and the optimizer's train or eval mode.
         """
         sync, was_evaluating = self._sync, self._evaluating
         gradients, shows = [p.grad for p in self.flat.tensors], not (self.worker.left or sync.shipped)
@@ -579,38 +591,40 @@ class Replica(Optimizer):
         finally:
             if self._evaluating and not (was_evaluating or self.worker.left):
                 self.train()
-                sync.load(keep_gradients=True)  # what the modes have done to the weights is no edit
+                sync.load(keep_gradients=True)  # switching modes changes the weights, but is not an edit
             if shows:
                 sync.show_own()
                 for p, gradient in zip(self.flat.tensors, gradients, strict=True):
                     p.grad = gradient
 
     def schedule(self, scheduler: S) -> S:
-        """Let the ``step()`` of ``scheduler``, of ``torch.optim.lr_scheduler``, follow the run. Returns ``scheduler``.
+        """Make a ``torch.optim.lr_scheduler`` scheduler follow the progress of the whole run, and return it.
 
-        For schedulers that count the steps of a plain script, such as ``OneCycleLR``, or its epochs. A call within a
-        pass of `shard` counts the run's minibatches, and a call after it the passes. So all workers go through the
-        schedule once together, and a restarted worker continues it from its first step on. In a script that
-        runs alone, each call is one step. Raises ``ValueError`` for anything else than a scheduler.
+        Use this for schedulers that count steps, such as ``OneCycleLR``, or epochs. During a pass over `shard`,
+        ``scheduler.step()`` advances to the number of minibatches that all workers have used. After a pass, it advances
+        to the number of passes. So the workers go through the schedule once, together, and a restarted worker is at the
+        right point from its first step. In a script that runs alone, each call is one step, as usual. Raises
+        ``ValueError`` if the argument is not a scheduler.
         """
         self._schedulers.add(scheduler)
         return scheduler
 
     def finish(self) -> None:
-        """Leave the run as done, wait until no other worker trains, and put the result of the run into the model.
+        """Finish training: leave the run, wait for the other workers, and load the final parameters into the model.
 
-        The parameters are then those of ``model.pt``, with the last steps of all workers. Call it after the last pass,
-        before the final model is evaluated or saved. Raises ``ValueError`` for a worker of several ranks.
+        These are the parameters in ``model.pt``, which include the last steps of all workers. Call this after the last
+        pass, before you evaluate or save the final model. Raises ``ValueError`` if the worker has several ranks.
         """
         with self.finishing():
             pass
 
     @contextlib.contextmanager
     def finishing(self) -> Iterator[Result]:
-        """`finish`, after which the run does not end before the end of ``with``: see `Result.share`."""
+        """`finish` as a context manager, which keeps the run open until it exits: see `Result.share`."""
         if self.ranks.size > 1:
             raise ValueError(
-                f"finish() of a worker of {self.ranks.size} ranks: call leave(), and load the run's model.pt"
+                f"finish() does not support a worker of {self.ranks.size} ranks: call leave(), and load the run's "
+                "model.pt"
             )
         with contextlib.closing(Result(self._sync, self.model, self._rendezvous)) as result:
             try:
@@ -621,14 +635,15 @@ class Replica(Optimizer):
             yield result
 
     def leave(self, done: bool = True) -> None:
-        """Leave the run. If this worker is not ``done``, the run waits for a replacement.
+        """Leave the run. With ``done=False``, the run waits for a replacement of this worker.
 
-        The model keeps its current weights, with one exception. A peer that is done waits for the others in any case.
-        So if its model holds the shipped parameters, as after a pass, it gets the final ones, as by `finish`.
+        The model keeps its current weights, with one exception. If the method has no server, a worker that is done has
+        to wait for the others anyway. So if it holds the run's current model, as it does after a pass, it gets the
+        final parameters, as with `finish`.
 
-        A script that ends without this call leaves by itself. It counts as done if it ended without an error, and its
-        last pass of `shard` was not interrupted; without any pass, if it has taken a step. If it ends before the last
-        of its `epochs`, the run stays open for a restart, unless the launcher sees the exit status 0.
+        A script that ends without this call leaves automatically. It counts as done if it ended without an error and
+        did not interrupt its last pass over `shard`. If it has no passes, it must have taken a step. If it ends before
+        the last of its `epochs`, the run stays open for a restart, unless the launcher sees exit status 0.
         """
         if done and self._lacks_steps_of_peers() and self.ranks.size == 1 and not self.flat.touched():
             self.finish()
@@ -637,7 +652,7 @@ class Replica(Optimizer):
             self._buffers.close()
 
     def _lacks_steps_of_peers(self) -> bool:
-        """Whether the model is taken for the run's after a pass, and is only that of one peer among several."""
+        """True after a pass if the model lacks the other peers' last steps."""
         is_peer = not isinstance(self.worker.terms.method, ServerMethod)
         return (
             is_peer
@@ -657,7 +672,7 @@ class Replica(Optimizer):
             if is_lost and (is_replaced or not self.passes.alone):
                 WORKER.warning(
                     f"worker {self.id}: the weights that the script has set after its last step are not in the run's "
-                    "model.pt, which has the server's: set them after replica.finish(), and save the model in the script"
+                    "model.pt, which has the server's: set them after replica.finish(), and save the model yourself"
                 )
         self._guard.leave(done)
         self._monitor.close()
@@ -690,5 +705,5 @@ class Replica(Optimizer):
 
 
 def _groups(optimizer: Any, replica: Callable[[], Replica | None]) -> list[dict[str, Any]]:
-    """The groups whose rates the script sets: those of its ``optimizer``, or else those of the replica."""
+    """The groups whose learning rates the script sets: those of its ``optimizer``, or else those of the replica."""
     return getattr(replica() if optimizer is None else optimizer, "param_groups", [])

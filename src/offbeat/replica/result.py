@@ -20,7 +20,7 @@ from .model_sync import ModelSync
 
 
 class Result:
-    """The end of one worker. If the host is lost now, that is logged, and the worker goes on with what it has."""
+    """The end of one worker. If the host is lost now, that is logged, and the worker continues with what it has."""
 
     def __init__(self, sync: ModelSync, model: torch.nn.Module, rendezvous: Rendezvous) -> None:
         self.sync, self.model, self.rendezvous = sync, model, rendezvous

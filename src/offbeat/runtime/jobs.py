@@ -88,7 +88,8 @@ def mpi(environment: Mapping[str, str]) -> Job | None:
             address = ""
         elif not address:
             raise ValueError(
-                f"mpirun has started {size} processes on several machines, and nothing says where rank 0 is: name its "
+                f"mpirun has started {size} processes on several machines, but the address of rank 0 is unknown: name "
+                "its "
                 "machine with mpirun -x MASTER_ADDR=HOST (Open MPI) or mpirun -genv MASTER_ADDR HOST (MPICH)"
             )
         key = environment.get("PMIX_NAMESPACE") or _hydra_key(environment, on_one_machine=not address)

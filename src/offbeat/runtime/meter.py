@@ -52,7 +52,7 @@ class Meter:
         self.exchange += time.process_time() - self._from
 
     def read(self, gradients: int) -> Load | None:
-        """The present `Load` after so many ``gradients``, or None if the last one is less than `EVERY` seconds old.
+        """The present `Load` at the count ``gradients``, or None if the last one is less than `EVERY` seconds old.
 
         The host fills in the first two fields.
         """

@@ -72,14 +72,14 @@ class Rendezvous:
         if self.memory is not None and not self.memory > 0:
             raise ValueError(f"OFFBEAT_MEMORY = {self.memory:g}: must be above 0 GB")
         if self.worker is not None and not 0 <= self.worker < 1 << 31:
-            raise ValueError(f"OFFBEAT_WORKER = {self.worker}: must be a number from 0 on")
+            raise ValueError(f"OFFBEAT_WORKER = {self.worker}: must be a number of at least 0")
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ, launchers: bool = True) -> Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND`` and ``OFFBEAT_MEMORY``.
 
-        ``OFFBEAT_SERVER=file:PATH`` names a file with address and token, which ``offbeat server --where PATH`` writes.
+        ``OFFBEAT_SERVER=file:PATH`` names a file with address and token, which ``offbeat server --address-file PATH`` writes.
         This method waits until the file exists. The address is read again each time the server is dialled.
 
         Without ``OFFBEAT_SERVER``, all processes of a job join one run, which rank 0 of the job hosts. The module
@@ -104,7 +104,7 @@ class Rendezvous:
 
         worker, patience = environment.get("OFFBEAT_WORKER", ""), number("OFFBEAT_PATIENCE")
         if worker and not worker.isdecimal():
-            raise ValueError(f"OFFBEAT_WORKER = {worker!r}: must be a number from 0 on")
+            raise ValueError(f"OFFBEAT_WORKER = {worker!r}: must be a number of at least 0")
         run = cls(
             tuple(map(_address, filter(None, environment.get("OFFBEAT_SERVER", "").split(",")))),
             environment.get("OFFBEAT_TOKEN", ""),
@@ -122,7 +122,7 @@ class Rendezvous:
         if job.address and is_exposed(job.address, run.token):
             raise ValueError(
                 f"this job's {job.size} processes are on several machines, and share no secret: set OFFBEAT_TOKEN to "
-                f"the same {SECRET} bytes or more for all of them (openssl rand -hex 32 makes some)"
+                f"the same secret of {SECRET} bytes or more for all (openssl rand -hex 32 generates one)"
             )
         return replace(
             run,
@@ -166,7 +166,9 @@ class AddressFile:
                 if time.monotonic() - began > patience:
                     raise
                 if not logged and time.monotonic() - began > 1:
-                    WORKER.info(f"waiting for {self.path}, which the run's server writes (offbeat server --where)")
+                    WORKER.info(
+                        f"waiting for {self.path}, which the run's server writes (offbeat server --address-file)"
+                    )
                     logged = True
                 time.sleep(0.2)
 

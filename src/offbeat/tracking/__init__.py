@@ -1,7 +1,7 @@
 """Experiment trackers: TensorBoard, Weights & Biases, MLflow, CSV files, and classes of the user.
 
-`Tracker` is their base class, and `find` returns one by name. `feed.Feed` makes rows of figures from the trace of a run
-and passes them to trackers.
+`Tracker` is their base class, and `find` returns one by name. `offbeat.watch.feed` reads metrics from the trace of a
+run and passes them to the trackers.
 """
 
 from __future__ import annotations
@@ -25,30 +25,30 @@ KNOWN = {
 
 
 class Tracker(ABC):
-    """Records the figures of one run. The first exception in a method is logged, and the run goes on."""
+    """Logs the metrics of one run. If one of its methods raises, the first error is logged and the run continues."""
 
     needs: ClassVar[str] = ""
     """The module that must be installed for this tracker, if any."""
     extra: ClassVar[str] = ""
-    """The package that has this module; empty if it has the same name."""
+    """The pip package that provides this module; empty if it has the same name."""
 
     @abstractmethod
     def __init__(self, folder: Path, name: str, parameters: Mapping[str, Any]) -> None:
-        """Begin to record the run ``name``. ``folder`` has its results; ``parameters`` are its method, seed, ..."""
+        """Start logging the run ``name`` in ``folder``. ``parameters`` are its settings, such as method and seed."""
 
     @abstractmethod
     def log(self, figures: Mapping[str, float], gradients: int, seconds: float) -> None:
-        """Record ``figures``, finite numbers by name, which the run had after so many ``gradients`` and ``seconds``.
+        """Log ``figures``, a mapping from the names of metrics to finite numbers.
 
-        Neither of the two decreases from call to call.
+        ``gradients`` and ``seconds`` are the run's progress at that point. Neither decreases from call to call.
         """
 
     def close(self) -> None:
-        """Finish: no figures follow."""
+        """Finish logging. `log` is not called again."""
 
 
 def find(name: str) -> type[Tracker]:
-    """The tracker called ``name``: one of this library, or ``module:Class`` for one of the user's own.
+    """Return the tracker class called ``name``: a built-in one, or ``module:Class`` for your own.
 
     Raises ``ValueError`` if it does not exist, and ``ImportError`` if it needs a package that is not installed.
     """
@@ -57,7 +57,7 @@ def find(name: str) -> type[Tracker]:
     if not colon:
         raise ValueError(
             f"--track {name}: there is no such tracker; choose one of {', '.join(KNOWN)}, "
-            "or give MODULE:CLASS of your own"
+            "or pass your own as MODULE:CLASS"
         )
     if os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())  # the path of an installed command lacks the current folder

@@ -11,7 +11,7 @@ from . import Tracker
 
 
 class CSV(Tracker):
-    """Writes ``metrics.csv`` and ``parameters.csv`` in the run's folder. The former has a column for each figure."""
+    """Writes ``metrics.csv`` and ``parameters.csv`` in the run's folder. The former has a column for each metric."""
 
     def __init__(self, folder: Path, name: str, parameters: Mapping[str, Any]) -> None:
         self._path, self._columns = folder / "metrics.csv", ["gradients", "seconds"]

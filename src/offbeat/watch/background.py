@@ -1,6 +1,6 @@
 """Starts the watcher of a run in a process of its own.
 
-The run goes on if the watcher fails. The watcher ends with the process that has started it.
+The run continues if the watcher fails. The watcher ends with the process that has started it.
 """
 
 from __future__ import annotations

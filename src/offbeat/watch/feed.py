@@ -116,7 +116,7 @@ class Feed:
             if thread.is_alive():
                 LOG.warning(
                     f"tracker {thread.label} has not ended after {CLOSING:g} s: "
-                    "it is abandoned, and may lack the last figures"
+                    "it is abandoned, and may miss the last metrics"
                 )
 
     def _send(self, rows: Iterator[TrackedRow]) -> None:
@@ -152,7 +152,7 @@ class _TrackerThread(threading.Thread):
             tracker = self._make()
         except BaseException as error:
             LOG.warning(
-                f"tracker {self.label} could not start ({_first_line(error)}): it records nothing, and the run goes on"
+                f"tracker {self.label} could not start ({_first_line(error)}): it records nothing, and the run continues"
             )
             return
         while (row := self._rows.get()) is not None:
@@ -167,7 +167,9 @@ class _TrackerThread(threading.Thread):
 
     def _log_failure(self, error: Exception) -> None:
         if not self._failed:
-            LOG.warning(f"tracker {self.label} fails ({_first_line(error)}): it may lack figures, and the run goes on")
+            LOG.warning(
+                f"tracker {self.label} fails ({_first_line(error)}): it may miss metrics, and the run continues"
+            )
         self._failed = True
 
 

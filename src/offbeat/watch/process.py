@@ -28,7 +28,9 @@ def main(argument: str) -> None:
         try:
             watcher.run(lambda: not signals and os.getppid() == settings["parent"])
         except Exception as error:
-            logging.getLogger("offbeat.watch").exception(f"the watcher failed ({error!r}): the run goes on without it")
+            logging.getLogger("offbeat.watch").exception(
+                f"the watcher failed ({error!r}): the run continues without it"
+            )
 
 
 if __name__ == "__main__":

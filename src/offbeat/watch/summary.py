@@ -157,14 +157,16 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
     yield from family("run_over", "gauge", "1 when the run is over.", ("", float(status.over)))
     alarms = float(sum(notice["what"] not in ("choice", "rise") for notice in view.notices))
     yield from family("alarms_total", "counter", "Alarms of the watchdog, and its verdict.", ("", alarms))
-    yield from family("gradients_total", "counter", "Gradients that have taken effect.", ("", float(view.gradients)))
-    yield from family("gradients_per_second", "gauge", "Recent rate of all workers.", ("", float(view.rate(clock))))
+    yield from family("gradients_total", "counter", "Gradients that have been applied.", ("", float(view.gradients)))
+    yield from family(
+        "gradients_per_second", "gauge", "Recent gradients per second of all workers.", ("", float(view.rate(clock)))
+    )
     yield from family("loss", "gauge", "Mean of the last minibatch losses of all workers.", ("", view.loss))
     yield from family("workers_alive", "gauge", "Workers that are in the run.", ("", float(len(view.alive))))
     figures = view.work.figures()
-    meaning = "Gradients per second of the run so far, over those of its fastest worker alone."
+    meaning = "Gradients per second of the run so far, divided by those of its fastest worker alone."
     yield from family("relative_work", "gauge", meaning, ("", figures.get("relative_work", math.nan)))
-    meaning = "The model's move in the last round, over that of the fastest worker alone."
+    meaning = "The size of the last round's update, divided by that of the fastest worker alone."
     yield from family("gain", "gauge", meaning, ("", figures.get("last_gain", math.nan)))
     shares = [(f'{{worker="{number}"}}', share) for number, share in view.work.waiting.items()]
     yield from family("worker_waiting", "gauge", "The share of its time so far for which it has waited.", *shares)
@@ -185,9 +187,7 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
     yield from family("worker_sent_bytes_total", "counter", meaning, *per_worker(lambda w: w.sent))
     last = view.evaluations[-1][2] if view.evaluations else {}
     labelled = [(f'{{figure="{_escaped(name)}"}}', value) for name, value in sorted(last.items())]
-    yield from family(
-        "evaluation", "gauge", "Figures of the last evaluation of the model that would be shipped.", *labelled
-    )
+    yield from family("evaluation", "gauge", "Metrics of the last evaluation of the run's current model.", *labelled)
 
 
 def _escaped(text: str) -> str:

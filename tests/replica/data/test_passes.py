@@ -121,7 +121,7 @@ def test_two_passes_at_once_are_refused() -> None:
     replica = standalone_replica()
     pairs = zip(replica.shard(loader()), replica.shard(loader()), strict=True)
     assert next(pairs)
-    with pytest.raises(ValueError, match=r"pass 0 goes on before the end of pass 1, .*StackDataset.* plain loader"):
+    with pytest.raises(ValueError, match=r"pass 0 continues before the end of pass 1, .*StackDataset.* plain loader"):
         next(pairs)
     del pairs
     assert len(list(replica.shard(loader()))) == DATASET_SIZE // 2
@@ -157,7 +157,7 @@ def test_a_script_that_resumes_from_its_own_checkpoint_can_name_the_epoch(serve:
     seen = train_by_turns(train_on(a, a.shard(loader(), epoch=7)), train_on(b, b.shard(loader(), epoch=7)))
     assert sorted(flatten(seen)) == list(range(DATASET_SIZE))
     assert all(seen)
-    with pytest.raises(ValueError, match="epoch = -1: it must be a whole number from 0 on"):
+    with pytest.raises(ValueError, match="epoch = -1: it must be an integer of at least 0"):
         a.shard(loader(), epoch=-1)
     leave_run(run, a, b)
 
@@ -263,7 +263,7 @@ def test_passes_that_differ_among_workers_are_refused(serve: Serve) -> None:
         (
             iter([1, 2]),
             iter([2, 1]),
-            "pass 6 begins with another item at this worker .* give shard the DataLoader itself",
+            "pass 6 begins with another item at this worker .* pass the DataLoader itself to shard",
         ),
         (
             DataLoader(random_split(number_dataset(), [18, 6])[0], 2),  # without a seed
@@ -368,7 +368,7 @@ def test_one_broken_sample_does_not_end_a_run(
     if run:
         wait_until(run.server.over, "the end")
         assert [i.what for i in run.trace().incidents].count("set aside") == 2
-        assert any("set aside, because its gradient was twice not finite: minibatch" in line for line in run.log_lines)
+        assert any("set aside, because its gradient was not finite twice: minibatch" in line for line in run.log_lines)
 
 
 def train(replica: ob.Replica, batches: Any) -> Iterator[Any]:

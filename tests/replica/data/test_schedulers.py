@@ -369,8 +369,8 @@ def test_what_is_no_scheduler_of_the_optimizer_is_refused() -> None:
     optimizer, other = (torch.optim.SGD(model.parameters(), 0.1) for _ in range(2))
     own, inner = schedulers.StepLR(optimizer, 1), parts(optimizer)
     for given, scheduler, message in [
-        (None, own, r"scheduler = StepLR without an optimizer: give optimizer="),
-        (other, own, r"scheduler = StepLR: it sets the rate of another SGD .* make it of the optimizer"),
+        (None, own, r"scheduler = StepLR without an optimizer: pass optimizer="),
+        (other, own, r"scheduler = StepLR: it sets the learning rate of another SGD .* create it for the optimizer"),
         (optimizer, "cosine", r"scheduler = 'cosine': must be a scheduler.*such as"),
         (optimizer, [own, None], r"scheduler = None: must be a scheduler"),
         (optimizer, schedulers.StepLR, r"scheduler = <class .*StepLR'>: must be a scheduler"),

@@ -161,7 +161,7 @@ def test_a_pass_continues_after_the_minibatches_of_a_checkpoint(serve: Serve) ->
     assert len(flatten(train_on(a, shard))) == DATASET_SIZE, "the skip has shortened the next pass as well"
     for wrong in ({"skip": -1}, {"skip": 1.5}, {"accumulate": 0}, {"accumulate": "2"}):
         ((name, value),) = wrong.items()
-        with pytest.raises(ValueError, match=f"shard: {name} = {value!r}: it must be a whole number from"):
+        with pytest.raises(ValueError, match=f"shard: {name} = {value!r}: it must be an integer of at least"):
             a.shard(loader(), **wrong)  # type: ignore[call-overload]
     leave_run(run, a)
 
@@ -327,7 +327,7 @@ def test_data_that_cannot_be_sharded_are_refused_with_a_cure(serve: Serve) -> No
         replica.shard(Bar(loader()))
     parts = DistributedSampler(number_dataset(), num_replicas=2, rank=0)
     for nested in (BatchSampler(parts, 2, False), Nested(BatchSampler(parts, 2, False))):
-        with pytest.raises(ValueError, match="has a DistributedSampler: give one without"):
+        with pytest.raises(ValueError, match="has a DistributedSampler: remove it"):
             replica.shard(DataLoader(number_dataset(), batch_sampler=nested))
     assert len(list(Bar(replica.shard(loader())))) == DATASET_SIZE // 2
     replica.leave()

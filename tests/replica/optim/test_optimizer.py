@@ -157,7 +157,7 @@ def test_the_server_refuses_invalid_learning_rates(serve: Serve) -> None:
 @pytest.mark.parametrize(
     ("method", "lr", "message"),
     [
-        (ob.methods.ASGD(0.1 * ob.Warmup(5)), 0.3, "the rate of ASGD is a schedule of its own"),
+        (ob.methods.ASGD(0.1 * ob.Warmup(5)), 0.3, "the learning rate of ASGD follows its own schedule"),
         (ob.methods.LocalSGD(), float("nan"), "must be a finite number, at least 0"),
         (ob.methods.ASGD(), -0.1, "lr = -0.1 in param_groups"),
     ],
@@ -221,7 +221,7 @@ def test_a_replica_has_what_an_optimizer_has() -> None:
     other = ob.Replica(model, ob.methods.DanaZero(0.05))
     other.load_state_dict(saved)
     assert other.param_groups[0]["lr"] == 0.01
-    with pytest.raises(ValueError, match="give Replica optimizer="):
+    with pytest.raises(ValueError, match="pass optimizer=... to Replica"):
         other.add_param_group({"params": [nn.Parameter(torch.zeros(2))]})
     other.leave()
 
@@ -275,7 +275,9 @@ def test_the_server_uses_the_learning_rate_of_an_optional_optimizer_that_is_code
         torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-12)
         assert not own.state
     assert (
-        caplog.text.count("AsyncAdam takes the steps: it uses the learning rate of RMSprop (0.02), and nothing else")
+        caplog.text.count(
+            "AsyncAdam takes the steps: it uses the learning rate of RMSprop (0.02), and none of its other settings"
+        )
         == 2
     )
 
@@ -289,7 +291,7 @@ def test_optional_optimizers_that_contradict_the_method_are_refused() -> None:
         (
             ob.methods.DanaZero(0.3),
             OptionalOptimizer(adam),
-            "DanaZero has the learning rate 0.3, and AdamW has 0.02: leave out that of the method",
+            "DanaZero has the learning rate 0.3, and AdamW has 0.02: leave out the method's",
         ),
         (
             ob.methods.Overlap(ob.methods.DanaZero(0.3)),
@@ -299,14 +301,18 @@ def test_optional_optimizers_that_contradict_the_method_are_refused() -> None:
         (
             ob.methods.DanaZero(),
             OptionalOptimizer(*two),
-            "this script has 2 optimizers: take a method whose workers step",
+            "this script has 2 optimizers: use a method whose workers take the steps",
         ),
         (
             ob.methods.DanaZero(),
             OptionalOptimizer(torch.optim.SGD([{"params": [weight], "lr": 0.1}, {"params": [bias], "lr": 0.2}])),
             r"DanaZero steps all parameters at one learning rate, and the groups of param_groups have \[0.1, 0.2\]",
         ),
-        (ob.methods.ASGD(0.1 * ob.Warmup(5)), OptionalOptimizer(adam), "the rate of ASGD is a schedule of its own"),
+        (
+            ob.methods.ASGD(0.1 * ob.Warmup(5)),
+            OptionalOptimizer(adam),
+            "the learning rate of ASGD follows its own schedule",
+        ),
     ):
         with pytest.raises(ValueError, match=message):
             ob.Replica(model, method, optimizer=optimizer)

@@ -48,7 +48,7 @@ def test_a_restarted_worker_goes_on_with_it(serve: Callable[..., ServerThread]) 
 
 def test_a_server_that_needs_its_rate_refuses_it() -> None:
     model, optimizer = adafactor()
-    with pytest.raises(ValueError, match=r"Adafactor, which has lr = None: give it a number"):
+    with pytest.raises(ValueError, match=r"Adafactor, which has lr = None: set it to a number"):
         ob.Replica(model, ob.methods.ASGD(), optimizer=OptionalOptimizer(optimizer))
 
 

@@ -119,7 +119,7 @@ def test_training_continues_while_the_disk_is_full(serve: Serve, disk: Disk) -> 
     wait_until(lambda: disk.refused > 5, "more attempts")
     step(worker, 5)
     assert (
-        count(run, "the trace cannot be written", str(run.folder), "No space left on device", "training goes on") == 1
+        count(run, "the trace cannot be written", str(run.folder), "No space left on device", "training continues") == 1
     )
     before = max(int(path.stem) for path in snapshot.list_snapshots(run.folder / "snapshots"))
     disk.full = False
@@ -194,7 +194,7 @@ def test_a_host_fails_if_it_cannot_write_the_last_model(
     run.join()
     worker.leave(done=False)
     assert not run.succeeded
-    assert count(run, "the model could not be written for", "make room, and resume the run") == 1
+    assert count(run, "the model could not be written for", "free some disk space, and resume the run") == 1
     disk.full = False
 
 
@@ -401,7 +401,7 @@ def test_a_run_continues_if_its_model_cannot_be_evaluated(serve: Serve) -> None:
         train(worker, PROBLEM)
         run.join()
         assert run.succeeded
-        assert count(run, "the model is not evaluated", problem, "training goes on") == 1
+        assert count(run, "the model is not evaluated", problem, "training continues") == 1
         assert len(run.trace()) == 20
 
 

@@ -488,7 +488,7 @@ def test_a_description_that_does_not_fit_its_layout_is_refused(dtypes: list[str]
     ("description", "message"),
     [
         *(
-            (ModelDescription(code=[(name, "")]), "no name of a Python file")
+            (ModelDescription(code=[(name, "")]), "not the name of a Python file")
             for name in ("../a.py", "/a.py", "model.pt")
         ),
         (ModelDescription(conversions=[Conversion("a", [], 0)]), "do not fit together"),

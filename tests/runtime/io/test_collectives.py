@@ -151,7 +151,7 @@ def test_a_backend_that_cannot_be_used_is_refused(start_run: Callable[..., Run])
         network.collectives("gloo", torch.device("cpu"), "203.0.113.1", None)
     lines: list[str] = []
     enter(Rendezvous(backend="gloo"), PROBLEM.x0(), ob.ASGD(), {}, read, make_logger(lines))
-    assert lines == ["OFFBEAT_BACKEND = 'gloo' has no effect: asgd takes no averages"]
+    assert lines == ["OFFBEAT_BACKEND = 'gloo' has no effect: asgd does not average"]
 
 
 @pytest.mark.parametrize("before", [None, "1"])

@@ -187,8 +187,8 @@ def test_later_complaints_are_counted_over_ever_longer_times(
     assert [seconds for seconds, _ in timers] == [60, 120]
     assert lines[MAX_LINES - 1 :] == [
         "number 4",
-        "1,000 more connections have failed before their proof of the token in 60 s; the last one: number 1004",
-        "7 more connections have failed before their proof of the token in 120 s; the last one: number 6",
+        "1,000 more connections have failed before proving the token in 60 s; the last one: number 1004",
+        "7 more connections have failed before proving the token in 120 s; the last one: number 6",
     ]
 
 

@@ -74,7 +74,7 @@ def test_a_log_of_packed_messages_counts_with_the_messages() -> None:
 def test_a_worker_for_which_there_is_no_room_is_refused_and_the_run_goes_on(serve: Callable[..., ServerThread]) -> None:
     run = serve(RunConfig(DANA, memory=(PROCESS + MIN_STAGING + 3.5 * PROBLEM.x0().nbytes) / 1e9))
     first = connect_worker(run.rendezvous(0), PROBLEM)
-    with pytest.raises(ValueError, match=r"2 workers.*take at most 1 worker,"):
+    with pytest.raises(ValueError, match=r"2 workers.*use at most 1 worker,"):
         connect_worker(run.rendezvous(1), PROBLEM)
     first.step(torch.ones_like(first.x), 1.0)
     assert (run.server.status()["gradients"], run.server.status()["shortage"]) == (1, "")
@@ -107,5 +107,5 @@ def test_a_limit_must_be_positive() -> None:
 
 
 def test_a_server_refuses_a_device_without_float64() -> None:
-    with pytest.raises(ValueError, match=r"RunConfig\.device = 'mps': it has no float64 for counts: take cpu"):
+    with pytest.raises(ValueError, match=r"RunConfig\.device = 'mps': it has no float64 for counts: use cpu"):
         RunConfig(device="mps")

@@ -16,7 +16,7 @@ RUN = Program("1.0", "train.py", "digest", ["data", "--lr", "0.1", "--shift", "-
         (
             "data --lr 0.2 --shift -1 --fast",
             (),
-            "gets --lr 0.2 here and --lr 0.1 at pc: give the same, or join with --own lr",
+            "gets --lr 0.2 here and --lr 0.1 at pc: pass the same, or join with --may-differ lr",
         ),
         ("data --lr 0.2 --shift -1 --fast --more 3", ("lr", "more"), ""),
         ("data --lr 0.1 --shift -2 --fast", ("lr", "1", "2"), "gets --shift -2 here and --shift -1 at pc"),
@@ -33,7 +33,7 @@ def test_version_and_text_count_and_the_name_of_the_script_does_not() -> None:
     assert not RUN._replace(script="copy.py").differences(RUN, "pc")
     version, text = RUN._replace(version="1.1", digest="other").differences(RUN, "pc")
     assert version.startswith("offbeat is 1.1 here and 1.0 at pc")
-    assert text.startswith("train.py has another text")
+    assert text.startswith("train.py has different content")
 
 
 def test_a_machine_gets_its_seat_back_and_a_namesake_another_one() -> None:

@@ -124,7 +124,7 @@ def test_the_end_waits_for_a_missing_worker_only_for_a_time_out(serve: Serve) ->
         replica.step()
     replica.finish()
     assert int(weights(replica).count_nonzero()) == EXAMPLES // 2
-    assert any("worker 0 goes on without workers 1" in line for line in run.log_lines)
+    assert any("worker 0 continues without workers 1" in line for line in run.log_lines)
 
 
 def test_other_workers_learn_what_worker_0_saves_after_the_end(serve: Serve) -> None:

@@ -133,5 +133,5 @@ def test_a_peer_joins_again_if_it_is_no_member_of_its_own_round() -> None:
     def change(frame: f.Frame, payload: Tensor) -> bytes:
         return frame_bytes(f.Proceed(9, [5]) if isinstance(frame, f.Proceed) else frame, payload)
 
-    with pytest.raises(ob.LinkLost, match="list of members does not include this worker; 8 incarnations in a row"):
+    with pytest.raises(ob.LinkLost, match="list of members does not include this worker; 8 connections in a row"):
         run_worker(FakeNetwork(started_host(METHODS["rounds"]), change), METHODS["rounds"])

@@ -58,7 +58,7 @@ def test_a_worker_of_another_run_is_refused(serve: Serve) -> None:
 def test_a_run_needs_a_method(serve: Serve) -> None:
     """If the launcher does not name one, the first worker must."""
     run = serve(config(None, None, workers=1))
-    assert "give --method, or one to Replica" in error_message(lambda: connect_worker(run.rendezvous(), PROBLEM))
+    assert "pass --method, or pass one to Replica" in error_message(lambda: connect_worker(run.rendezvous(), PROBLEM))
     assert "Dana" in error_message(
         lambda: Worker(remote_server(run.rendezvous(), PROBLEM, "DanaZeor()"), make_logger())
     )
@@ -104,7 +104,7 @@ def test_the_method_must_be_named_in_exactly_one_place() -> None:
     assert "start the script with `offbeat launch --method NAME`" in error_message(
         lambda: ob.Replica(net(), rendezvous=Rendezvous())
     )
-    assert "give one, or the default" in error_message(
+    assert "pass only one; use default" in error_message(
         lambda: ob.Replica(net(), SGD, default=SGD, rendezvous=Rendezvous())
     )
 
@@ -178,8 +178,8 @@ def test_a_peer_that_other_machines_can_reach_needs_a_token(serve: Serve) -> Non
 @pytest.mark.parametrize(
     ("variable", "value", "cure"),
     [
-        ("WORKER", "abc", "must be a number from 0 on"),
-        ("WORKER", "-7", "must be a number from 0 on"),
+        ("WORKER", "abc", "must be a number of at least 0"),
+        ("WORKER", "-7", "must be a number of at least 0"),
         ("PATIENCE", "long", "must be a number"),
     ],
 )
@@ -223,7 +223,7 @@ def test_a_worker_gives_up_after_incarnations_without_an_accepted_message(
     joins = worker.joins
     text = error_message(lambda: [step() for _ in range(12)], ob.LinkLost)
     assert "has closed the connection: refused by this test" in text
-    assert "3 incarnations in a row ended before a message was accepted: see the log of the other end" in text
+    assert "3 connections in a row ended before a message was accepted: see the log of the other end" in text
     assert worker.joins == joins + 2
 
 
@@ -289,4 +289,4 @@ def test_more_servers_than_parameters_are_refused() -> None:
 def test_a_model_of_integers_is_refused() -> None:
     rendezvous = Rendezvous(("127.0.0.1:1",))
     text = error_message(lambda: enter(rendezvous, torch.zeros(3, dtype=torch.int64), None, {}, read, make_logger()))
-    assert text.startswith("the model has the dtype torch.int64: a real run takes torch.float32, ")
+    assert text.startswith("the model has the dtype torch.int64: a real run supports torch.float32, ")

@@ -157,7 +157,7 @@ def test_a_peer_gives_up_after_several_incarnations_without_progress(
     run.start_worker(0, lambda driver: train(driver, PROBLEM))
     (error,) = wait_until(lambda: run.errors, "the peer's error", 30)
     assert isinstance(error, LinkLost)
-    assert "3 incarnations in a row ended before a message was accepted" in str(error)
+    assert "3 connections in a row ended before a message was accepted" in str(error)
 
 
 def test_a_peer_with_progress_survives_any_number_of_broken_connections(

@@ -43,7 +43,7 @@ def test_a_method_whose_init_fails_ends_the_script(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(ob.methods.DPSGD, "init", fail_at_worker)
     with pytest.raises(MemoryError) as raised:
         world.run_until(lambda: peer.incarnation_steps)
-    assert raised.value.__notes__ == ["raised in worker 0, which cannot go on"]
+    assert raised.value.__notes__ == ["raised in worker 0, which cannot continue"]
     assert peer.incarnations == 1
 
 

@@ -126,7 +126,7 @@ def test_the_pods_form_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         for _ in ("during the run", "after it"):
             restarted = machines.start("offbeat-server", *server, **variables)
             with time_limit():
-                assert any("stays until it is stopped" in line for line in restarted.stdout or ())
+                assert any("keeps running until it is stopped" in line for line in restarted.stdout or ())
             assert delete_pod(restarted) == 0
         for process in workers:
             output, _ = process.communicate(timeout=180)

@@ -130,7 +130,7 @@ def _unexpected(d: Draw, outcome: Outcome, error: Exception) -> str:
     at_once = {
         "is code, and a server takes only the settings": steps == "server" and d.optimizer not in SERVED,
         "evaluates the loss several times": steps == "mean" and d.optimizer == "LBFGS",
-        "Load a state or initialise weights before": steps == "mean" and d.loads == "after the replica",
+        "Load or initialise weights before": steps == "mean" and d.loads == "after the replica",
         "needs (step|the gradients)": steps != "worker" and d.stepping == "by itself",
     }
     later = {  # what the script does only after a step, or at one worker

@@ -1,4 +1,4 @@
-"""Makes the ``step()`` of one scheduler object go as far as something else says.
+"""Makes the ``step()`` of one scheduler object advance to a step count that a function provides.
 
 The object gets a subclass of its own class. An attribute ``step`` would be simpler, but the attributes of a scheduler
 are its ``state_dict()``. Copies and pickles have the original class, and follow nothing.

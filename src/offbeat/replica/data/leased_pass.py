@@ -84,7 +84,7 @@ class LeasedPass:
                 passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
                 if self._begin():
                     yield minibatch
-            while self.loading:  # a loader that filters has drawn them, and not yielded them
+            while self.loading:  # a loader that filters drew them, but did not yield them
                 self._begin()
             whole = True
         finally:
@@ -137,7 +137,7 @@ class LeasedPass:
         passes, worker = self.passes, self.worker
         if (innermost := next(reversed(passes.leased))) is not self:
             raise ValueError(
-                f"shard: pass {self.opening.number} goes on before the end of pass {passes.leased[innermost]}, which "
+                f"shard: pass {self.opening.number} continues before the end of pass {passes.leased[innermost]}, which "
                 "was begun later, as in zip(shard(a), shard(b)); their minibatches would go to different workers: "
                 "combine the data sets (torch.utils.data.StackDataset) and shard one loader; to evaluate on some "
                 "minibatches in the middle of a pass, use the plain loader"

@@ -1,4 +1,5 @@
-"""Keeps the ``state_dict`` of torchdata's ``StatefulDataLoader`` true, although `Replica.shard` iterates over a copy."""
+"""Keeps the ``state_dict`` of torchdata's ``StatefulDataLoader`` correct, although `Replica.shard` iterates over a
+copy."""
 
 from __future__ import annotations
 

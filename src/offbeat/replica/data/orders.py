@@ -26,7 +26,8 @@ class GeneratorStates:
     """Random states that replace those of the process inside of ``with states():``.
 
     They are those of torch on the CPU, of Python's ``random``, of numpy, and of generators that ``owners`` have as
-    attributes. All start from ``seed``, and each block continues where the last one ended. Afterwards the process has
+    attributes. All start from ``seed``, and each ``with`` continues where the last one ended. Afterwards the process
+    has
     its own states again.
     """
 

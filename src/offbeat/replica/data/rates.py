@@ -1,14 +1,15 @@
-"""One learning rate for all workers, if a script sets it by hand or by a metric, as ``ReduceLROnPlateau`` does.
+"""Keeps one learning rate for all workers if a script sets it by hand or by a metric, as ``ReduceLROnPlateau`` does.
 
-Before each step a worker compares the rates of its groups with those that it has left there. A difference is a change
-by the script, and goes to the run. Any number of workers may make the same change:
+Before each step, a worker compares the learning rates of its groups with those that it last left there. A difference is
+a change by the script, and is sent to the run. Any number of workers may make the same change:
 
-- A worker takes over a change only once it has come to the place in the run where that was made. If its script makes
-  the change there too, both have the same result.
-- It may make the change later, as when its own metric stalls an epoch later. So each factor that a worker has taken
-  over cancels one change of its script by the same factor.
+- A worker adopts a change only when it reaches the position in the run where the change was made. If its own script
+  makes the change there too, the result is the same.
+- Its script may make the change later, for example when its own metric stalls an epoch later. So each factor that a
+  worker has adopted cancels one change of its script by the same factor.
 
-A scheduler that counts gives each place in the run its own rate. Beside one, changes are shared as factors.
+A scheduler that counts steps sets a different learning rate at each position. If there is one, changes are shared as
+factors instead of values.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ NEAR_END = 0.2
 """A schedule whose rate still changes in each step is unfinished above this share of its peak."""
 NOT_GIVEN = (
     "a scheduler changes the learning rate within a pass, and counts only the steps of this worker, so with several "
-    "workers its schedule ends unfinished: give it to the replica, as in Replica(model, optimizer=optimizer, "
+    "workers its schedule ends unfinished: pass it to the replica, as in Replica(model, optimizer=optimizer, "
     "scheduler=scheduler), or call replica.schedule(scheduler)"
 )
 

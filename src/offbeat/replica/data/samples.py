@@ -18,9 +18,9 @@ from ...runtime.protocol.samples import Column, Sample
 from .orders import GeneratorStates
 
 EXAMPLES, PARTS, ELEMENTS = 16, 8, 16
-"""The most examples in a sample, parts of an example, and elements in the second number of a tensor."""
+"""Limits: the examples in a sample, the parts of an example, and the elements that `_summary` picks from a tensor."""
 ROUNDING = 0.02
-"""The share of their size by which machines may differ in floats and pixels, such as by their decoders of JPEG."""
+"""The relative difference allowed between machines in floats and pixels, for example from different JPEG decoders."""
 NOISE = 4.0
 """The tolerance, as a multiple of the largest difference between two readings of an example."""
 MAX_OWNERS = 256

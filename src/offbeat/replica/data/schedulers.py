@@ -30,16 +30,17 @@ def checked(given: Any, optimizer: Any) -> list[Any]:
         name = type(scheduler).__name__
         if optimizer is None:
             raise ValueError(
-                f"scheduler = {name} without an optimizer: give optimizer= too, or make the scheduler of the replica, "
+                f"scheduler = {name} without an optimizer: pass optimizer= too, or create the scheduler for the "
+                "replica, "
                 "and call replica.schedule(scheduler)"
             )
         if not set(map(id, _groups(scheduler))) <= set(map(id, optimizer.param_groups)):
             raise ValueError(
-                f"scheduler = {name}: it sets the rate of another {type(scheduler.optimizer).__name__} than that of "
-                "optimizer=; make it of the optimizer that the replica gets"
+                f"scheduler = {name}: it sets the learning rate of another {type(scheduler.optimizer).__name__} than "
+                "the one in optimizer=; create it for the optimizer that you pass to the replica"
             )
         if whole := next((other for other in schedulers if scheduler in getattr(other, "_schedulers", ())), None):
-            raise ValueError(f"scheduler = {name}: it is a part of the {type(whole).__name__}; give only that one")
+            raise ValueError(f"scheduler = {name}: it is a part of the {type(whole).__name__}; pass only that one")
     return schedulers
 
 
@@ -71,7 +72,7 @@ class Schedulers:
 
     def __init__(self, passes: Passes, rates: RunRates) -> None:
         self.passes, self.rates = passes, rates
-        self._given: list[Any] = []  # by `add`; the place of each names its note
+        self._given: list[Any] = []  # by `add`; the index of each names its note
         self._followed: list[Any] = []
         self._unused: list[Any] = []  # those that have not stepped here yet
         self._dues: list[StepsDue] = []

@@ -1,4 +1,4 @@
-"""Finds the pass at which a restarted script goes on, if it resumes from its own checkpoint and does not say so.
+"""Finds the pass at which a restarted script continues, if it resumes from its own checkpoint and does not say so.
 
 Passes outside of `Replica.epochs` are numbered from 0 in each process. ``for epoch in range(start, 5)`` would thus ask
 for passes that are over, and end before the run's. Its calls do not differ from those of a script that begins anew: only
@@ -86,7 +86,7 @@ class ScriptEpochs:
         if doubt is None:
             return number
         before, reached = doubt
-        if not 0 < epoch - self.first <= reached + 1:  # the run has had too few passes for so many epochs
+        if not 0 < epoch - self.first <= reached + 1:  # the run has had too few passes for that number of epochs
             self.first, self.stride = epoch, 1
             return 0
         if epoch not in (before, before + 1):

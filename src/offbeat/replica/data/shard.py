@@ -40,10 +40,10 @@ class Shard(Generic[T]):
     ) -> None:
         """``owner`` is the replica, and the rest as for `Replica.shard`. Only a Trainer has a ``plan``."""
         if isinstance(data, Shard):
-            raise ValueError("shard: this is sharded already: give the loader itself")
+            raise ValueError("shard: this is sharded already: pass the loader itself")
         for name, value, least in (("epoch", epoch, 0), ("accumulate", accumulate, 1), ("skip", skip, 0)):
             if value is not None and (type(value) is not int or value < least):
-                raise ValueError(f"shard: {name} = {value!r}: it must be a whole number from {least} on")
+                raise ValueError(f"shard: {name} = {value!r}: it must be an integer of at least {least}")
         self._passes, self._owner = passes, owner  # the owner would leave its run if nothing referred to it
         self._data, self._epoch, self._accumulate = data, epoch, accumulate
         self._skip, self._plan = skip, plan or Plan()
@@ -107,7 +107,7 @@ class Shard(Generic[T]):
 
 
 def _source(data: Any, accumulate: int | None, most: int | None, passes: Passes) -> DataSource | StreamSource:
-    """How ``data`` can be shared. With ``accumulate``, a pass has at ``most`` so many minibatches."""
+    """How ``data`` can be shared. With ``accumulate``, ``most`` limits the minibatches of a pass."""
     is_loader = isinstance(data, DataLoader)
     sized = hasattr(type(data), "__len__") and hasattr(type(data), "__getitem__")
     stream = isinstance(data.dataset, IterableDataset) if is_loader else not sized

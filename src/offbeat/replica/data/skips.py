@@ -1,6 +1,6 @@
 """Finds the minibatches that a script has skipped, as after an error for lack of memory, so that others train them.
 
-A minibatch is *idle* if the script asks for the next one, and neither a step nor the model's gradients show a trace of
+A minibatch is *idle* if the script asks for the next one, and neither a step nor a gradient has resulted from
 it. That need not be a skip: a script may read ahead, gather several minibatches for one ``backward()``, or evaluate.
 So an idle minibatch is judged by the `Habit` that the script has shown with these data, and in doubt it goes with the
 next step. Whether a pass without any step is an evaluation, only the host knows: see `offbeat.runtime.protocol.leases`.
@@ -23,7 +23,7 @@ from ...runtime.worker.driver import Driver
 from ..edits import StepMonitor
 
 MAX_IDLE = 64
-"""How many idle minibatches a script may have in hand, unless it has taken more for one step before."""
+"""How many idle minibatches a script may hold, unless it has taken more for one step before."""
 
 
 @dataclass
@@ -146,7 +146,7 @@ class Skips:
             self._habit = habit
             self._settle_doubts()
         if self._first_pass is not None and not any(habit.has_stepped for habit in self._habits.values()):
-            self.worker.trained.append(self._first_pass)  # no script only evaluates
+            self.worker.trained.append(self._first_pass)  # a script must have trained in some pass
         if self.count:
             self.worker.log.warning(
                 f"worker {self.worker.terms.worker}: minibatches that led to no step at this worker: {self.count}"

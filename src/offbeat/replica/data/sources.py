@@ -1,7 +1,7 @@
 """The data that `Replica.shard` can share among workers.
 
 A `DataSource` lists the order of a pass as indices, and makes the minibatches for those indices that were leased to
-this worker. A `DataLoader` goes on making minibatches in its own way: only its batch sampler is replaced by one that
+this worker. A `DataLoader` keeps making minibatches in its own way: only its batch sampler is replaced by one that
 yields the leased indices. Data without indices are a `StreamSource`: worker i of n takes the items i, i + n, ...
 """
 
@@ -114,13 +114,13 @@ class LoaderSource(DataSource):
         self.sampler = samplers[self.batched]
         self.owners = [loader, *_nested_samplers(loader.sampler), *_nested_samplers(loader.batch_sampler)]
         if any(isinstance(owner, DistributedSampler) for owner in self.owners):
-            raise ValueError("the loader has a DistributedSampler: give one without, `shard` does its work")
+            raise ValueError("the loader has a DistributedSampler: remove it, because `shard` already splits the data")
         self.length = None
         with suppress(TypeError, NotImplementedError):  # the sampler has no length
             self.length = len(self.sampler) // self.examples_each
         if self.length == 0:
             examples = len(loader.dataset)  # type: ignore[arg-type]
-            raise ValueError(f"the loader has no minibatch ({examples} examples): choose a smaller batch")
+            raise ValueError(f"the loader has no minibatch ({examples} examples): use a smaller batch size")
 
     def order(self) -> Iterator[list[Any]]:
         if self.batched:
@@ -193,7 +193,7 @@ class AccumulatedSource(DataSource):
     """Groups another source's minibatches into lists of ``count``, for one step each. The last may have fewer."""
 
     def __init__(self, source: DataSource, count: int, most: int | None = None) -> None:
-        """A pass has at ``most`` so many minibatches of ``source``."""
+        """``most`` is the maximum number of minibatches of ``source`` in a pass."""
         self.source, self.count, self.most, self.owners, self.name = source, count, most, source.owners, source.name
         self.data = source.data
         self.length = None if source.length is None else math.ceil(min(source.length, most or math.inf) / count)
@@ -233,7 +233,8 @@ class StreamSource:
     kind = "stream"
 
     def __init__(self, items: Iterable[Any], accumulate: int | None, most: int | None = None) -> None:
-        """A pass has at ``most`` so many of the ``items``. With ``accumulate`` they come in lists of that many."""
+        """``most`` is the maximum number of ``items`` in a pass. With ``accumulate`` they come in lists of that
+        length."""
         self.items, self.accumulate, self.most, self.name = items, accumulate, most, type(items).__name__
         for name, value in getattr(items, "__dict__", {}).items():
             if isinstance(value, DataLoader) and not isinstance(items, DataLoader):

@@ -1,6 +1,6 @@
 """One worker's part of a pass over a stream: each worker reads all items, and keeps those of its lane.
 
-The run records how far each lane is used, so a restarted worker goes on there: see `offbeat.runtime.protocol.leases`.
+The run records how far each lane is used, so a restarted worker continues there: see `offbeat.runtime.protocol.leases`.
 """
 
 from __future__ import annotations

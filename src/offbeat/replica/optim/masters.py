@@ -1,7 +1,7 @@
 """Optimizers that keep master weights: a copy of the parameters that they step, and then write over the model's.
 
 Their next step would undo whatever the method has written into the model, such as an average. So the masters must move
-with the model. They are found by their values. An optimizer that hides them is found out by its steps, and refused.
+with the model. They are found by their values. An optimizer that hides them is detected by its steps, and refused.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ SEARCHES = (1, 2, 8, 32)
 DEPTH = 5
 """The most keys in a `Place`."""
 NAMED = re.compile(r"master(_?(param|weight|copy)s?)?$")
-"""Keys that count as masters' before any step: after a checkpoint is loaded, their values may differ from the model's."""
+"""Keys that identify master weights by name. After a checkpoint is loaded, their values may differ from the model's."""
 TRIALS, EVIDENCE = 64, 3
-"""How many changes by the method are watched, and how many in a row must be undone."""
+"""The first `TRIALS` changes by the method are checked. If steps undo `EVIDENCE` in a row, the masters are hidden."""
 TENSORS, ELEMENTS = 4, 256
 """The size of the sample by which they are watched."""
 
@@ -48,7 +48,7 @@ class MasterWeights:
 
     @torch.no_grad()
     def follow(self) -> None:
-        """Move the masters to the model, which the method has changed. What its dtype has rounded off them stays."""
+        """Move the masters to the model, which the method has changed. They keep their extra precision."""
         for place, p, master in self._candidates():
             if place in self._places or (not self._steps and NAMED.search(str(place[-1]))):
                 weights = p.reshape(master.shape).to(master.device)

@@ -44,13 +44,14 @@ class OptionalOptimizer:
         if isinstance(self.optimizer, CombinedOptimizer):
             raise ValueError(
                 f"{kind} takes one step on the gradient of the whole model, and this script has "
-                f"{len(self.optimizer.optimizers)} optimizers: take a method whose workers step themselves, such as "
+                f"{len(self.optimizer.optimizers)} optimizers: use a method whose workers take the steps, such as "
                 "LocalSGD"
             )
         if not has_rates(self.optimizer):
             raise ValueError(
-                f"{kind} takes the steps at the learning rate of {name}, which has lr = None: give it a number, or take "
-                "a method whose workers step themselves, such as LocalSGD"
+                f"{kind} takes the steps at the learning rate of {name}, which has lr = None: set it to a number, or "
+                "use "
+                "a method whose workers take the steps, such as LocalSGD"
             )
         inner = method
         while part := next((p for f in fields(inner) if isinstance(p := getattr(inner, f.name), Method)), None):
@@ -59,11 +60,12 @@ class OptionalOptimizer:
         rate = float(group.get("initial_lr", group["lr"]))
         if not isinstance(own, Schedule) and own not in (default, rate):
             raise ValueError(
-                f"{kind} has the learning rate {own:g}, and {name} has {rate:g}: leave out that of the method, which "
+                f"{kind} has the learning rate {own:g}, and {name} has {rate:g}: leave out the method's, which "
                 "then uses the optimizer's, or make them equal"
             )
         return (
-            f"{kind} takes the steps: it uses the learning rate of {name} ({rate:g}), and nothing else of it; {reason}"
+            f"{kind} takes the steps: it uses the learning rate of {name} ({rate:g}), and none of its other settings; "
+            f"{reason}"
         )
 
 
@@ -123,7 +125,9 @@ class OptimizerBinding:
         rule, runs = rule_of(self.given, self.flat.tensors), server_rule(method)
         if runs is None or form_difference(rule, runs):
             with_server_rule(method, rule)  # says why they do not fit, if they do not
-            raise ValueError("the run has begun without the settings of this optimizer: leave it out, or begin anew")
+            raise ValueError(
+                "the run has begun without the settings of this optimizer: leave it out, or start a new run"
+            )
         return runs
 
     def pass_numbers(self, groups: list[dict[str, Any]], worker: Driver) -> None:
@@ -149,7 +153,7 @@ class OptimizerBinding:
         if len(groups) > 1 and len(rates := sorted({float(group["lr"]) for group in groups})) > 1:
             raise ValueError(
                 f"{type(method).__name__} steps all parameters at one learning rate, and the groups of param_groups "
-                f"have {rates}: give them one, or take a method whose workers step themselves, such as LocalSGD"
+                f"have {rates}: give them the same one, or use a method whose workers take the steps, such as LocalSGD"
             )
         if lr == self.lr:
             return False
@@ -158,12 +162,12 @@ class OptimizerBinding:
                 return False
             raise ValueError(
                 f"lr = {lr:g} in param_groups: {type(method).__name__} has no field `lr` that a script or its scheduler "
-                "could set; give its rate this name, or leave the rate to the method"
+                "could set; name its learning rate `lr`, or do not set it in the script"
             )
         if self._dial is None:
             raise ValueError(
-                f"lr = {lr:g} in param_groups: the rate of {type(method).__name__} is a schedule of its own; give the "
-                "method a number, or leave the rate to it"
+                f"lr = {lr:g} in param_groups: the learning rate of {type(method).__name__} follows its own schedule; "
+                "give the method a constant lr, or do not set it in the script"
             )
         if not 0 <= lr < math.inf:
             raise ValueError(f"lr = {lr} in param_groups: must be a finite number, at least 0")
@@ -215,10 +219,10 @@ def stepped_beside(stepped: Optimizer, given: Any, method: Method) -> str:
         cure = f"{type(method).__name__} takes the steps: leave optimizer.step() out"
     else:
         cure = (
-            f"{type(method).__name__} steps by a rule of its own: give Replica optimizer=..., and leave "
+            f"{type(method).__name__} steps by a rule of its own: pass optimizer=... to Replica, and leave "
             "optimizer.step() out"
         )
-    return f"{name}.step() was called beside replica.step(), so that each gradient would be applied twice; {cure}"
+    return f"{name}.step() was called in addition to replica.step(), so each gradient would be applied twice; {cure}"
 
 
 def needs_gradients(method: Method, given: bool) -> str:
@@ -226,11 +230,13 @@ def needs_gradients(method: Method, given: bool) -> str:
     kind = type(method).__name__
     if given:
         return (
-            f"{kind} averages gradients, not models, so it needs step(): for steps of your own take LocalSGD(period=1)"
+            f"{kind} averages gradients, not models, so it needs step(): to take the steps yourself, use "
+            "LocalSGD(period=1)"
         )
     if not takes_rule(method):
         return (
-            f"{kind} takes the steps, so it needs the gradients, by step(): for steps of your own take a method such "
+            f"{kind} takes the steps, so it needs the gradients through step(): to take them yourself, use a method "
+            "such "
             "as LocalSGD"
         )
-    return f"{kind} steps by a rule of its own here: for steps of your own make the Replica with optimizer=..."
+    return f"{kind} steps by a rule of its own here: to take the steps yourself, create the Replica with optimizer=..."

@@ -99,7 +99,7 @@ class UserRule(Rule):
         """Let the optimizer step on the model's gradients. Returns what its ``step`` does."""
         if closure is None and self.needs_closure:
             raise RuntimeError(
-                f"{type(self.optimizer).__name__} evaluates the loss itself: give step a closure that clears the "
+                f"{type(self.optimizer).__name__} evaluates the loss itself: pass a closure that clears the "
                 "gradients, computes the loss, calls backward and returns the loss, as in replica.step(closure)"
             )
         with self.monitor.ignored():
@@ -269,7 +269,7 @@ def with_user_optimizer(
     if rule.needs_closure and not rule.direct:
         raise ValueError(
             f"{type(optimizer).__name__} evaluates the loss several times in a step, and {type(method).__name__} "
-            "averages one gradient before each: take a method whose workers step by themselves, such as "
+            "averages one gradient before each: use a method whose workers take the steps, such as "
             "LocalSGD(period=1)"
         )
     changed = with_rule(method, rule)

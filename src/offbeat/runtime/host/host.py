@@ -59,7 +59,7 @@ PATIENCE, STOP_PATIENCE = 120.0, 60.0
 EVALUATION_PATIENCE = 600.0
 """Seconds for which the host waits for the last evaluation."""
 INTERVAL, COST_FACTOR = 30.0, 20.0
-"""Unless `RunConfig.every` is given, snapshots are so many seconds apart, or so many times as long as one takes."""
+"""Unless `RunConfig.every` is given, snapshots are `INTERVAL` seconds apart, or `COST_FACTOR` times their duration."""
 COPY_RATE = 5e8
 """Bytes per second at which a snapshot is expected to enter the file system's cache: see `Host.save`."""
 MODEL_PATIENCE = 2.0
@@ -221,7 +221,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         began = time.monotonic()
         while not (self.failure or self.stop_repeated or self.has_model_since(began)):
             if time.monotonic() - began > max(MODEL_PATIENCE, self.grace) and not self.network.staging.receiving:
-                self.log.warning("no peer has begun a block in time: the last snapshot has an earlier model of theirs")
+                self.log.warning("no peer has sent its model in time: the last snapshot has an earlier one")
                 return
             watch()
             time.sleep(0.02)
@@ -262,7 +262,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             old = self.machine
             if x is None:
                 pilot.change = None
-                self.log.warning(f"{change.reason}; the run cannot go back, because its best snapshot is damaged")
+                self.log.warning(f"{change.reason}; the run cannot roll back, because its best snapshot is damaged")
             elif old.change is not None:
                 self._abandoned = None if change.is_undo else old.x()
                 self.config, old.now = replace(self.config, method=old.running_method(old.change)), self.network.now()
@@ -475,7 +475,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             if self.stop_repeated or time.monotonic() - began > patience:
                 missing = "the last snapshot" if reporter.error is None else "the model"
                 seconds = time.monotonic() - began
-                self.log.warning(f"{missing} could not be written for {seconds:.1f} s: make room, and resume the run")
+                self.log.warning(
+                    f"{missing} could not be written for {seconds:.1f} s: free some disk space, and resume the run"
+                )
                 return False
             watch()
             time.sleep(min(1.0, patience / 10))
@@ -542,7 +544,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         return model_content(self.x(), self.machine.admission, self.machine.model_state)
 
     def save(self) -> bool:
-        """Write a snapshot while the run goes on. Returns whether it is written.
+        """Write a snapshot while the run continues. Returns whether it is written.
 
         The snapshot keeps the blocks of the state until it has written them. A visit meanwhile would need new ones. So
         large messages wait, but only for as long as a copy into the file system's cache takes, and never for a disk.
@@ -608,7 +610,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 self.archive.trace.flush()
 
     def evaluate(self, problem: Problem) -> None:
-        """Evaluate the model that would be shipped now, and record the figures. Training goes on meanwhile."""
+        """Evaluate the model that would be shipped now, and record the figures. Training continues meanwhile."""
         with self.lock:
             x, gradients = self.machine.x(), self.machine.gradients
             seconds = self.seconds if self.machine.sessions else self.machine.records.last_gradient_at
@@ -722,7 +724,7 @@ class Evaluator:
             self.failed = True
             self.host.log.warning(
                 f"the model is not evaluated: {self.host.machine.admission.problem[:200]} fails on this machine "
-                f"({str(error) or repr(error)}); training goes on"
+                f"({str(error) or repr(error)}); training continues"
             )
 
 

@@ -24,7 +24,7 @@ BLOCK = 1 << 20
 IN_MEMORY = 16 << 20
 """The most bytes that are put together in memory."""
 ALIGNMENT = 64
-"""Each tensor in the file begins at a multiple of so many bytes."""
+"""Each tensor in the file begins at a multiple of this number of bytes."""
 
 
 class Stretch(NamedTuple):

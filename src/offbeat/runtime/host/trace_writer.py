@@ -27,7 +27,7 @@ class WriteReporter:
         text = error.strerror or str(error)
         if text != self.error:
             self.log.warning(
-                f"{self.name} cannot be written to {self.folder} ({text}): writing is retried, and training goes on"
+                f"{self.name} cannot be written to {self.folder} ({text}): writing is retried, and training continues"
             )
         self.error = text
 

@@ -15,7 +15,7 @@ class Gate:
     _opens_at = -math.inf
 
     def close(self, seconds: float) -> None:
-        """Let no payload pass for at most so many ``seconds`` from now on."""
+        """Let no payload pass for the next ``seconds`` seconds, unless the gate is opened earlier."""
         self._opens_at = time.monotonic() + seconds
 
     def open(self) -> None:

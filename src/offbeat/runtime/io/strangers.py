@@ -54,7 +54,7 @@ class Strangers:
 
     def _log_count(self) -> None:
         self.warn(
-            f"{self._counted:,} more connections have failed before their proof of the token in {self._interval:,.0f} s;"
+            f"{self._counted:,} more connections have failed before proving the token in {self._interval:,.0f} s;"
             f" the last one: {self._last_complaint}"
         )
         self._counted, self._interval = 0, 2 * self._interval

@@ -29,7 +29,7 @@ Parse = Callable[[str], Any]
 
 
 class Refusal(ValueError):
-    """A worker or one of its messages is not accepted. The run goes on unchanged."""
+    """A worker or one of its messages is not accepted. The run continues unchanged."""
 
     code = "refused"
     """`Refused.code`, which tells the worker how to react."""
@@ -180,7 +180,7 @@ class Admission:
             return
         text = text or hello.default
         if not text:
-            raise Refusal("neither the worker nor the launcher names a method: give --method, or one to Replica")
+            raise Refusal("neither the worker nor the launcher names a method: pass --method, or pass one to Replica")
         try:
             method = self.parse(text)
         except ValueError as error:

@@ -16,7 +16,7 @@ from .leases import Leases
 UNUSED = 0.01
 """A run has failed if more than this share of its minibatches were never used."""
 APART = 0.1
-"""Models differ if their distance is this share of the way that they have come. Processors of different kinds round
+"""Models differ if their distance exceeds this fraction of how far they have moved. Processors of different kinds round
 differently, so equal steps need not give equal bits."""
 KEPT = 16
 """Marks that wait for those of other peers."""
@@ -71,8 +71,8 @@ class Checks:
             found.append(Shortfall(text, False))
         if len(self._unfinished) > 1 and any(self._unfinished.values()) and not leases.stopped:
             text = (
-                "the schedule of the learning rate has not reached its end, because it has counted the steps of one "
-                "worker only: give the scheduler to the replica, as in Replica(model, optimizer=..., scheduler=...)"
+                "the learning rate schedule has not reached its end, because it has counted the steps of one "
+                "worker only: pass the scheduler to the replica, as in Replica(model, optimizer=..., scheduler=...)"
             )
             found.append(Shortfall(text, False))
         return found

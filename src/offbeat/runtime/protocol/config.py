@@ -50,7 +50,7 @@ class RunConfig:
         require_count(self, "workers")
         require(self, "transport", self.transport in TRANSPORTS, f"choose one of {', '.join(TRANSPORTS)}")
         require(self, "transport", not self.relay or self.transport != "shared", "the relay needs tcp or auto")
-        require(self, "device", not self.device.startswith("mps"), "it has no float64 for counts: take cpu")
+        require(self, "device", not self.device.startswith("mps"), "it has no float64 for counts: use cpu")
         require(self, "linger", self.linger >= 0, "must be 0 seconds or more")
         require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         for name in ("timeout",) if self.every is None else ("timeout", "every"):
@@ -62,5 +62,5 @@ class RunConfig:
             self,
             "shard",
             0 <= self.shard[0] < self.shard[1],
-            "must be a part's number, from 0 on, and the number of parts",
+            "must be a part's index, counted from 0, and the number of parts",
         )

@@ -352,7 +352,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         if not finite(x):
             raise NotFiniteRefusal(self.records.add_divergence(peer, step, "its model is not finite", []))
         if peer.state == State.LATE:
-            return  # the run has gone on without this model
+            return  # the run has continued without this model
         if (asked_at := self._asked.pop(peer.worker, None)) is None:
             self._parting[peer.worker] = x
         else:
@@ -365,7 +365,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         return is_fresh
 
     def _on_begin_round(self, peer: PeerSession, begin: f.BeginRound) -> None:
-        """Let a peer go on for a block of rounds, with the minibatches that it requests."""
+        """Let a peer continue for a block of rounds, with the minibatches that it requests."""
         is_new, step, member = peer.worker not in self.membership.participants, begin.round, peer.member
         if peer.step is not None:
             allowed = range(peer.end, peer.step + 1)  # not before the end of its block
@@ -475,10 +475,10 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             self._send(peer, f.RoundOver(list(members)))
 
     def _leave_out(self, peer: PeerSession, round: int) -> None:
-        """Let the others go on without a peer that is late. It stays in the run."""
+        """Let the others continue without a peer that is late. It stays in the run."""
         assert peer.hello is not None
         self.records.trace(Incident(self.seconds, peer.worker, "left out"))
-        self.records.warn(f"worker {peer.worker} is late for round {round}, and is left out of it; the others go on")
+        self.records.warn(f"worker {peer.worker} is late for round {round}, and is left out of it; the others continue")
         peer.state, peer.donor, peer.hello.blocks = State.LATE, None, []  # it no longer has the model of its `Hello`
         self._parting.pop(peer.worker, None)
         owes_model = peer.worker in self._asked

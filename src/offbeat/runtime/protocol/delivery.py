@@ -61,7 +61,7 @@ class Delivery:
     """The connections of one incarnation of a peer to all other peers.
 
     It passes effects to ``emit``. `redial` must be called at `deadline`. ``memory``: bytes of the largest payload in
-    shared memory, which has ``places`` for so many; 0: no connection shares memory. ``timeout``: seconds after which the
+    shared memory, which holds ``places`` payloads; 0: no connection shares memory. ``timeout``: seconds after which the
     log reports an unreachable peer.
     """
 

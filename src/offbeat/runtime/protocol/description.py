@@ -118,9 +118,9 @@ class ModelDescription(NamedTuple):
             return f"the worker names {len(self.dtypes):,} dtypes for {len(layout):,} parameters"
         for entry, dtype in zip(layout, self.dtypes, strict=False):
             if dtype not in STATE_DTYPES or not STATE_DTYPES[dtype].is_floating_point:
-                return f"the worker's parameter {entry} is of {dtype[:50]!r}, which is no floating-point dtype here"
+                return f"the worker's parameter {entry} is of {dtype[:50]!r}, which is not a floating-point dtype here"
         if names := [name for name, _ in self.code if not re.fullmatch(r"\w[\w.-]{0,200}\.py", name)]:
-            return f"the worker's model has its code in {names[0][:200]!r}, which is no name of a Python file"
+            return f"the worker's model has its code in {names[0][:200]!r}, which is not the name of a Python file"
         if invalid := [conversion.name for conversion in self.conversions if not conversion.valid]:
             return f"the worker describes the tensor {invalid[0][:200]} of its files by parts that do not fit together"
         return ""

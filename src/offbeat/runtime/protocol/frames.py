@@ -353,7 +353,7 @@ class BufferAnswer(Frame, tag=16):
 
 
 class Leaving(Frame, tag=17):
-    """Worker to host: the worker leaves in good order. If it is ``done``, it stays connected until `MayLeave` arrives.
+    """Worker to host: the worker leaves cleanly. If it is ``done``, it stays connected until `MayLeave` arrives.
     A peer answers other peers until then, and sends this frame again."""
 
     done: bool

@@ -167,7 +167,7 @@ class HostMachine(ABC, Generic[S]):
 
     @abstractmethod
     def content(self) -> Callable[[], dict[str, Any]]:
-        """A function that returns the model's part of a snapshot as of now. It may be called while the run goes on."""
+        """A function that returns the model's part of a snapshot as of now. It may be called while the run continues."""
 
     @abstractmethod
     def restore(self, method: Method, content: dict[str, Any]) -> list[int]:
@@ -375,7 +375,7 @@ class HostMachine(ABC, Generic[S]):
             self.transfers.model_state = ModelState()
         session.warning = self.admission.agree(hello)
         if self.config.transport == "shared" and not session.is_local:
-            raise Refusal("a process on another machine cannot share memory: take the transport tcp or auto")
+            raise Refusal("a process on another machine cannot share memory: use the transport tcp or auto")
         joining = {s.worker: s.process for s in self.links.values() if s.state == State.JOINING}
         alive = {w: (s.process, self.now - s.last_received < 3 * self.config.beat) for w, s in self.sessions.items()}
         worker = self.admission.choose_number(hello, alive, joining, self.finished)
@@ -445,7 +445,7 @@ class HostMachine(ABC, Generic[S]):
         return max(0.0, self.memory_limit - self._needs().total(max(len(workers), self.config.workers))) / 2
 
     def _require_memory(self, workers: int, begins: bool) -> None:
-        """Raise `Refusal` if the host has too little memory for so many ``workers``. If it ``begins`` to host the run,
+        """Raise `Refusal` if the host has too little memory for ``workers`` workers. If it ``begins`` to host the run,
         log how much it needs."""
         needs = self._needs()
         shortage = needs.shortage(workers, self.memory_limit)
@@ -484,7 +484,7 @@ class HostMachine(ABC, Generic[S]):
     def _on_first_model(self, x: Tensor) -> None:
         """Begin the run with the first worker's model ``x`` [d]. Raises `Refusal` if it is not finite."""
         if not finite(x):
-            raise Refusal("the worker's model is not finite: look at how it is initialised or loaded")
+            raise Refusal("the worker's model is not finite: check how it is initialised or loaded")
         self._begin_run(x)
         self.began, self.records.pilot = self.now, self._new_pilot()
 
@@ -542,7 +542,7 @@ class HostMachine(ABC, Generic[S]):
                     if self.idle() < self.config.timeout:
                         continue
                     self.records.warn(
-                        f"{session.name} goes on without workers {', '.join(map(str, absent))}, which have not come "
+                        f"{session.name} continues without workers {', '.join(map(str, absent))}, which have not come "
                         f"within {self.config.timeout:g} s: it saves nothing of what they may still do"
                     )
             session.stage = ""
@@ -607,7 +607,7 @@ class HostMachine(ABC, Generic[S]):
         return None if pilot is None or self.finished or self._enders() else pilot.change
 
     def running_method(self, change: Change) -> Method:
-        """The method with which the run goes on after ``change``."""
+        """The method with which the run continues after ``change``."""
         assert self.admission.automatic is not None
         return self.admission.automatic.running(change.method, self.gradients, self.config.workers)
 
@@ -616,7 +616,7 @@ class HostMachine(ABC, Generic[S]):
         self._effects = []
         for session in list(self.links.values()):
             if session.state != State.STAYING:
-                self._send_refusal(session.link, "the run goes on from another model", "lost")
+                self._send_refusal(session.link, "the run rolls back to another model", "lost")
         for session in list(self.links.values()):
             if session.state != State.STAYING:
                 self._end_session(session, True)
@@ -627,7 +627,7 @@ class HostMachine(ABC, Generic[S]):
         ]
 
     def take_over(self, old: HostMachine[Any], x: Tensor) -> list[Effect]:
-        """Go on with the run of ``old`` from the model ``x`` [d], with this machine's method and no workers."""
+        """Continue with the run of ``old`` from the model ``x`` [d], with this machine's method and no workers."""
         self._effects, content = [], old.snapshot() | {"method": repr(self.config.method)}
         self.admission.resume(content, "the run")
         self.transfers.model_state, self.resumed, self._first_steps = old.model_state, old.resumed, old._first_steps

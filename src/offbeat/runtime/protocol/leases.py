@@ -21,7 +21,7 @@ A worker that requests minibatches of a pass receives the first of these that ex
    joins late, and still each minibatch is used once.
 
 A *stream* has no indices, so nothing of it is leased. It has a *lane* for each worker: lane i of n has the items i,
-i + n, ... The host only records how far each lane is used, so that a restarted worker goes on there.
+i + n, ... The host only records how far each lane is used, so that a restarted worker continues there.
 
 Memory: a few numbers for each unfinished pass, one for each pass that is over before an earlier one, and all leases
 and offers.
@@ -753,7 +753,8 @@ def _mismatch(opening: Opening, pass_: Pass) -> str:
     if kind in ("sequence", "stream"):
         return (
             f"shard: {name} begins with another item at this worker than at others, so some items would be used twice "
-            "and others never: give shard the DataLoader itself, or items in the same order everywhere, such as those "
+            "and others never: pass the DataLoader itself to shard, or items in the same order everywhere, such as "
+            "those "
             f"of torch.randperm(n, generator=torch.Generator().manual_seed(epoch)). {own_data}"
         )
     if opening.order.split()[1:2] == pass_.order.split()[1:2]:

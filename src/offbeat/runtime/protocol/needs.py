@@ -35,7 +35,7 @@ class Needs(NamedTuple):
 
     @classmethod
     def of(cls, method: Method, parameters: int, dtype: torch.dtype, staging: int) -> Needs:
-        """The needs of ``method`` for a vector of so many ``parameters``. A coordinator keeps one model."""
+        """The needs of ``method`` for a vector of ``parameters`` elements. A coordinator keeps one model."""
         model, staging = parameters * dtype.itemsize, max(MIN_STAGING, staging)
         if not isinstance(method, ServerMethod):
             return cls(model, model, 0, staging)
@@ -47,7 +47,7 @@ class Needs(NamedTuple):
         return cls(model, shared, per_worker, staging + kept * method.packed(parameters))
 
     def total(self, workers: int) -> int:
-        """All that the host needs for so many ``workers``."""
+        """All that the host needs for ``workers`` workers."""
         return self.shared + workers * self.per_worker + self.staging + PROCESS
 
     def describe(self, workers: int) -> str:
@@ -60,22 +60,22 @@ class Needs(NamedTuple):
         )
 
     def shortage(self, workers: int, limit: float) -> str:
-        """A message with the cures if ``limit`` bytes are too few for so many ``workers``; else an empty text."""
+        """A message with the cures if ``limit`` bytes are too few for ``workers`` workers; else an empty text."""
         if self.total(workers) <= limit:
             return ""
         cures = ["give it more memory"]
         if self.per_worker and (fitting := int((limit - self.total(0)) // self.per_worker)) > 0:
-            cures.append(f"take at most {fitting:,} worker{'s' * (fitting != 1)}")
+            cures.append(f"use at most {fitting:,} worker{'s' * (fitting != 1)}")
         if (room := limit - PROCESS - MIN_STAGING) > 0:
             if self.shared + self.per_worker > self.model:
                 shards = math.ceil((self.total(workers) - PROCESS) / (limit - PROCESS))
                 cures.append(f"divide the model among {shards:,} or more such machines (offbeat server --shard)")
                 if 2 * self.model <= room:
-                    cures.append("take a method without a server, such as DiLoCo")
+                    cures.append("use a method without a server, such as DiLoCo")
             cures.append("train fewer parameters, as with LoRA")
         return (
             f"{self.describe(workers)}, and has {amount(limit)}: {', or '.join(cures)}; "
-            "--memory sets another limit than that of the machine or container"
+            "--memory-limit overrides the limit of the machine or container"
         )
 
 
@@ -124,13 +124,11 @@ def worker_shortage(method: Method, model: int, in_use: int, limit: float) -> st
         return ""
     cures = ["give it more memory (in WSL: memory= in .wslconfig)", "train fewer parameters, as with LoRA"]
     if in_use < limit:
-        cures.append(
-            f"take a method with fewer copies, such as {'LocalSGD' if in_use + model <= limit else 'DanaZero'}"
-        )
+        cures.append(f"use a method with fewer copies, such as {'LocalSGD' if in_use + model <= limit else 'DanaZero'}")
     return (
         f"this worker needs at least {amount(in_use + copies * model)} of main memory ({amount(in_use)} that the script "
         f"has, and {amount(copies * model)} for the copies of the model that {method.name} keeps), and has "
-        f"{amount(limit)}: {', or '.join(cures)}; OFFBEAT_MEMORY=GB sets another limit than that of the machine or "
+        f"{amount(limit)}: {', or '.join(cures)}; OFFBEAT_MEMORY=GB overrides the limit of the machine or "
         "container"
     )
 

@@ -10,7 +10,7 @@ States:
     COMPUTING   waits for the gradient at `request.x`; after a `Begin` it visits another peer meanwhile
     EXCHANGING  waits for the coordinator or other peers
     LEAVING     waits for answers to its frames; then hands over its state, or waits until all loops have ended
-    GONE        has left in good order, or has ended for the reason in `end_reason`
+    GONE        has left cleanly, or has ended for the reason in `end_reason`
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class PeerDiverged(Exception):
 
 
 class LeftOut(Exception):
-    """This peer was late for a round by the clock, and the others have gone on without it."""
+    """This peer was late for a round by the clock, and the others have continued without it."""
 
 
 class Exit(Enum):
@@ -193,7 +193,7 @@ class PeerMachine:
         return self._perform(now)
 
     def leave(self, done: bool, now: float) -> list[Effect]:
-        """Begin to leave in good order. `state` is GONE when that is complete.
+        """Begin to leave cleanly. `state` is GONE when that is complete.
 
         ``done``: its loop has ended. It then answers other peers until all loops have ended.
         """
@@ -277,7 +277,7 @@ class PeerMachine:
                 self._transmit(f.Leaving(False, self.diverged, self.node.gradient))
                 self._end(self.diverged)
             except Exception as error:  # raised by the method: a new incarnation would not cure it
-                error.add_note(f"raised in worker {self.worker}, which cannot go on")
+                error.add_note(f"raised in worker {self.worker}, which cannot continue")
                 self.failure = error
                 self._end(f"worker {self.worker} has failed ({error!r})")
         effects = self._effects[:]
@@ -320,12 +320,12 @@ class PeerMachine:
                 self._enter_again()
 
     def _enter_again(self) -> None:
-        """After a missed round, become a newcomer. The incarnation goes on, and keeps its minibatches."""
+        """After a missed round, become a newcomer. The incarnation continues, and keeps its minibatches."""
         node = self.node
         self._effects.append(
             Log(
                 f"worker {self.worker} was late for round {node.step}, and is left out of it: its steps of that round "
-                "are dropped, and it goes on from the others' result; if this recurs, give the method a longer grace"
+                "are dropped, and it continues from the others' result; if this recurs, give the method a longer grace"
             )
         )
         node.state = self.method.init(self.method.params(node.state))  # frees the slow state for the one that comes
@@ -409,7 +409,7 @@ class PeerMachine:
         self._add_report()
 
     def _leave(self, done: bool) -> Steps[None]:
-        """Leave in good order. ``done``: see `leave`."""
+        """Leave cleanly. ``done``: see `leave`."""
         self.state = PeerState.LEAVING
         yield from self._begin_block()
         while self.delivery.pending_count:

@@ -78,7 +78,7 @@ class Records:
         """Record minibatches whose gradient was not finite. After its second failure a minibatch is set aside."""
         if aside := self.leases.fail(session.worker, leases):
             self.trace(Incident(self._clock(), session.worker, "set aside", len(aside)))
-            self.warn(f"set aside, because its gradient was twice not finite: {', '.join(map(str, aside))}")
+            self.warn(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
 
     def add_gradients(
         self,
@@ -142,7 +142,7 @@ class Records:
         (began, before), (last, count) = session.moments[0], session.moments[-1]
         usual, quiet = (last - began) / max(1, count - before), self._clock() - max(last, session.last_active)
         if quiet < session.quiet:
-            session.quiet = 0.0  # it has gone on
+            session.quiet = 0.0  # it has continued
         if quiet > max(self.config.timeout, QUIET * usual, 2 * session.quiet):
             session.quiet = quiet
             self.warn(
@@ -161,7 +161,8 @@ class Records:
             pair = None if mark is None else self._duplicates.compare(worker, step + k, mark)
             if pair is not None and not self.config.shard[0]:
                 self.warn(
-                    f"workers {pair[0]} and {pair[1]} compute the very same: {IN_A_ROW} losses or gradients in a row "
+                    f"workers {pair[0]} and {pair[1]} compute the same gradients: {IN_A_ROW} losses or gradients in a "
+                    "row "
                     "were equal, so the work is done twice; the script sets a seed after its Replica is made, or draws "
                     "from a generator with one seed for all: set the seed before, add replica.id to it, or take "
                     "minibatches from replica.shard(loader)"

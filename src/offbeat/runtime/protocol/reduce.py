@@ -149,7 +149,7 @@ class Reducer:
                 return result
 
     def forget(self) -> None:
-        """Drop all groups and the last average, because the other peers have gone on without this one."""
+        """Drop all groups and the last average, because the other peers have continued without this one."""
         self.groups, self.last = {}, None
         self._close_process_groups()
 
@@ -238,7 +238,7 @@ class Reducer:
                 key, own = summing.popleft()
                 received = yield from self._collect(group, key)
                 if self.last is not None and set(self.last.workers) <= set(workers):
-                    self.last = None  # its members have all gone on, and its memory serves this average
+                    self.last = None  # its members have all continued, and its memory serves this average
                 mean = _divided(self._sum(own, {w: _widened(part, own) for w, part in received.items()}), size)
                 if size == 2:
                     means.append(mean)

@@ -34,7 +34,7 @@ class Program(NamedTuple):
             found.append(f"offbeat is {self.version} here and {run.version} at {where}: install the same version")
         if self.digest != run.digest:
             found.append(
-                f"{self.script} has another text here than {run.script} at {where}: copy the script from there"
+                f"{self.script} has different content here than {run.script} at {where}: copy the script from there"
             )
         ours, theirs = _options(self.arguments), _options(run.arguments)
         for flag in {**theirs, **ours}:
@@ -42,8 +42,8 @@ class Program(NamedTuple):
                 here, there = (
                     " ".join(each.get(flag) or [f"no {flag or 'first arguments'}"]) for each in (ours, theirs)
                 )
-                cure = f", or join with --own {flag.lstrip('-')} if it is meant to differ" if flag else ""
-                found.append(f"the script gets {here} here and {there} at {where}: give the same{cure}")
+                cure = f", or join with --may-differ {flag.lstrip('-')} if it is meant to differ" if flag else ""
+                found.append(f"the script gets {here} here and {there} at {where}: pass the same{cure}")
         return found
 
 
@@ -77,7 +77,7 @@ class Seats:
     seats: dict[str, Seat] = field(default_factory=dict)
 
     def take(self, name: str, workers: int, occupied: Collection[str], used: Collection[int]) -> Seat:
-        """The seat for a machine with so many ``workers``: its earlier one, or a new one.
+        """The seat for a machine with ``workers`` workers: its earlier one, or a new one.
 
         If another machine has the ``name``, and its seat is ``occupied`` or of another size, a number is appended. A new
         seat has no worker's number that the run has ``used``.

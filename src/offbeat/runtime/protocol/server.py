@@ -284,7 +284,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         assert server is not None
         if self.records.steps.get(worker, 0) == server.version == 0 and not torch.equal(x, server.x()):
             if not finite(x):
-                raise Refusal("the weights that the worker's script has set are not finite: look at what it loads")
+                raise Refusal("the weights that the worker's script has set are not finite: check what it loads")
             self.records.log(
                 f"worker {worker} has loaded weights before the run's first gradient: the run begins with them",
                 INFO,

@@ -217,7 +217,7 @@ class Decoder:
         head = self.buffer[self.begin : self.begin + SIZE]
         magic, place, size, crc, taken, length, payload_checksum = _HEADER.unpack_from(head)
         if magic != MAGIC or zlib.crc32(head[:-4]) != int.from_bytes(head[-4:], "little"):
-            raise Corrupt("bytes that are no header of a frame")
+            raise Corrupt("bytes that are not the header of a frame")
         has_payload = place not in (Place.NONE, Place.BUSY)
         if size > (MAX_FRAME if place < Place.CHUNK else 0) or place > Place.BUSY or bool(length) != has_payload:
             raise Corrupt(f"an invalid header: {size:,} bytes of frame, {length:,} bytes of payload at place {place}")

@@ -47,7 +47,7 @@ class Terms(NamedTuple):
 
 
 MAX_FAILURES = 8
-"""The worker gives up after so many incarnations in a row that ended before a message was accepted."""
+"""The worker gives up after this number of incarnations in a row that ended before a message was accepted."""
 MAX_NONFINITE = 8
 """How many gradients in a row a `Replica` skips because they are not finite. One more raises `Diverged`."""
 SHOWN = 32
@@ -262,8 +262,7 @@ class Driver(ABC):
         self.failures += 1
         if self.failures >= MAX_FAILURES:
             problem = (
-                f"{MAX_FAILURES} incarnations in a row ended before a message was accepted: "
-                "see the log of the other end"
+                f"{MAX_FAILURES} connections in a row ended before a message was accepted: see the log of the other end"
             )
             raise LinkLost(f"{lost}; {problem}") from None
         self.log.warning(f"{lost}; {action}")
@@ -372,7 +371,7 @@ class Driver(ABC):
         return None
 
     def leave(self, done: bool) -> None:
-        """Leave the run in good order, unless the worker has left. ``done`` says that its work is complete."""
+        """Leave the run cleanly, unless the worker has left. ``done`` says that its work is complete."""
         with self.lock:
             if not self.left:
                 self.left = True
@@ -382,4 +381,4 @@ class Driver(ABC):
 
     @abstractmethod
     def _leave(self, done: bool) -> None:
-        """Leave the run in good order."""
+        """Leave the run cleanly."""

@@ -70,7 +70,7 @@ def enter(
 
     def fitted(method: Method) -> Method:
         if run.backend and not isinstance(method, PeriodicMethod):
-            warn_once(f"OFFBEAT_BACKEND = {run.backend!r} has no effect: {method.name} takes no averages")
+            warn_once(f"OFFBEAT_BACKEND = {run.backend!r} has no effect: {method.name} does not average")
         return adapt(method).for_model(d, shapes)
 
     def served(method: Method) -> Method:
@@ -85,7 +85,7 @@ def enter(
 
     if not run.servers:
         if method is None:
-            raise ValueError("method = None: give one, or start the script with `offbeat launch --method NAME`")
+            raise ValueError("method = None: pass one, or start the script with `offbeat launch --method NAME`")
         if not isinstance(method, ServerMethod):
             return StandalonePeer(fitted(method), model.read(), log)
         return Worker(StandaloneServer(cast(ServerMethod, served(method)), model.read(), shapes), log, fitted)
@@ -98,7 +98,7 @@ def enter(
             )
         if method is None:
             raise ValueError(
-                "method = None: a worker of several ranks must know it; give one, or --method to the launcher"
+                "method = None: a worker of several ranks must know it; pass one, or pass --method to the launcher"
             )
         if isinstance(method, ServerMethod) and method.differences:
             raise ValueError(
@@ -113,7 +113,7 @@ def enter(
         if ranks.whole and isinstance(method, GossipMethod):
             raise ValueError(
                 f"{method!r}: gossip does not arrive at all ranks at once, so they cannot each have the whole model; "
-                "shard it with fully_shard, or take a method with a server or with averages"
+                "shard it with fully_shard, or use a method with a server or with averages"
             )
         run = replace(run, servers=(run.servers[ranks.rank],))
     # the first rank exchanges it with the host, and `FrozenState.joined` copies it to the others
@@ -121,7 +121,9 @@ def enter(
     hello = hello | Introduction(method="" if method is None else repr(method))
     applicant = Applicant(run, model, hello, parse, log, stopped, frozen)
     if isinstance(method, Automatic) and ranks.size > 1:
-        raise ValueError("the automatic mode is for workers of one rank: give a method, or --method to the launcher")
+        raise ValueError(
+            "the automatic mode is for workers of one rank: pass a method, or pass --method to the launcher"
+        )
     if isinstance(method, ServerMethod):
         fitted(served(method))  # raises an error before any connection is made
         if ranks.size > 1:

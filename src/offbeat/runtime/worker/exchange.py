@@ -95,7 +95,7 @@ class Exchange(Protocol):
         return contextlib.nullcontext()
 
     def leave(self, done: bool, report: f.Progress) -> None:
-        """Leave the run in good order. Raises `LinkLost` if a worker that is ``done`` cannot report this."""
+        """Leave the run cleanly. Raises `LinkLost` if a worker that is ``done`` cannot report this."""
         ...
 
     def sleep(self, seconds: float) -> None:

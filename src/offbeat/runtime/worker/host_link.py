@@ -122,7 +122,7 @@ class HostLink:
             raise f.Corrupt(f"{self.name} sends an AskState that is not due")
 
     def lend(self, ask: f.AskState) -> None:
-        """Begin to send the entries that the host asks for, while the worker goes on."""
+        """Begin to send the entries that the host asks for, while the worker continues."""
         assert self.frozen is not None
         connect = partial(_connected, self.address, self.network.token, self.title, self.timeout)
         self.loans.append(lend(connect, self.incarnation, self.frozen, ask.entries))

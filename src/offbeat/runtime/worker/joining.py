@@ -83,7 +83,7 @@ class Applicant:
 
         The attempts end with `LinkLost` after `Rendezvous.patience` seconds, or when the worker is `stopped`. They end
         with ``ValueError`` if the host refuses the worker. If it does so because another process has the worker's
-        number, that process may just have crashed. Then the attempts go on until the host would have noticed. After a
+        number, that process may just have crashed. Then the attempts continue until the host would have noticed. After a
         second without success, the log says what fails.
         """
         patience, log = self.run.patience, self.log
@@ -109,7 +109,7 @@ class Applicant:
                     if agree(expired):
                         raise ValueError(str(lost)) from None
                     if agree(self.stopped()):
-                        raise LinkLost(f"{lost}; this worker was asked to stop, and does not dial again") from None
+                        raise LinkLost(f"{lost}; this worker was asked to stop, and does not reconnect") from None
                     if agree(not isinstance(in_use, NumberTaken) and network.now() + pause > end):
                         raise LinkLost(f"{lost}; gave up after {patience:g} s") from None
                     if pause > 0.5 and not (logged or isinstance(in_use, NumberTaken)):  # the host may just be starting

@@ -17,7 +17,9 @@ class OwnModel:
 
     def __init__(self, source: Tensor | Home) -> None:
         if source.dtype not in DTYPES:
-            raise ValueError(f"the model has the dtype {source.dtype}: a real run takes {', '.join(map(str, DTYPES))}")
+            raise ValueError(
+                f"the model has the dtype {source.dtype}: a real run supports {', '.join(map(str, DTYPES))}"
+            )
         self.source, self.dtype = source, source.dtype
         self.size = len(self.read())
         self.home = source if isinstance(source, Home) else None

@@ -171,7 +171,7 @@ class Peer(Driver):
             self.actor.perform(act(self.network.now()))
 
     def _wait(self, condition: Callable[[], bool]) -> None:
-        """Wait until ``condition()`` is true, or this incarnation has ended in good order.
+        """Wait until ``condition()`` is true, or this incarnation has ended cleanly.
 
         Raises `LinkLost` if it has ended otherwise, `Diverged`, and any exception of the method.
         """
@@ -341,7 +341,7 @@ class Peer(Driver):
             return x
 
     def _leave(self, done: bool) -> None:
-        """Leave in good order. If the connection is lost before the coordinator knows that this worker is done, join
+        """Leave cleanly. If the connection is lost before the coordinator knows that this worker is done, join
         again to report it."""
         while (machine := self.actor.machine) is not None:  # None once it has left, or if it could not join again
             try:
@@ -374,5 +374,5 @@ class Peer(Driver):
 
     def _rejoin(self, lost: LinkLost) -> None:
         self._disconnect()
-        self._prepare_rejoin(lost, "reconnecting as a new incarnation")
+        self._prepare_rejoin(lost, "reconnecting to the run")
         self._join()

@@ -114,7 +114,7 @@ class StandalonePeer(Driver):
         if is_finite:
             self.table.use(0, leases)
         elif aside := self.table.fail(0, leases):
-            self.log.warning(f"set aside, because its gradient was twice not finite: {', '.join(map(str, aside))}")
+            self.log.warning(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
 
     def _run_to_gradient(self, request: Request) -> None:
         """Answer ``request`` and the following ones, without any other worker, until the loop needs a gradient."""

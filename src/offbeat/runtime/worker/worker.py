@@ -245,7 +245,7 @@ class Worker(Driver):
         return None if held is None else self.exchange.caught_up(host, *held)
 
     def _leave(self, done: bool) -> None:
-        """Leave in good order. If the connection is lost before the server knows that this worker is done, join again
+        """Leave cleanly. If the connection is lost before the server knows that this worker is done, join again
         to report it."""
         acknowledged = self.node.step - len(self.report.losses) - self._unanswered  # gradients that the server had
         while True:
