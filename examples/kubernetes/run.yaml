@@ -31,7 +31,7 @@ spec:
       containers:
         - name: server
           image: offbeat:0.4.0
-          args: [offbeat, server, --host, 0.0.0.0, --port, "5000", --workers, "4", --again, --stay, --out, /run/offbeat]
+          args: [offbeat, server, --host, 0.0.0.0, --port, "5000", --workers, "4", --reopen, --keep-serving, --out, /run/offbeat]
           env:
             - { name: OFFBEAT_TOKEN, valueFrom: { secretKeyRef: { name: offbeat-token, key: token } } }
           ports: [{ containerPort: 5000 }]

@@ -86,7 +86,7 @@ def test_a_schedule_goes_on_with_the_gradients_of_the_run(name):
 def test_after_an_alarm_the_run_goes_back_with_a_smaller_rate_and_ends_well(lr):
     rule, cluster = ob.SGD(lr), ob.Cluster(8, faults=(ob.Straggler(0, 4.0),))
     run = ob.simulate(ob.Automatic(rule), PROBLEM, cluster, gradients=2000)
-    assert any("rolls back to its last good model" in notice.text for notice in run.trace.notices)
+    assert any("goes back to its last good model" in notice.text for notice in run.trace.notices)
     assert not run.trace.verdict
     assert run.figures["loss"] < run.trace[0].loss / 5
 
@@ -118,7 +118,7 @@ class Switch(ob.Problem):
 def test_a_loss_that_rises_on_purpose_is_a_notice_and_the_training_stays():
     run = ob.simulate(ob.Automatic(ob.SGD(0.05)), Switch(1.05), ob.Cluster(2), gradients=1500)
     assert [notice.what for notice in run.trace.notices if notice.what != "choice"] == ["rise", "rise"]
-    assert not any("rolls back" in notice.text for notice in run.trace.notices)
+    assert not any("goes back" in notice.text for notice in run.trace.notices)
     assert (run.trace.verdict, run.figures["x"]) == ("", pytest.approx(1.05))
 
 
@@ -126,7 +126,7 @@ def test_going_back_is_undone_if_the_earlier_model_is_no_better():
     """The weights jump to the new centre, as they would in a collapse."""
     run = ob.simulate(ob.Automatic(ob.SGD(0.05)), Switch(4.0), ob.Cluster(2), gradients=1500)
     back, undone = (notice for notice in run.trace.notices if "\nthe run " in notice.text)
-    assert "rolls back to its last good model" in back.text
+    assert "goes back to its last good model" in back.text
     assert "has not helped" in undone.text
     assert max(event.loss for event in list(run.trace)[undone.gradients :]) < 5.01
     assert run.trace[-1].extra["gain"] >= 1

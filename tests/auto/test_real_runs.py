@@ -374,7 +374,7 @@ def test_going_back_is_undone_if_the_script_has_changed_its_loss(serve):
     run.join()
     trace = run.trace()
     back, undone = trace.notices
-    assert ("rolls back" in back.text, "has not helped" in undone.text) == (True, True)
+    assert ("goes back" in back.text, "has not helped" in undone.text) == (True, True)
     assert all(trace[k].loss < 100.01 for k in range(undone.gradients, len(trace)))
     assert run.machine.admission.method.scale == 1
     torch.testing.assert_close(
@@ -406,7 +406,7 @@ def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_rate(serve)
     trace = run.trace()
     assert ruined
     assert [notice.what for notice in trace.notices] == ["choice"]
-    assert "rolls back to its last good model" in trace.notices[0].text
+    assert "goes back to its last good model" in trace.notices[0].text
     assert float((after[0] - torch.tensor([1.0, -2.0, 0.5, 3.0])).abs().max()) < 0.1
     assert len(trace) == 30 * len(DATA)
     assert error(run.folder / "model.pt") < 0.1

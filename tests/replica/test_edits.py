@@ -246,7 +246,7 @@ def test_in_a_run_with_a_server_a_state_must_be_loaded_before_the_replica_is_mad
     start = vector(model)
     fill(model, 7.0)
     set_zero_gradients(model)
-    with pytest.raises(RuntimeError, match="before the Replica is made"):
+    with pytest.raises(RuntimeError, match="before you create the Replica"):
         replica.step()
     nn.utils.vector_to_parameters(start.clone(), model.parameters())
     for k in range(4):

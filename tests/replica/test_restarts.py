@@ -70,15 +70,15 @@ def test_the_loop_over_a_stream_that_is_over_runs_once(serve: Serve) -> None:
     replica.leave()
 
 
-def test_a_snapshot_has_lanes_and_notes() -> None:
-    leases, resumed, stream = Leases(), Leases(), Opening(0, 1, None, "stream a", first=7, lanes=2)
+def test_a_snapshot_has_partitions_and_notes() -> None:
+    leases, resumed, stream = Leases(), Leases(), Opening(0, 1, None, "stream a", first=7, partitions=2)
     leases.join(1)
     leases.handle(1, LeaseRequest(open=stream, note=("best", "a")))
     assert "not kept" in leases.handle(1, LeaseRequest(note=("best", MAX_NOTE * "b"))).warning
     leases.use(1, [Lease(0, 1, 1), Lease(0, 1, 3)])
     resumed.load(leases.state())
     resumed.join(2)
-    grant = resumed.handle(2, LeaseRequest(open=stream._replace(first=0, lanes=3)))
+    grant = resumed.handle(2, LeaseRequest(open=stream._replace(first=0, partitions=3)))
     assert (grant.first, grant.streamed) == (7, ((1, 2, 4), (2, 3, 0)))
     assert resumed.handle(2, LeaseRequest(note=("best", None))).note == "a"
 

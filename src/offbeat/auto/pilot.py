@@ -107,7 +107,8 @@ class Pilot:
             self.watchdog.begin_anew()
         else:
             self.retreats += 1
-            action = f"rolls back to its last good model, with {change.method.scale:g} times the learning rate"
+            # `simulator.replay` looks for "goes back" in stored traces
+            action = f"goes back to its last good model, with {change.method.scale:g} times the learning rate"
             self.watchdog.go_back()
         return Notice(seconds, self.watchdog.gradients, "choice", f"{change.reason}\nthe run {action}")
 

@@ -56,7 +56,7 @@ def _where(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
     """Each test runs twice: as for a small model, and as for one that is read in many blocks and kept in a file."""
     if request.param == "spooled":
         monkeypatch.setattr(spool, "IN_MEMORY", 0)
-        monkeypatch.setattr(spool, "BLOCK", 50)
+        monkeypatch.setattr(spool, "AT_ONCE", 50)
 
 
 def llama(tied: bool = True) -> Any:
@@ -168,7 +168,7 @@ def test_the_vector_is_read_once_and_in_blocks(tmp_path: Path) -> None:
     x: Any = Lazy(trained(model := llama()))
     write_model(tmp_path, x, admitted(hello_of(model)), state_of(model), make_logger())
     assert sum(x.reads) == len(x)
-    assert max(x.reads) <= spool.BLOCK
+    assert max(x.reads) <= spool.AT_ONCE
     assert_loads(tmp_path, model)
 
 
@@ -176,7 +176,7 @@ def test_a_large_model_is_put_together_outside_the_memory_of_the_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spool, "IN_MEMORY", 1000)
-    monkeypatch.setattr(spool, "BLOCK", 1000)
+    monkeypatch.setattr(spool, "AT_ONCE", 1000)
     x = torch.randn(40 * mmap.PAGESIZE)
     halves = spool.split(spool.all_of([x]), [len(x) // 2] * 2)
     plans = {name: spool.Planned((len(x) // 2,), x.dtype, half) for name, half in zip("ab", halves, strict=True)}

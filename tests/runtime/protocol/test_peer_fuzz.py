@@ -150,7 +150,7 @@ def with_one_peer(kind: str, worker: int = 7) -> HostHarness:
 @pytest.mark.parametrize(
     ("kind", "frame", "why"),
     [
-        ("rounds", f.BeginRound(10**9), "begins round 1000000000 (state: step 0 of a block until "),
+        ("rounds", f.BeginRound(10**9), "begins round 1000000000 (state: step 0 of a span until "),
         ("pairs", f.Progress([0.0] * 200), "reports 200 steps (state: step 0"),
         ("averages", f.AskAverage(10**9, 0, [7]), "requests an average of round 1000000000"),
         ("averages", f.AskAverage(0, 0, [0, 1]), "requests an average of workers (0, 1)"),

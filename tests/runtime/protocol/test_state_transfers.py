@@ -79,17 +79,17 @@ class Run(HostHarness):
     def frames(self, name: str, kind: type[f.Frame]) -> list[Any]:
         return [frame for frame, _ in self.sent[name] if isinstance(frame, kind)]
 
-    def loan(self, name: str) -> list[tuple[f.Frame, Tensor | None]]:
+    def supplied(self, name: str) -> list[tuple[f.Frame, Tensor | None]]:
         """The frames with which a worker answers the last `AskState`."""
         shared, ask = self.workers[name], self.frames(name, f.AskState)[-1]
         tensors = [(f.StateTensor(k, offset=at), part) for k in ask.entries for at, part in shared.parts(k)]
         return [(f.OfferState(self.welcomes[name].incarnation), None), *tensors]
 
-    def lend(self, name: str, frames: int | None = None) -> None:
+    def supply(self, name: str, frames: int | None = None) -> None:
         """Answer the last `AskState`, or send only the first ``frames`` of the answer."""
-        self.connect(f"loan of {name}")
-        for frame, payload in self.loan(name)[:frames]:
-            self.send(f"loan of {name}", frame, payload)
+        self.connect(f"supply of {name}")
+        for frame, payload in self.supplied(name)[:frames]:
+            self.send(f"supply of {name}", frame, payload)
 
     def take(self, name: str) -> None:
         """Take all that the `Welcome` provides, and then the first reply."""
@@ -168,31 +168,31 @@ def test_there_is_no_limit_of_size(tmp_path: Path) -> None:
     assert run.join("b", torch.zeros(2), state=StateAccount(entries, [], [2])).provided == [0]
     assert run.frames("a", f.AskState) == [f.AskState([0])]
     assert run.logged("(10,737.4 MB) differ")
-    run.connect("loan")
-    run.send("loan", f.OfferState(first.incarnation))
-    run.send("loan", f.StateTensor(0), torch.zeros(digests.PART, dtype=torch.uint8))
-    run.send("loan", f.StateTensor(0, offset=9 << 30), torch.zeros(digests.PART, dtype=torch.uint8))
-    assert "from byte 9,663,676,416 on instead of 0 from byte 1,048,576 on" in run.refusal("loan").reason
+    run.connect("supply")
+    run.send("supply", f.OfferState(first.incarnation))
+    run.send("supply", f.StateTensor(0), torch.zeros(digests.PART, dtype=torch.uint8))
+    run.send("supply", f.StateTensor(0, offset=9 << 30), torch.zeros(digests.PART, dtype=torch.uint8))
+    assert "from byte 9,663,676,416 on instead of 0 from byte 1,048,576 on" in run.refusal("supply").reason
 
 
-# lenders
+# suppliers
 
 
 @pytest.mark.parametrize("whole", [True, False], ids=["whole", "sharded"])
-def test_a_newcomer_gets_what_differs_from_a_lender_and_the_next_one_from_the_host(run: Run, whole: bool) -> None:
+def test_a_newcomer_gets_what_differs_from_a_supplier_and_the_next_one_from_the_host(run: Run, whole: bool) -> None:
     nets = [Adapted(seed) for seed in range(3)]
     assert run.enter("a", nets[0], is_local=not whole, whole=whole).requested == [SCALE] * whole
     assert run.enter("b", nets[1], whole=whole).provided == [BASE, TABLE, SCALE]
     assert run.logged("worker 1: ")
     assert run.logged("worker 0 is asked for them")
-    run.lend("a")
+    run.supply("a")
     run.take("b")
     run.enter("c", nets[2], whole=whole)
     run.take("c")
     assert same_frozen(nets[1], Adapted(0))
     assert same_frozen(nets[2], Adapted(0))
     assert len(run.frames("a", f.AskState)) == 1
-    assert "loan of a" not in run.open_links
+    assert "supply of a" not in run.open_links
     assert ("base" in run.machine.model_state.state_dict({})) == whole
 
 
@@ -204,28 +204,28 @@ def test_only_the_tensor_that_differs_is_fetched(run: Run) -> None:
     assert run.frames("a", f.AskState) == [f.AskState([TABLE])]
 
 
-def test_a_lender_may_die_after_any_part(run: Run, tmp_path: Path) -> None:
+def test_a_supplier_may_die_after_any_part(run: Run, tmp_path: Path) -> None:
     for sent in range(25):  # the offer, 15 parts of one tensor, and 8 of the 9 parts of the other
         run, late = Run(tmp_path / str(sent)), Adapted(2)
         run.enter("a", Adapted(1))
         run.enter("b", Adapted(1))
         run.enter("late", late)
-        run.lend("a", sent)
+        run.supply("a", sent)
         run.disconnect("a")
-        run.disconnect("loan of a")
+        run.disconnect("supply of a")
         run.wait(1)
         assert run.frames("b", f.AskState) == [f.AskState([BASE, TABLE] if sent < 16 else [TABLE])]
-        run.lend("b")
+        run.supply("b")
         run.take("late")
         assert same_frozen(late, Adapted(1))
 
 
-def test_a_lender_that_has_left_may_complete_its_loan(run: Run) -> None:
+def test_a_supplier_that_has_left_may_complete_its_supply(run: Run) -> None:
     run.enter("a", Adapted(1))
     run.enter("b", late := Adapted(2))
     run.send("a", f.Leaving(False))
     run.wait(2)
-    run.lend("a")
+    run.supply("a")
     run.take("b")
     assert same_frozen(late, Adapted(1))
 
@@ -242,19 +242,19 @@ def test_a_newcomer_is_refused_with_the_cure_if_no_worker_has_the_tensors(run: R
     assert "create it with the same seed" in refusal.reason
 
 
-def test_a_worker_that_joins_again_tells_a_new_host_the_digests_and_lends(run: Run) -> None:
+def test_a_worker_that_joins_again_tells_a_new_host_the_digests_and_supplies(run: Run) -> None:
     shared = run.workers["a"] = FrozenState(Adapted(1))
     shared.joined(RankGroup())
     entries = [shared.bytes_of(k) for k in range(3)]
     run.welcomes["a"] = run.join("a", torch.zeros(2), entries, state=shared.account())
     assert run.enter("equal", Adapted(1)).provided == []
     run.enter("other", other := Adapted(2))
-    run.lend("a")
+    run.supply("a")
     run.take("other")
     assert same_frozen(other, Adapted(1))
 
 
-def test_a_lender_that_never_answers_does_not_hold_a_newcomer_for_ever(run: Run) -> None:
+def test_a_supplier_that_never_answers_does_not_hold_a_newcomer_for_ever(run: Run) -> None:
     run.enter("a", Adapted(1))
     run.enter("b", Adapted(2))
     run.wait((ATTEMPTS + 1) * TIMEOUT + 3)
@@ -268,7 +268,7 @@ def test_a_tensor_that_training_has_changed_is_passed_on_as_it_is_now(run: Run) 
     run.enter("a", first := Adapted(1))
     first.base += 1
     run.enter("b", late := Adapted(2))
-    run.lend("a")
+    run.supply("a")
     run.take("b")
     assert same_frozen(late, first)
     assert run.logged("base [16, 15] of float32 has changed in training")
@@ -277,9 +277,9 @@ def test_a_tensor_that_training_has_changed_is_passed_on_as_it_is_now(run: Run) 
 def test_a_long_transfer_shows_its_progress(run: Run) -> None:
     run.enter("a", Adapted(1))
     run.enter("b", Adapted(2))
-    run.lend("a", 2)
+    run.supply("a", 2)
     run.wait(INTERVAL)
-    run.send("loan of a", *run.loan("a")[2])
+    run.send("supply of a", *run.supplied("a")[2])
     assert run.logged("receiving frozen parameters from worker 0: 0.0 of 0.0 MB, 0 kB/s, 55 s left")
 
 
@@ -291,7 +291,7 @@ def test_a_full_disk_stops_only_the_workers_that_need_it(run: Run, monkeypatch: 
     run.enter("a", Adapted(1), is_local=True)
     assert run.logged("cannot be written to the disk")
     run.enter("b", Adapted(2))
-    run.lend("a")
+    run.supply("a")
     assert "No space left on device): make room" in run.refusal("b").reason
     assert list(run.machine.sessions) == [0]
 
@@ -301,7 +301,7 @@ def test_a_file_that_was_deleted_is_fetched_again(run: Run) -> None:
     (run.archive.vault.folder / f"{BASE}.bin").unlink()
     run.enter("b", late := Adapted(2))
     assert run.frames("a", f.AskState) == [f.AskState([BASE])]
-    run.lend("a")
+    run.supply("a")
     run.take("b")
     assert same_frozen(late, Adapted(1))
 
@@ -313,7 +313,7 @@ def test_a_resumed_host_has_the_large_tensors_and_its_snapshots_do_not(run: Run,
     run.enter("a", Adapted(1))
     run.archive._write_state(run.machine.model_state)
     run.enter("b", Adapted(2))
-    run.lend("a")
+    run.supply("a")
     run.archive._write_state(run.machine.model_state)
     assert list(torch.load(tmp_path / "snapshots" / STATE)["data"]) == [SCALE]
     resumed = Run(tmp_path)
@@ -363,7 +363,7 @@ def test_the_state_of_an_older_run_compares_right(has_data: bool) -> None:
         ([(f.AskBuffers(0, "first", [SCALE]), 0), (f.OfferState(1), 0)], "sends OfferState"),
     ],
 )
-def test_a_loan_that_is_not_due_is_refused(run: Run, frames: list[tuple[f.Frame, int]], why: str) -> None:
+def test_a_supply_that_is_not_due_is_refused(run: Run, frames: list[tuple[f.Frame, int]], why: str) -> None:
     run.enter("a", Adapted(1))
     run.enter("b", Adapted(2))
     run.connect("it")
@@ -380,21 +380,21 @@ def test_a_newcomer_cannot_take_more_than_it_was_sent(run: Run) -> None:
     assert "sends StateTaken without a StateTensor" in run.refusal("b").reason
 
 
-def test_a_damaged_loan_is_repeated(run: Run, tmp_path: Path) -> None:
+def test_a_damaged_supply_is_repeated(run: Run, tmp_path: Path) -> None:
     for seed in range(60):
         run, rng, late = Run(tmp_path / str(seed)), Random(seed), Adapted(2)
         run.enter("a", Adapted(1))
         run.enter("b", late)
-        frames = run.loan("a")
+        frames = run.supplied("a")
         damaged = rng.randrange(len(frames))
         run.connect("damaged")
         for k, (frame, payload) in enumerate(frames):
             data = torch.empty(0, dtype=torch.uint8) if payload is None else payload
             run.send_bytes("damaged", corrupted_bytes(rng, frame, data) if k == damaged else frame_bytes(frame, data))
         run.disconnect("damaged")
-        run.wait(TIMEOUT + 1 if run.machine.transfers._loan and not run.machine.transfers._loan.connection else 1)
+        run.wait(TIMEOUT + 1 if run.machine.transfers._supply and not run.machine.transfers._supply.connection else 1)
         if len(run.frames("a", f.AskState)) > 1:
-            run.lend("a")
+            run.supply("a")
         run.take("b")
         assert same_frozen(late, Adapted(1)), seed
         assert run.machine.sessions[0].state == State.COMPUTING
@@ -462,7 +462,7 @@ def test_wire_and_files_have_the_size_of_the_adapters(serve: Serve, wire: list[i
 
 
 @pytest.mark.parametrize("method", [SERVER, PEERS], ids=["server", "peers"])
-def test_a_worker_lends_while_its_script_computes(serve: Serve, wire: list[int], method: ob.Method) -> None:
+def test_a_worker_supplies_while_its_script_computes(serve: Serve, wire: list[int], method: ob.Method) -> None:
     run = serve(RunConfig(method, workers=1, timeout=TIMEOUT, beat=0.05))
     first, late = Adapted(1, ROWS), Adapted(2, ROWS)
     replica = ob.Replica(first, method, rendezvous=run.rendezvous(0))

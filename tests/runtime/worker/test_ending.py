@@ -116,7 +116,7 @@ def test_last_messages_are_replayed(method: ob.Method, serve: Serve) -> None:
 
 
 def test_the_end_waits_for_a_missing_worker_only_for_a_time_out(serve: Serve) -> None:
-    """The lane of worker 1 in a stream is left."""
+    """The partition of worker 1 in a stream is left."""
     run = serve(run_config(METHODS["server"], timeout=1.5))
     replica = join(run.rendezvous(0))
     for k in replica.shard(iter(range(EXAMPLES))):

@@ -19,7 +19,7 @@ from offbeat.runtime.host.safetensors_files import read_tensors
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.description import Change, StateAccount, StateEntry
-from offbeat.runtime.protocol.digests import BLOCK, PART, as_bytes, digest, digest_and_sum, parts
+from offbeat.runtime.protocol.digests import PART, WORDS, as_bytes, digest, digest_and_sum, parts
 from offbeat.runtime.protocol.model_state import ModelState
 from offbeat.runtime.worker import frozen
 from offbeat.runtime.worker.frozen import FrozenState
@@ -77,7 +77,7 @@ def equal(a: dict[str, Tensor], b: dict[str, Tensor]) -> bool:
 @pytest.mark.parametrize(
     "dtype", [torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.bool, torch.complex64]
 )
-@pytest.mark.parametrize("length", [0, 1, 7, 3 * BLOCK + 5])
+@pytest.mark.parametrize("length", [0, 1, 7, 3 * WORDS + 5])
 def test_a_digest_covers_all_bytes_and_their_order(dtype: torch.dtype, length: int) -> None:
     t = (torch.arange(length) % 251 > 100).to(dtype) if dtype == torch.bool else torch.arange(length).to(dtype)
     assert digest(t) == digest(t.clone()) == digest(torch.stack([t, t])[1])

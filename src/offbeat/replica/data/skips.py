@@ -191,7 +191,7 @@ class Skips:
             and (self._pass.series >= 0 or self._pass == self._trained)
         ):
             if not self.count and self.worker.terms.has_several:
-                others = "" if self._pass.lanes else "; other workers get it, and all further ones that it skips"
+                others = "" if self._pass.partitions else "; other workers get it, and all further ones that it skips"
                 self.worker.log.warning(f"worker {self.worker.terms.worker} has skipped {leases[0]}{others}")
             self.count += len(leases)
 

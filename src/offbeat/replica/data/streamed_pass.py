@@ -1,6 +1,6 @@
-"""One worker's part of a pass over a stream: each worker reads all items, and keeps those of its lane.
+"""One worker's part of a pass over a stream: each worker reads all items, and keeps those of its partition.
 
-The run records how far each lane is used, so a restarted worker continues there: see `offbeat.runtime.protocol.leases`.
+The run records how far each partition is used, so a restarted worker continues there: see `offbeat.runtime.protocol.leases`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ STOP_INTERVAL = 1.0
 
 
 class StreamedPass:
-    """One worker's part of one pass. A worker of G ranks takes G items for each minibatch of its lane."""
+    """One worker's part of one pass. A worker of G ranks takes G items for each minibatch of its partition."""
 
     opening: Opening
     """Known once the first item is read."""
@@ -48,7 +48,7 @@ class StreamedPass:
         )
         if (terms := passes.worker.terms).worker >= terms.workers:
             passes.warn_once(
-                "lanes",
+                "partitions",
                 f"shard: the run was launched with n = {terms.workers}, so worker {terms.worker} takes the same items "
                 f"as worker {terms.worker % terms.workers}: give the data set a length, or start the server with "
                 "--workers for all",
@@ -92,7 +92,7 @@ class StreamedPass:
             self.end = self.first + index + self._is_step(item)
             if index < skip or rank != ranks.rank or (index - terms.worker) % terms.workers:
                 continue
-            if any(index % lanes == lane and index < used for lane, lanes, used in grant.streamed):
+            if any(index % partitions == partition and index < used for partition, partitions, used in grant.streamed):
                 repeated = [(index, item)] if grant.is_past else []
                 continue
             if time.monotonic() > checked + STOP_INTERVAL:
@@ -106,5 +106,5 @@ class StreamedPass:
     def _open(self, item: Any) -> Grant:
         """Open the pass, whose first ``item`` must be the same at all workers."""
         passes, order = self.passes, f"{self.source.kind} {digest(item)}"
-        self.opening = Opening(*self.key, None, order, first=self.first, lanes=passes.worker.terms.workers)
+        self.opening = Opening(*self.key, None, order, first=self.first, partitions=passes.worker.terms.workers)
         return passes.request(LeaseRequest(open=self.opening))

@@ -1,6 +1,6 @@
 """The model as a host writes it, and the whole model of a run in which each host has a part of it.
 
-A host's vector is read a block at a time, and a large model is put together in a file (`spool`). So neither a host nor
+A host's vector is read a slice at a time, and a large model is put together in a file (`spool`). So neither a host nor
 the launcher needs memory for a copy of the model.
 """
 

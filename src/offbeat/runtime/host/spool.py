@@ -19,7 +19,7 @@ from torch import Tensor
 from ..protocol.digests import as_bytes
 from ..protocol.parcel import view
 
-BLOCK = 1 << 20
+AT_ONCE = 1 << 20
 """Elements that are read and converted at once."""
 IN_MEMORY = 16 << 20
 """The most bytes that are put together in memory."""
@@ -47,11 +47,11 @@ class Planned(NamedTuple):
         """The size of its data."""
         return math.prod(self.shape) * self.dtype.itemsize
 
-    def blocks(self) -> Iterator[Tensor]:
-        """Its elements, at most `BLOCK` at a time."""
+    def slices(self) -> Iterator[Tensor]:
+        """Its elements, at most `AT_ONCE` at a time."""
         for vector, start, stop in self.stretches:
-            for a in range(start, stop, BLOCK):
-                b = min(a + BLOCK, stop)
+            for a in range(start, stop, AT_ONCE):
+                b = min(a + AT_ONCE, stop)
                 yield torch.empty(b - a, dtype=vector.dtype).copy_(vector[a:b]).to(self.dtype)
 
 
@@ -88,8 +88,8 @@ def assemble(plans: Mapping[str, Planned], folder: Path | None) -> dict[str, Ten
         for name, plan in plans.items():  # a full disk fails a write, but would kill a process that writes to a mapping
             file.write(bytes(-file.tell() % ALIGNMENT))
             offsets[name] = file.tell()
-            for block in plan.blocks():
-                file.write(view(as_bytes(block)))
+            for elements in plan.slices():
+                file.write(view(as_bytes(elements)))
         file.flush()
         mapping = mmap.mmap(file.fileno(), 0)
     return {name: _mapped(plan, mapping, offsets[name]) for name, plan in plans.items()}
@@ -97,9 +97,9 @@ def assemble(plans: Mapping[str, Planned], folder: Path | None) -> dict[str, Ten
 
 def _in_memory(plan: Planned) -> Tensor:
     tensor, start = torch.empty(plan.shape, dtype=plan.dtype), 0
-    for block in plan.blocks():
-        tensor.view(-1)[start : start + len(block)] = block
-        start += len(block)
+    for elements in plan.slices():
+        tensor.view(-1)[start : start + len(elements)] = elements
+        start += len(elements)
     return tensor
 
 

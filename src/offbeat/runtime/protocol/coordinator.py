@@ -1,11 +1,13 @@
 """The host of a run without a server. It decides which peers take part in which round; the peers hold the model.
 
+A *span* is the sequence of rounds that a peer may take before it has to ask the coordinator again.
+
 States of a peer:
 
     ENTERING    has joined, and has not sent `Enter`
     FOUNDING    waits for the other workers of the first round, until a deadline
     STARTING    waits for its first state, which the coordinator or another peer (its donor) sends
-    TRAINING    trains until the end of its block of rounds
+    TRAINING    trains until the end of its span of rounds
     ARRIVED     waits for the other members at the end of a round by the clock
     LATE        was left out of such a round; it keeps its minibatches, and enters again after its step
     AVERAGING   waits for a group for an average
@@ -47,8 +49,8 @@ from .sessions import Session, State
 MAX_ROUNDS_AHEAD = 10_000
 """The first round of a newcomer may be at most this many rounds after the first one that is open to it."""
 SECONDS_AHEAD, MAX_ROUNDS = 0.05, 100
-"""A peer that requests no minibatches gets several blocks of rounds at once if they fit into `SECONDS_AHEAD` seconds
-and have at most `MAX_ROUNDS` rounds."""
+"""A peer that requests no minibatches gets a longer span if its rounds fit into `SECONDS_AHEAD` seconds
+and are at most `MAX_ROUNDS`."""
 
 
 @dataclass(eq=False, repr=False)
@@ -59,7 +61,7 @@ class PeerSession(Session):
     donor: tuple[int, int] | None = None  # the worker that sends it its first state, and that worker's incarnation
     welcomed: bool = False  # whether it may have a donor's state
     step: int | None = None  # the next step that it takes; None before its first `BeginRound`
-    end: int = 0  # the step at which its block ends
+    end: int = 0  # the step at which its span ends
     average: Average | None = None  # the one that it has asked for last
     requested_round: int = 0  # the round from which on it has asked to take part
     last_begin: tuple[float, int] = (-math.inf, 0)  # time and round of its last `BeginRound`
@@ -73,9 +75,9 @@ class PeerSession(Session):
 
     def activity(self) -> str:
         waits = State.ARRIVED, State.LATE, State.AVERAGING, State.DONE
-        if self.state in (*waits, State.GONE, State.CONNECTED, State.JOINING, State.LENDING):
+        if self.state in (*waits, State.GONE, State.CONNECTED, State.JOINING, State.SUPPLYING):
             return str(self.state.value)
-        return "has not begun" if self.step is None else f"step {self.step} of a block until {self.end}"
+        return "has not begun" if self.step is None else f"step {self.step} of a span until {self.end}"
 
 
 class CoordinatorMachine(HostMachine[PeerSession]):
@@ -122,7 +124,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         return self.model_form.bytes
 
     def request_models(self, now: float) -> None:
-        """Ask the peers for their models when they begin their next blocks. After an average of all, one is asked."""
+        """Ask the peers for their models when they begin their next spans. After an average of all, one is asked."""
         self.models_requested_at, self.upload_seconds = now, 0.0
         if self.models is not None:
             self._wanted = self.membership.participants.keys() - self._asked.keys()
@@ -365,10 +367,10 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         return is_fresh
 
     def _on_begin_round(self, peer: PeerSession, begin: f.BeginRound) -> None:
-        """Let a peer continue for a block of rounds, with the minibatches that it requests."""
+        """Let a peer continue for a span of rounds, with the minibatches that it requests."""
         is_new, step, member = peer.worker not in self.membership.participants, begin.round, peer.member
         if peer.step is not None:
-            allowed = range(peer.end, peer.step + 1)  # not before the end of its block
+            allowed = range(peer.end, peer.step + 1)  # not before the end of its span
         elif peer.welcomed and (is_new or not self.has_rounds):  # it begins with the round of its donor's state
             allowed = range(self.reached + 1)
         elif is_new:
@@ -377,11 +379,11 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             allowed = range(member.step, member.step + 1)
         peer.require(step in allowed, f"begins round {step}")
         peer.state, peer.wait_times = State.TRAINING, (0.0, math.inf)
-        # Only one block if the peer requests minibatches for each. Likewise if each of its ranks has a coordinator:
-        # these measure different paces, but must give all ranks equal blocks.
+        # The shortest span if the peer requests minibatches. Likewise if each of its ranks has a coordinator:
+        # these measure different paces, but must give all ranks equal spans.
         is_single = begin.leases.minibatches or self.config.shard[1] > 1 or self.clock
         seconds_ahead = 0.0 if is_single else SECONDS_AHEAD
-        peer.step, peer.end = step, self._block_end(peer, step, seconds_ahead)
+        peer.step, peer.end = step, self._span_end(peer, step, seconds_ahead)
         self.last_round, self.reached = max(self.last_round, step), max(self.reached, peer.end)
         leases = self.records.grant_leases(peer, begin.leases)
         if peer in self.founders:
@@ -401,17 +403,19 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         if send_model := peer.worker in self._wanted and (not self._one_model or self._follows_average(step)):
             self._asked[peer.worker] = self.now
             self._wanted = set() if self._one_model else self._wanted - {peer.worker}
-        members = self.membership.members_of(peer.end - 1)  # from now on no newcomer can begin within this block
+        members = self.membership.members_of(peer.end - 1)  # from now on no newcomer can begin within this span
         seconds = None
         if self.clock is not None and not self.config.shard[0]:
             seconds = self.clock.begin(peer.worker, self.membership.participants, self.now) - self.now
         self._send(peer, f.Proceed(peer.end, list(members), leases, _identities(newcomers), send_model, seconds))
 
-    def _block_end(self, peer: PeerSession, step: int, seconds_ahead: float) -> int:
+    def _span_end(self, peer: PeerSession, step: int, seconds_ahead: float) -> int:
         """The round at which a peer that begins round ``step`` must ask again.
 
-        The peer gets one block, and more if these fit into ``seconds_ahead`` at its present pace and have the same
-        members. With push-sum, and with gossip between averages, it gets one round, so that dead peers leave the graph
+        The peer gets the shortest span (`_span_length`), and further ones if they fit into ``seconds_ahead`` at its
+        present pace and have the same members.
+
+        With push-sum, and with gossip between averages, it gets one round, so that dead peers leave the graph
         at once. A peer that they cut off from all senders would lose weight in each round, and its steps would grow.
         """
         if self._asks_each_round:
@@ -419,8 +423,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         (last_time, last_step), peer.last_begin = peer.last_begin, (self.now, step)
         rounds = int(seconds_ahead * (step - last_step) / (self.now - last_time)) if self.now > last_time else 0
         limit, end = self.membership.unchanged_until(step, min(rounds, MAX_ROUNDS)), step
-        while end == step or end + self._block_length(end) <= limit:
-            end += self._block_length(end)
+        while end == step or end + self._span_length(end) <= limit:
+            end += self._span_length(end)
         return end
 
     def _follows_average(self, step: int) -> bool:
@@ -428,8 +432,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         method = self.admission.method
         return isinstance(method, PeriodicMethod) and method.boundary(step) == step
 
-    def _block_length(self, step: int) -> int:
-        """The number of rounds in the block that begins with ``step``."""
+    def _span_length(self, step: int) -> int:
+        """The number of rounds in the shortest span that begins with ``step``."""
         method = self.admission.method
         return method.span(step) if isinstance(method, PeriodicMethod) else 1
 

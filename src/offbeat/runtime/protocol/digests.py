@@ -16,7 +16,7 @@ from .wire import WORD_MASK
 
 PART = 1 << 20
 """The most bytes of a frozen parameter or a buffer that are copied, hashed or sent at once."""
-BLOCK = 1 << 16
+WORDS = 1 << 16
 """Words that a `WordSum` adds at once. `PART` is a multiple of their bytes."""
 
 
@@ -50,14 +50,14 @@ class WordSum:
         if rest := len(part) % 8:
             part = torch.cat([part, part.new_zeros(8 - rest)])
         factors = _factors()
-        for block in torch.split(part.view(torch.int64) if len(part) else factors[:0], BLOCK):
-            self.value = (self.value * 0x9E3779B97F4A7C15 + int(torch.sum(block * factors[: len(block)]))) & WORD_MASK
+        for words in torch.split(part.view(torch.int64) if len(part) else factors[:0], WORDS):
+            self.value = (self.value * 0x9E3779B97F4A7C15 + int(torch.sum(words * factors[: len(words)]))) & WORD_MASK
 
 
 @cache
 def _factors() -> Tensor:
-    """The weights of the words of a block. They are odd, and so lose no bit."""
-    return torch.arange(1, 2 * BLOCK, 2, device="cpu") * 0x5851F42D4C957F2D
+    """The weights of the `WORDS` words. They are odd, and so lose no bit."""
+    return torch.arange(1, 2 * WORDS, 2, device="cpu") * 0x5851F42D4C957F2D
 
 
 def digest(t: Tensor) -> int:

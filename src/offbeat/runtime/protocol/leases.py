@@ -20,8 +20,8 @@ A worker that requests minibatches of a pass receives the first of these that ex
 3. One minibatch of a later pass, if the worker's loop has had none. So the body of a loop also runs for a worker that
    joins late, and still each minibatch is used once.
 
-A *stream* has no indices, so nothing of it is leased. It has a *lane* for each worker: lane i of n has the items i,
-i + n, ... The host only records how far each lane is used, so that a restarted worker continues there.
+A *stream* has no indices, so nothing of it is leased. It has a *partition* for each worker: partition i of n has the items i,
+i + n, ... The host only records how far each partition is used, so that a restarted worker continues there.
 
 Memory: a few numbers for each unfinished pass, one for each pass that is over before an earlier one, and all leases
 and offers.
@@ -63,7 +63,7 @@ class Opening(NamedTuple):
     order: str  # the kind of data, and a digest of the beginning of its order
     limit: Count | None = None  # minibatches after which the training ends, if that is within this pass
     first: Count = 0  # minibatches of earlier passes
-    lanes: Count = 0  # of a stream; 0: its minibatches are leased
+    partitions: Count = 0  # of a stream; 0: its minibatches are leased
 
     @property
     def key(self) -> Key:
@@ -155,7 +155,7 @@ class Grant(NamedTuple):
     first: int = 0
     """Of a pass without a length that the worker has opened: the `Opening.first` of the first worker that did so."""
     streamed: Sequence[tuple[int, int, int]] = ()
-    """Of a stream that it has opened: lanes, each as i, n, and the index of the item after the last one used."""
+    """Of a stream that it has opened: partitions, each as i, n, and the index of the item after the last one used."""
     is_past: bool = False
     """Of a stream that it has opened: whether it was at a later pass before it was restarted."""
     note: str = ""
@@ -201,7 +201,7 @@ class Pass(SavedPass):
     served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
     leased: int = 0  # its leases that workers hold
     limit: float = math.inf  # as in `Opening`. It is not saved, because a resumed run may train for longer.
-    lanes: int = 0  # as in `Opening`
+    partitions: int = 0  # as in `Opening`
     is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
     is_training: bool = False  # whether its series and length are those of a pass with a step
     has_step: bool = False  # whether it has one itself
@@ -224,7 +224,7 @@ class Pass(SavedPass):
     def restored(cls, state: dict[str, Any]) -> Pass:
         """The pass of a `state`."""
         if "again" in state:  # snapshots of formats 2 and 3
-            streamed = {(lane, lanes): items for lane, lanes, items in state.get("streamed", ())}
+            streamed = {(partition, partitions): items for partition, partitions, items in state.get("streamed", ())}
             end = math.inf if state["end"] is None else state["end"]
             state = state | {
                 "end": end,
@@ -234,7 +234,7 @@ class Pass(SavedPass):
             }
         pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass) if saved.name in state})
         pass_.returned.sort()
-        pass_.lanes, pass_.is_restored = max((lanes for _, lanes in pass_.streamed), default=0), True
+        pass_.partitions, pass_.is_restored = max((partitions for _, partitions in pass_.streamed), default=0), True
         return pass_
 
     @property
@@ -257,14 +257,14 @@ class Pass(SavedPass):
         """Whether no minibatch is left, and none is leased."""
         return self.settled and self.next >= self.end and not (self.is_training and self.offers)
 
-    def advance_lane(self, worker: int, items: int) -> None:
+    def advance_partition(self, worker: int, items: int) -> None:
         """Record that a worker needs none of the first ``items`` of this stream any longer."""
-        lane = worker % self.lanes, self.lanes
-        self.streamed[lane] = max(items, self.streamed.get(lane, 0))
+        partition = worker % self.partitions, self.partitions
+        self.streamed[partition] = max(items, self.streamed.get(partition, 0))
 
-    def has_lane_of(self, worker: int) -> bool:
+    def has_partition_of(self, worker: int) -> bool:
         """Whether a worker has begun this stream."""
-        return any(lane == worker % lanes for lane, lanes in self.streamed)
+        return any(partition == worker % partitions for partition, partitions in self.streamed)
 
     def draw(self, worker: int, count: int, reserved: int) -> Iterator[int]:
         """Yield up to ``count`` minibatches. The worker's first one may be reserved for another worker. After it, the
@@ -340,9 +340,9 @@ class Leases:
         ``ValueError`` if other workers have the pass with another length or order."""
         warning = self._register(opening)
         self.current[worker] = opening
-        if opening.lanes and (stream := self.passes.get(opening.key)) is not None:
-            stream.lanes = opening.lanes
-            stream.advance_lane(worker, 0)
+        if opening.partitions and (stream := self.passes.get(opening.key)) is not None:
+            stream.partitions = opening.partitions
+            stream.advance_partition(worker, 0)
         reached = self.reached.setdefault(worker, {})
         reached[opening.series] = max(opening.number, reached.get(opening.series, opening.number))
         return warning
@@ -432,8 +432,8 @@ class Leases:
     def use(self, worker: int, leases: Sequence[Lease]) -> None:
         """Mark minibatches, or items of a stream, as used by a worker."""
         for lease in leases:
-            if (stream := self.passes.get(lease.key)) is not None and stream.lanes:
-                stream.advance_lane(worker, lease.minibatch + 1)
+            if (stream := self.passes.get(lease.key)) is not None and stream.partitions:
+                stream.advance_partition(worker, lease.minibatch + 1)
         for _, _, key in self._end_leases(worker, leases):
             self.used += 1
             self._close(key)
@@ -471,8 +471,8 @@ class Leases:
         for opening in trained:
             self._train(opening)
         for lease in leases:
-            if (stream := self.passes.get(lease.key)) is not None and stream.lanes:
-                stream.advance_lane(worker, lease.minibatch + 1)
+            if (stream := self.passes.get(lease.key)) is not None and stream.partitions:
+                stream.advance_partition(worker, lease.minibatch + 1)
                 stream.given_up += 1
         for pass_, index, key in self._end_leases(worker, leases):
             if pass_ is None:
@@ -497,7 +497,7 @@ class Leases:
                 if (key[0], pass_.length) == (series, opening.length) and (series >= 0 or key[1] >= number):
                     pass_.drained |= self.evaluations.pop(key, None) is not None
                     self.passes[key], pass_.is_training, pass_.has_step = pass_, True, key == opening.key
-                    self.used -= 0 if pass_.lanes else pass_.offered + pass_.given_up
+                    self.used -= 0 if pass_.partitions else pass_.offered + pass_.given_up
                     self._close(key)
         if opening.key in self.passes:
             self.passes[opening.key].has_step = True
@@ -514,9 +514,9 @@ class Leases:
         return key not in self.passes and (number < self.first.get(series, 0) or number in self.over.get(series, ()))
 
     def epoch(self, worker: int = 0) -> int:
-        """The epoch that the run is in. If the epochs are streams, it is the one that the lane of ``worker`` is in."""
-        if streams := {number: pass_ for (series, number), pass_ in self.passes.items() if not series and pass_.lanes}:
-            return max((number for number, pass_ in streams.items() if pass_.has_lane_of(worker)), default=min(streams))
+        """The epoch that the run is in. If the epochs are streams, it is the one that the partition of ``worker`` is in."""
+        if streams := {number: pass_ for (series, number), pass_ in self.passes.items() if not series and pass_.partitions}:
+            return max((number for number, pass_ in streams.items() if pass_.has_partition_of(worker)), default=min(streams))
         unfinished = {number for series, number in self.passes if series >= 0}
         over = {max([first - 1, *self.over.get(series, ())]) for series, first in self.first.items() if series >= 0}
         last = max(unfinished | over, default=-1)
@@ -618,8 +618,8 @@ class Leases:
         pass_, later = self.passes.get(opening.key), self.passes.get((opening.series, opening.number + 1))
         if pass_ is None:
             return grant._replace(first=opening.first)
-        streamed = tuple((*lane, items) for lane, items in pass_.streamed.items())
-        return grant._replace(first=pass_.first, streamed=streamed, is_past=bool(later and later.has_lane_of(worker)))
+        streamed = tuple((*partition, items) for partition, items in pass_.streamed.items())
+        return grant._replace(first=pass_.first, streamed=streamed, is_past=bool(later and later.has_partition_of(worker)))
 
     def _note(self, name: str, text: str | None) -> Grant:
         """Answer `LeaseRequest.note`."""

@@ -129,7 +129,7 @@ class PeerMachine:
         self.request: Gradient | Begin
         self.report = f.Progress()
         self.operations: list[list[Any]] = []  # for the next report
-        self.members: tuple[int, ...] = ()  # the workers that take part in the current block
+        self.members: tuple[int, ...] = ()  # the workers that take part in the current span
         self.average_part: Message | None = None  # this rank's part of an average, until the whole is known
         self._joined_average: Message | None = None  # the whole average, once the driver has joined the parts
         self.proposal: tuple[Any] | None = None  # this rank's answer to a request, until the first rank's is known
@@ -150,7 +150,7 @@ class PeerMachine:
         self.nonfinite_leases: list[Lease] = []  # the minibatches behind values that are not finite
         self._last_report = now  # when the coordinator was last sent a report
         self._begin_due = self._proceed_awaited = False  # whether a `BeginRound` is to be sent, or is not answered yet
-        self._proceed: f.Proceed | None = None  # that answer, until the block begins
+        self._proceed: f.Proceed | None = None  # that answer, until the span begins
         self._next_report: tuple[f.Progress, LeaseRequest] | None = None  # see `set_report`
         self._gradient: Tensor | None = None
         self._exit: Exit | None = None  # None: it stays
@@ -226,7 +226,7 @@ class PeerMachine:
     def _add_report(self) -> None:
         """Add what `set_report` has set to the next report.
 
-        `_begin_block` does this only when the gradient's round has begun, because the coordinator refuses gradients of
+        `_begin_span` does this only when the gradient's round has begun, because the coordinator refuses gradients of
         later rounds. A round begins when other peers have taken the messages of the previous one. The gradient may be
         ready before that.
         """
@@ -289,7 +289,7 @@ class PeerMachine:
         if self.now >= self._next_heartbeat:
             self._next_heartbeat = self.now + self.welcome.beat
             self._transmit(f.Heartbeat(self.state == PeerState.COMPUTING))
-        overdue = bool(self.report.losses) and self.now - self._last_report > 1.0  # in the middle of a long block
+        overdue = bool(self.report.losses) and self.now - self._last_report > 1.0  # in the middle of a long span
         if self.state == PeerState.COMPUTING and (overdue or len(self.operations) > MAX_OPERATIONS):
             self._send_report()
         self.delivery.redial(self.now)
@@ -352,7 +352,7 @@ class PeerMachine:
             if self._exit is not None:
                 yield from self._leave(self._exit is Exit.DONE)
                 return
-            yield from self._begin_block()
+            yield from self._begin_span()
             self._log_operation("step", self.node.gradient)
             self.request = yield from self._run_to_gradient(self._pass_gradient())
 
@@ -385,14 +385,14 @@ class PeerMachine:
         """Answer the requests between a `Begin` and its `Gradient`, while the driver computes that gradient."""
         if self.node.step == self.node.first_round:  # the script may still load its initial weights
             yield from self._await_driver()
-        yield from self._begin_block()
+        yield from self._begin_span()
         if self._exit is None:
             self._log_operation("went")
             yield from self._run_to_gradient(self.loop.send(None))
             if self.forms.answer.is_large and self._gradient is None:  # the state takes the memory of the answer
                 self._effects.append(Store(self.node.state))
 
-    def _begin_block(self) -> Steps[None]:
+    def _begin_span(self) -> Steps[None]:
         """Wait for a `Proceed` that is due, and send newcomers their first state."""
         while not self.may_proceed:
             yield
@@ -411,7 +411,7 @@ class PeerMachine:
     def _leave(self, done: bool) -> Steps[None]:
         """Leave cleanly. ``done``: see `leave`."""
         self.state = PeerState.LEAVING
-        yield from self._begin_block()
+        yield from self._begin_span()
         while self.delivery.pending_count:
             yield
         self.reducer.groups = {}
@@ -497,7 +497,7 @@ class PeerMachine:
             raise PeerDiverged(f"{name} is not finite")
 
     def _view(self, step: int) -> tuple[int, ...]:
-        """The members that take part in round ``step`` of the current block."""
+        """The members that take part in round ``step`` of the current span."""
         if not self.has_rounds:
             self._set_members(tuple(sorted({*self.delivery.participants, self.worker})))
         return self.members

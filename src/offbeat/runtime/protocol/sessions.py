@@ -24,7 +24,7 @@ class State(Enum):
     STAYING = "waits for the end of the run"
     QUEUED = "waits until the first worker has sent the model"
     JOINING = "sends what its Welcome requests"
-    LENDING = "sends frozen parameters for another worker"
+    SUPPLYING = "sends frozen parameters for another worker"
     ENDING = "waits for the other workers, or saves the result"
     CALLING = "waits for another peer to take its call"
     # workers of a server
@@ -36,7 +36,7 @@ class State(Enum):
     ENTERING = "has not sent its Enter"
     FOUNDING = "waits for the other workers of the first round"
     STARTING = "waits for a state to begin with"
-    TRAINING = "is in a block of rounds"
+    TRAINING = "is in a span of rounds"
     ARRIVED = "waits for the end of its round"
     LATE = "is left out of its round"
     AVERAGING = "waits for an average"
@@ -52,7 +52,7 @@ DUE: dict[State, Kinds] = {
     State.STAYING: ANYTIME,
     State.QUEUED: ANYTIME,
     State.JOINING: ANYTIME | {f.StateTensor, f.StateTaken, f.Model},
-    State.LENDING: ANYTIME | {f.StateTensor},
+    State.SUPPLYING: ANYTIME | {f.StateTensor},
     State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskLeases},
     State.CALLING: frozenset(),
     State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskLeases, f.Model},
@@ -106,8 +106,8 @@ class Session:
     unsent: deque[tuple[int, int]] = field(default_factory=deque)  # parts of `Welcome.provided`: entry and offset
     inherited: dict[int, Tensor] = field(default_factory=dict)  # the bytes of those that training has changed
     untaken: int = 0  # parts that were sent, and not answered by `StateTaken`
-    failed_loans: int = 0  # how often it has not sent what an `AskState` requests
-    lender: int = -1  # the worker whose separate connection this is, after `OfferState`
+    failed_supplies: int = 0  # how often it has not sent what an `AskState` requests
+    supplier: int = -1  # the worker whose separate connection this is, after `OfferState`
     ender: int = -1  # likewise after `AwaitEnd`
     stage: str = ""  # `AwaitEnd.stage`, until it is answered
     buffers: tuple[f.AskBuffers, dict[int, Tensor]] | None = None  # its request, and the buffers that have arrived
@@ -130,7 +130,7 @@ class Session:
 
     @property
     def name(self) -> str:
-        worker = max(self.worker, self.lender, self.ender)
+        worker = max(self.worker, self.supplier, self.ender)
         return f"worker {worker}" if worker >= 0 else str(getattr(self.link, "name", "a process"))
 
     def require(self, valid: bool, action: str) -> None:

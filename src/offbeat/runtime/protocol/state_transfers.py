@@ -1,7 +1,7 @@
 """How a host receives frozen parameters and buffers, and passes them on to workers whose own differ.
 
 The host has the small ones, and those that a worker on its own machine has sent. If a newcomer needs another one, the
-host asks a worker that has joined, the *lender*. It sends them over a separate connection while it trains. The host
+host asks a worker that has joined, the *supplier*. It sends them over a separate connection while it trains. The host
 keeps them, because they have proven to differ between processes: no script could make them again.
 """
 
@@ -30,16 +30,16 @@ from .sessions import Arrival, S, Session, State
 WINDOW = 8
 """The most parts that are sent to a newcomer and that it has not taken yet."""
 ATTEMPTS = 2
-"""How often a lender may fail before a newcomer is refused."""
+"""How often a supplier may fail before a newcomer is refused."""
 
 
 @dataclass(eq=False)
-class Loan:
+class Supply:
     """Entries that a worker was asked for."""
 
-    lender: Session
+    supplier: Session
     entries: list[int]
-    deadline: float  # until which the lender must connect
+    deadline: float  # until which the supplier must connect
     connection: Session | None = None  # over which it sends them
 
 
@@ -71,8 +71,8 @@ class StateTransfers(Generic[S]):
         self.vault: Vault | None = None
         """Where large entries are kept. A driver sets it; without one they stay in memory."""
         self._vault_error = ""  # why an entry could not be kept
-        self._loan: Loan | None = None
-        self._hopeless_at = math.inf  # when newcomers are refused, unless a lender has joined by then
+        self._supply: Supply | None = None
+        self._hopeless_at = math.inf  # when newcomers are refused, unless a supplier has joined by then
 
     def _send(self, session: S, frame: f.Frame, payload: Payload | None = None) -> None:
         self._emit(Transmit(session.link, frame, payload))
@@ -99,7 +99,7 @@ class StateTransfers(Generic[S]):
 
     def _awaited_entries(self) -> set[int]:
         """The entries that are on their way to the host. It takes each from one process at a time."""
-        asked = self._loan.entries if self._loan is not None and self._loan.connection is None else ()
+        asked = self._supply.entries if self._supply is not None and self._supply.connection is None else ()
         return set(asked).union(*(session.missing_entries for session in self.links.values()))
 
     def _has_room(self, entries: set[int]) -> bool:
@@ -170,7 +170,7 @@ class StateTransfers(Generic[S]):
         state, k, actual = self.model_state, arrival.number, arrival.digest.value
         if session.hello is not None and session.hello.state.digests[k] not in (None, actual):
             raise f.Corrupt(f"{session.name} sent {state.entries[k]}, which does not match its digest")
-        if session.state == State.LENDING and state.digests[k] not in (None, actual):
+        if session.state == State.SUPPLYING and state.digests[k] not in (None, actual):
             self.records.warn(
                 f"{state.entries[k]} has changed in training: newcomers get it as {session.name} has it now"
             )
@@ -236,25 +236,25 @@ class StateTransfers(Generic[S]):
             session.inherited = {}
 
     def pass_on(self) -> None:
-        """Send newcomers what the host has. Ask a lender for the rest, or refuse them if there is no hope for one."""
+        """Send newcomers what the host has. Ask a supplier for the rest, or refuse them if there is no hope for one."""
         state, waiting = self.model_state, dict[S, set[int]]()
         for session in self.links.values():
             self._send_parts(session)
             if lacking := {k for k, _ in session.unsent if k not in state.data and k not in session.inherited}:
                 waiting[session] = lacking
-        self._check_loan()
+        self._check_supply()
         wanted = set[int]().union(*waiting.values()) - self._awaited_entries()
-        if not wanted or self._loan is not None:
+        if not wanted or self._supply is not None:
             self._hopeless_at = math.inf
             return
         names = " and ".join(session.name for session in waiting)
         need = f"{names}: {len(wanted)} of the frozen parameters and buffers ({state.size(wanted) / 1e6:,.1f} MB)"
         if self._vault_error:
             self._refuse_waiting(waiting, f"the host cannot write it to its disk ({self._vault_error}): make room, or")
-        elif (entries := sorted(wanted - state.small)) and (lender := self._next_lender(entries)) is not None:
-            self.records.warn(f"{need} differ from the run's, and {lender.name} is asked for them; a seed avoids this")
-            self._loan, self._hopeless_at = Loan(lender, entries, self._clock() + self.config.timeout), math.inf
-            self._send(lender, f.AskState(entries))
+        elif (entries := sorted(wanted - state.small)) and (supplier := self._next_supplier(entries)) is not None:
+            self.records.warn(f"{need} differ from the run's, and {supplier.name} is asked for them; a seed avoids this")
+            self._supply, self._hopeless_at = Supply(supplier, entries, self._clock() + self.config.timeout), math.inf
+            self._send(supplier, f.AskState(entries))
         elif self._hopeless_at == math.inf:  # workers that have lost their connection may be about to join again
             self.records.warn(
                 f"{need} differ from the run's; waiting {self.config.timeout:g} s for a worker that has them"
@@ -263,45 +263,45 @@ class StateTransfers(Generic[S]):
         elif self._clock() >= self._hopeless_at:
             self._refuse_waiting(waiting, "no worker that has the run's is left to send it:")
 
-    def _next_lender(self, entries: list[int]) -> S | None:
+    def _next_supplier(self, entries: list[int]) -> S | None:
         """The worker to ask next for ``entries``. All that have joined have the run's, but may have offloaded them."""
-        able = [s for s in self.sessions.values() if s.failed_loans < ATTEMPTS and s.sealed.isdisjoint(entries)]
-        return min(able, key=lambda s: (s.failed_loans, not s.is_local, s.worker), default=None)
+        able = [s for s in self.sessions.values() if s.failed_supplies < ATTEMPTS and s.sealed.isdisjoint(entries)]
+        return min(able, key=lambda s: (s.failed_supplies, not s.is_local, s.worker), default=None)
 
-    def _check_loan(self) -> None:
-        """End the present loan if it is complete or has failed."""
-        if (loan := self._loan) is None:
+    def _check_supply(self) -> None:
+        """End the present supply if it is complete or has failed."""
+        if (supply := self._supply) is None:
             return
-        if loan.connection is not None:
-            if loan.connection.state != State.GONE:
+        if supply.connection is not None:
+            if supply.connection.state != State.GONE:
                 return
-            failure = "has not sent all of them" if loan.connection.missing_entries else ""
-        elif self._clock() >= loan.deadline:
+            failure = "has not sent all of them" if supply.connection.missing_entries else ""
+        elif self._clock() >= supply.deadline:
             failure = f"has not connected within {self.config.timeout:g} s"
         elif (
-            loan.lender.state == State.GONE and self._next_lender(loan.entries) is not None
+            supply.supplier.state == State.GONE and self._next_supplier(supply.entries) is not None
         ):  # else it may still connect
             failure = "has left"
         else:
             return
-        self._loan = None
+        self._supply = None
         if failure:
-            loan.lender.failed_loans += 1
-            self.records.warn(f"{loan.lender.name} was asked for frozen parameters, and {failure}")
+            supply.supplier.failed_supplies += 1
+            self.records.warn(f"{supply.supplier.name} was asked for frozen parameters, and {failure}")
 
     def on_offer(self, session: S, offer: f.OfferState) -> None:
-        loan = self._loan
-        due = loan is not None and loan.connection is None and loan.lender.incarnation == offer.incarnation
+        supply = self._supply
+        due = supply is not None and supply.connection is None and supply.supplier.incarnation == offer.incarnation
         session.require(due, "sends an OfferState that is not awaited")
-        assert loan is not None
-        loan.connection, session.state, session.missing_entries = session, State.LENDING, set(loan.entries)
-        session.lender = loan.lender.worker
+        assert supply is not None
+        supply.connection, session.state, session.missing_entries = session, State.SUPPLYING, set(supply.entries)
+        session.supplier = supply.supplier.worker
 
     def _refuse_waiting(self, waiting: dict[S, set[int]], why: str) -> None:
         """Refuse the newcomers that are ``waiting`` for entries. The next ones get a new attempt."""
         entries, self._hopeless_at = self.model_state.entries, math.inf
         for session in self.sessions.values():
-            session.failed_loans = 0
+            session.failed_supplies = 0
         for session, lacking in waiting.items():
             reason = (
                 f"{entries[min(lacking)]} differs from the first worker's ({len(lacking)} of {len(entries)} do), and "

@@ -31,7 +31,7 @@ from .frozen import FrozenState
 F = TypeVar("F", bound=f.Frame)
 MAX_QUEUED = 8
 """The most frames, beside frozen parameters and buffers, that may wait for `HostLink.receive`."""
-MAX_LOANS = 4
+MAX_SUPPLIES = 4
 """The most `AskState` frames that a worker answers at once. A host asks again only if it has given up an answer."""
 THREAD = "offbeat's frozen parameters"
 """The name of a thread that sends entries while the worker trains."""
@@ -62,7 +62,7 @@ class HostLink:
         self.entry_sizes: list[int] = []  # bytes of each frozen parameter and buffer of the model
         self.frozen: FrozenState | None = None  # the entries that the host may ask for
         self.incarnation = 0  # from the host's `Welcome`; 0 before it
-        self.loans: list[threading.Thread] = []  # each answers an `AskState`
+        self.supplies: list[threading.Thread] = []  # each answers an `AskState`
         network.dial(address, name, self)
         network.wait(lambda: self.link is not None or self.lost is not None)
         if self.link is None:
@@ -80,7 +80,7 @@ class HostLink:
                 if isinstance(frame, f.Welcome):  # an `AskState` may follow before `receive` takes this frame
                     self.incarnation = frame.incarnation
                 if isinstance(frame, f.AskState):
-                    self.lend(frame)
+                    self.supply(frame)
                 elif not isinstance(frame, f.Heartbeat):
                     self.frames.append((frame, payload))
             case PartReceived():
@@ -115,17 +115,17 @@ class HostLink:
 
     def _admit_request(self, ask: f.AskState) -> None:
         """Raise `Corrupt` unless the host may ask for these entries now."""
-        self.loans = [thread for thread in self.loans if thread.is_alive()]
+        self.supplies = [thread for thread in self.supplies if thread.is_alive()]
         account = StateAccount() if self.frozen is None else self.frozen.account()
         large = set(range(len(account.entries))) - account.small
-        if not (self.incarnation and ask.entries and set(ask.entries) <= large and len(self.loans) < MAX_LOANS):
+        if not (self.incarnation and ask.entries and set(ask.entries) <= large and len(self.supplies) < MAX_SUPPLIES):
             raise f.Corrupt(f"{self.name} sends an AskState that is not due")
 
-    def lend(self, ask: f.AskState) -> None:
+    def supply(self, ask: f.AskState) -> None:
         """Begin to send the entries that the host asks for, while the worker continues."""
         assert self.frozen is not None
         connect = partial(_connected, self.address, self.network.token, self.title, self.timeout)
-        self.loans.append(lend(connect, self.incarnation, self.frozen, ask.entries))
+        self.supplies.append(supply(connect, self.incarnation, self.frozen, ask.entries))
 
     def start_heartbeats(self, welcome: f.Welcome | f.EndReached) -> None:
         """Send heartbeats from now on. ``welcome`` says how often, and for how long the host may be silent."""
@@ -225,7 +225,7 @@ class _HandedOver:
 
     def handle(self, event: Event) -> None:
         if isinstance(event, Received) and isinstance(event.frame, f.AskState):
-            self._host.lend(event.frame)
+            self._host.supply(event.frame)
         else:
             self._owner.handle(event)
 
@@ -311,7 +311,7 @@ def receive_entries(host: HostLink, frozen: FrozenState, entries: Sequence[int],
         frozen.put_parts(k, arriving(k))
 
 
-def lend(
+def supply(
     connect: Callable[[], AbstractContextManager[HostLink]],
     incarnation: int,
     frozen: FrozenState,
@@ -338,8 +338,8 @@ def lend(
 
 
 @atexit.register
-def _complete_loans() -> None:
-    """Wait for the threads of `lend`: this process may be the last one that has the entries. It is registered at
+def _complete_supplies() -> None:
+    """Wait for the threads of `supply`: this process may be the last one that has the entries. It is registered at
     import, so it runs after the worker has left."""
     for thread in threading.enumerate():
         if thread.name == THREAD:

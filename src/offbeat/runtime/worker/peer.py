@@ -55,8 +55,8 @@ class Peer(Driver):
         self.applicant, self.run, self.model = applicant, run, applicant.model
         self.adapt, self.ranks = adapt, ranks or RankGroup()
         self.rounds_ahead = 1  # how far ahead several ranks ask to enter, because other peers continue meanwhile
-        self.block_minibatches = 0  # minibatches that were used in the current block of rounds
-        self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that block began
+        self.span_minibatches = 0  # minibatches that were used in the current span of rounds
+        self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that span began
         self.switch_interval = sys.getswitchinterval()
         self.scheme = TLS if resolve(run.servers[0]).startswith(TLS) else ""  # of the addresses of all peers
         self.network = network or ProcessNetwork(run.token, run.timeout, encrypted=bool(self.scheme))
@@ -104,7 +104,7 @@ class Peer(Driver):
             self.network.urgent = True
             sys.setswitchinterval(min(SWITCH, sys.getswitchinterval()))
         self._drop_leases()
-        self.block_minibatches, self.begin_round_count = 0, machine.begin_round_count
+        self.span_minibatches, self.begin_round_count = 0, machine.begin_round_count
         step = self.ranks.broadcast(self.node.gradient) if must_align else self.node.gradient
         self.terms = Terms(
             machine.worker, machine.method, welcome.seed, welcome.workers, step, None, welcome.has_invitation
@@ -228,7 +228,7 @@ class Peer(Driver):
         self._end_gradient(loss)
         if self.machine.method.has_one_model and not self.node.step % MARK_EVERY:
             self.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
-        self.block_minibatches += len(self.begun_leases)
+        self.span_minibatches += len(self.begun_leases)
         self.step_leases, self.begun_leases = self.begun_leases, []
         g = self._finite_or_zero(g)
         machine, self.request = self.machine, spent(self.request)
@@ -255,14 +255,14 @@ class Peer(Driver):
         self._wait(lambda: not machine.link.pending)
 
     def _submit_report(self) -> None:
-        """Give the machine the next report, and a request for as many leases as this block of rounds has used."""
+        """Give the machine the next report, and a request for as many leases as this span of rounds has used."""
         report, self.report = self.report, f.Progress()
         report.load = self.meter.read(self.node.gradient)
         if self.ranks.rank:
             report.used, report.failed = [], []  # the first rank reports the worker's minibatches
         count = 0
         if self.current_pass is not None and not self.ranks.rank:
-            count = max(0, self.block_minibatches - self._undrawn)
+            count = max(0, self.span_minibatches - self._undrawn)
         machine = self.machine
         with self.network.lock:
             machine.set_report(
@@ -275,7 +275,7 @@ class Peer(Driver):
         with self.network.lock:
             grant, machine.new_leases = Grant(machine.new_leases, shared_rates=machine.shared_rates), []
             if machine.begin_round_count != self.begin_round_count:
-                self.block_minibatches, self.begin_round_count = 0, machine.begin_round_count
+                self.span_minibatches, self.begin_round_count = 0, machine.begin_round_count
         self._add_grant(self.ranks.broadcast(grant))
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
