@@ -515,8 +515,12 @@ class Leases:
 
     def epoch(self, worker: int = 0) -> int:
         """The epoch that the run is in. If the epochs are streams, it is the one that the partition of ``worker`` is in."""
-        if streams := {number: pass_ for (series, number), pass_ in self.passes.items() if not series and pass_.partitions}:
-            return max((number for number, pass_ in streams.items() if pass_.has_partition_of(worker)), default=min(streams))
+        if streams := {
+            number: pass_ for (series, number), pass_ in self.passes.items() if not series and pass_.partitions
+        }:
+            return max(
+                (number for number, pass_ in streams.items() if pass_.has_partition_of(worker)), default=min(streams)
+            )
         unfinished = {number for series, number in self.passes if series >= 0}
         over = {max([first - 1, *self.over.get(series, ())]) for series, first in self.first.items() if series >= 0}
         last = max(unfinished | over, default=-1)
@@ -619,7 +623,9 @@ class Leases:
         if pass_ is None:
             return grant._replace(first=opening.first)
         streamed = tuple((*partition, items) for partition, items in pass_.streamed.items())
-        return grant._replace(first=pass_.first, streamed=streamed, is_past=bool(later and later.has_partition_of(worker)))
+        return grant._replace(
+            first=pass_.first, streamed=streamed, is_past=bool(later and later.has_partition_of(worker))
+        )
 
     def _note(self, name: str, text: str | None) -> Grant:
         """Answer `LeaseRequest.note`."""

@@ -252,7 +252,9 @@ class StateTransfers(Generic[S]):
         if self._vault_error:
             self._refuse_waiting(waiting, f"the host cannot write it to its disk ({self._vault_error}): make room, or")
         elif (entries := sorted(wanted - state.small)) and (supplier := self._next_supplier(entries)) is not None:
-            self.records.warn(f"{need} differ from the run's, and {supplier.name} is asked for them; a seed avoids this")
+            self.records.warn(
+                f"{need} differ from the run's, and {supplier.name} is asked for them; a seed avoids this"
+            )
             self._supply, self._hopeless_at = Supply(supplier, entries, self._clock() + self.config.timeout), math.inf
             self._send(supplier, f.AskState(entries))
         elif self._hopeless_at == math.inf:  # workers that have lost their connection may be about to join again
