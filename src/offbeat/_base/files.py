@@ -11,8 +11,7 @@ from typing import BinaryIO
 
 @contextmanager
 def whole_file(path: Path, durable: bool = True, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """A file to write to and read back, with the permissions ``mode``. It gets the name ``path`` at the end of
-    ``with``.
+    """A file to write to and read back, with the permissions ``mode``. After ``with``, its name is ``path``.
 
     After an error nothing is left of it, and an earlier file of that name is unchanged. ``durable``: it is on the disk
     by then, and survives a power cut.

@@ -32,8 +32,7 @@ class BestModel(Generic[T]):
 
     def forget(self, standing: bool) -> None:
         """Drop the candidate, because the run continues from another model. Drop the ``standing`` of the best one too,
-        if
-        the loss has changed its meaning."""
+        if the loss has changed its meaning."""
         self.candidate, self.standing = None, math.inf if standing else self.standing
 
     def judge(self, watchdog: Watchdog) -> None:

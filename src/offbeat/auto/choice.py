@@ -15,8 +15,7 @@ from ..methods.added_moves import AddedMoves
 
 @dataclass(frozen=True)
 class Automatic(Local, name="auto"):
-    """The default method. It aims for the model that one machine would train, as fast as the machines and network
-    allow.
+    """The default method. It aims for the model that one machine would train, as fast as the cluster allows.
 
     It runs `AddedMoves` with ``rule``, or with the script's optimizer. If the watchdog raises an alarm, the run rolls
     back to its last good model and lowers the learning rate. A single worker just takes the steps of the rule.
@@ -40,8 +39,7 @@ class Automatic(Local, name="auto"):
         return AddedMoves(self.rule)
 
     def running(self, method: Method, gradients: int, workers: int) -> Method:
-        """``method`` with this one's rule, for a run with ``workers`` workers that has applied ``gradients``
-        gradients."""
+        """``method`` with this one's rule, for ``workers`` workers that have applied ``gradients`` gradients."""
         stride = workers // method.horizon(workers, workers)
 
         def paced(rule: Rule) -> Rule:

@@ -58,10 +58,7 @@ def _verdict(figures: Mapping[str, float], overall: float, length: int) -> str:
         cause = f"{length:,} minibatches are too few for exchanges that take this long"
         cure = "train for longer, or with longer epochs, or use one machine"
     elif figures["size"] < NO_GAIN + 0.1:
-        cause = (
-            f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps, because they or their links are "
-            "slow"
-        )
+        cause = f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps, as they or their links are slow"
         cure = "add faster machines or links, or use that machine alone"
     else:
         cause = "exchanges take too long compared with the steps"

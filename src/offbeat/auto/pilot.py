@@ -19,8 +19,7 @@ RETREATS, SHORT_PATIENCE = 4, 4
 
 
 class Change(NamedTuple):
-    """The method with which a run continues from its `BestModel`. With ``is_undo``, the last rollback is undone
-    instead."""
+    """The method with which a run continues from its `BestModel`. With ``is_undo``, the last rollback is undone."""
 
     method: Method
     reason: str

@@ -33,8 +33,7 @@ JOLT, JOLT_SPEED = 1.15, 0.015
 EXPLOSION = 12.0
 """Weights that grow by this factor within `PATIENCE` windows of trouble have exploded."""
 SWING, SWINGS = 2.0, 3
-"""A loss oscillates if, after a jolt, it rises `SWINGS` times by the factor `SWING`, to at least half its first
-value."""
+"""A loss oscillates if, after a jolt, it rises `SWINGS` times by the factor `SWING`, above half its first value."""
 CALM = 3
 """Weights are calm after this number of windows without fast growth."""
 JOLTS, MEMORY = 3, 50

@@ -27,8 +27,7 @@ class Command(ABC):
 
     @classmethod
     def defaults(cls, argv: Sequence[str]) -> Any:
-        """The command with its default values. It reads only the flags of ``argv`` that add others, like
-        ``--method``."""
+        """The command with its default values. Of ``argv`` it reads only flags that add others, like ``--method``."""
         return tyro.MISSING_NONPROP
 
     @abstractmethod

@@ -200,8 +200,7 @@ def headline(status: dict[str, Any]) -> str:
 def board() -> Iterator[Callable[[dict[str, Any]], None]]:
     """Yields a function that shows the status of a run: as a live table, or without a terminal as lines.
 
-    For a run with an invitation, it also reports machines that join or leave, and at the end each one's share of the
-    work.
+    For a run with an invitation, it also reports machines that join or leave, and finally their shares of the work.
     """
     machines: dict[str, dict[str, Any]] = {}
     with _board() as draw:

@@ -157,7 +157,6 @@ def plain_text_warning(*hosts: str) -> str:
                 if ipaddress.ip_address(address[0]).is_global:
                     return (
                         f"{host} is a public address, and connections are not encrypted: anyone on the network path "
-                        "can "
-                        "read and change the model. Start the server with --tls"
+                        "can read and change the model. Start the server with --tls"
                     )
     return ""

@@ -87,8 +87,7 @@ class LaunchCommand(Command):
     seed: int = 0
     """Random seed for the initial weights and the order of the data."""
     speed: Speed | None = None
-    """Minimum seconds per gradient, such as "Fixed(0.02)". Workers sleep for the remaining time to imitate a
-    cluster."""
+    """Minimum seconds per gradient, such as "Fixed(0.02)". Workers sleep for the rest, to imitate a cluster."""
     faults: Annotated[tuple[Fault, ...], NONE] = ()
     """Slow some workers down, each given as "Straggler(worker, factor)"."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
@@ -117,16 +116,14 @@ class LaunchCommand(Command):
     track: Trackers = ()
     """Log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     show: Annotated[str, arg(metavar="WORKER")] = "0"
-    """Whose output to print: a worker's number, "all" or "none". The log files always have the output of all
-    workers."""
+    """Whose output to print: a worker's number, "all" or "none". The logs have the output of all workers."""
     resume: bool = False
     """Resume from the latest checkpoint in --out, if there is one. All workers are restarted."""
     imports: ModuleNames = ()
     out: Annotated[
         Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/launch, runs/launch-2, ...)")
     ] = None
-    """The folder for the logs, trace, checkpoints, model and report. It must not contain a run, unless you pass
-    --resume."""
+    """The folder for the logs, trace, checkpoints, model and report. It may contain a run only with --resume."""
     script: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
 
     def __post_init__(self) -> None:
@@ -281,9 +278,7 @@ class LaunchCommand(Command):
             try:
                 unite_files(folder, hosts)
             except OSError as error:
-                err.print(
-                    f"offbeat: the parts of the model could not be merged, and remain in {shown(folder / 'shard-*' / MODEL)}: {shown(error)}"
-                )
+                err.print(f"offbeat: merging the model failed; see {shown(folder / 'shard-*' / MODEL)}: {shown(error)}")
                 return FAILED
         self._show_results(trace, folder, argv, model=end.whole)
         if end.whole:
@@ -291,16 +286,13 @@ class LaunchCommand(Command):
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
         if self.invite and end.ending is Ending.STOPPED:
-            err.print(
-                "offbeat: the other machines are waiting; to continue, repeat this command with --resume before the script"
-            )
+            err.print("offbeat: the other machines wait; to continue, rerun this with --resume before the script")
         if _show_verdict(trace):
             return FAILED
         if end.failed and end.ending is Ending.OVER:
             err.print(
                 f"offbeat: {', '.join(end.failed)} failed: the model is complete, but the code after their training "
-                "loops "
-                "did not finish"
+                "loops did not finish"
             )
             return PARTLY
         return status or (0 if end.whole else FAILED)

@@ -103,8 +103,7 @@ class Serve(Command):
     )
     """Main memory that this server may use. A run that needs more is refused."""
     linger: Annotated[float, arg(metavar="SECONDS")] = 60.0
-    """End the run after this long without any worker, provided that one has finished its loop and no minibatch is
-    left."""
+    """End the run after this long without any worker, if one has finished its loop and no minibatch is left."""
     evaluations: int = 20
     """Number of times to evaluate the model of a built-in task, evenly spaced over the run."""
     resume: bool = False
@@ -127,8 +126,7 @@ class Serve(Command):
     out: Annotated[
         Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/server, runs/server-2, ...)")
     ] = None
-    """The folder for the trace, checkpoints and model. It must not contain a run, unless you pass --resume or
-    --reopen."""
+    """The folder for the trace, checkpoints and model. It may contain a run only with --resume or --reopen."""
 
     def _open_with_invitation(
         self, config: RunConfig, folder: Path, weights: Weights | None
@@ -190,10 +188,7 @@ class Serve(Command):
             torch.set_num_threads(1)
         with usage_errors():
             if self.invite and (self.where is not None or self.shard != (0, 1)):
-                raise ValueError(
-                    "--invite supports one server only, and replaces the address file: leave out --address-file and "
-                    "--shard"
-                )
+                raise ValueError("--invite needs one server and no address file: leave out --address-file and --shard")
             load(self.imports)
             method = None if self.method is None else method_of(self.method)
             config = RunConfig(
@@ -280,7 +275,7 @@ class Work(Command):
     server: Annotated[str, arg(metavar="HOST:PORT", help_behavior_hint="(default: $OFFBEAT_SERVER)")] = ""
     """The address of the server. With several shards, give all their addresses, separated by commas."""
     problem: Annotated[str | None, NONE, arg(metavar="TASK")] = None
-    """A built-in task to train instead of a script: a name from `offbeat tasks`, or an expression such as
+    """A built-in task to train: a name from `offbeat tasks`, or an expression such as
     "Digits(batch=16)"."""
     imports: ModuleNames = ()
     number: Annotated[
@@ -288,8 +283,7 @@ class Work(Command):
     ] = None
     """The number of this worker in the run."""
     restarts: int = 0
-    """Maximum restarts of the script per hour. Use this with launchers that do not restart processes, such as srun and
-    mpirun."""
+    """Maximum restarts of the script per hour. For launchers that restart nothing, such as srun and mpirun."""
     speed: Speed | None = None
     """With --task: minimum seconds per gradient, such as "Fixed(0.02)"."""
     faults: Annotated[tuple[Fault, ...], NONE] = ()

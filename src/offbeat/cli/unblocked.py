@@ -1,5 +1,4 @@
-"""Output that never blocks. A server must keep running if its terminal is paused, or its log's file system does not
-respond."""
+"""Output that never blocks. A server must keep running if its terminal is paused, or its log's disk hangs."""
 
 from __future__ import annotations
 

@@ -129,8 +129,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         if search is not None and self._is_searching and self._rendezvous.servers:
             raise ValueError(
                 f"Tuner.{SEARCHES[search]} or {search} would find a different value on each worker: run the search in "
-                "a "
-                "script that is started alone, and write its result into this one"
+                "a script that is started alone, and write its result into this one"
             )
 
     def setup_optimizers(self, trainer: Any) -> None:

@@ -57,8 +57,7 @@ def choose_method(method: Method | None, default: Method | None, rendezvous: Ren
             raise TypeError(f"{name} = {value!r}: give a method such as DanaZero(lr=0.05)")
     if method is not None and default is not None:
         raise ValueError(
-            f"method = {method!r}, default = {default!r}: pass only one; use default if the launcher may choose "
-            "another method"
+            f"method = {method!r}, default = {default!r}: pass only one; use default to let the launcher choose"
         )
     launched = launched_method(rendezvous.method)
     if method is not None and launched is not None and repr(launched) != repr(method):

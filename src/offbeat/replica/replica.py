@@ -250,8 +250,7 @@ class Replica(Optimizer):
         self.param_groups.append(self.defaults | param_group)  # torch's own method imports its compiler, for seconds
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of the script's optimizer, or just the learning rate if it has none. The run saves the
-        rest."""
+        """Return the state of the script's optimizer, or without one just the learning rate. The run saves the rest."""
         own = self._binding.given
         return super().state_dict() if own is None else own.state_dict()
 
@@ -672,7 +671,7 @@ class Replica(Optimizer):
             if is_lost and (is_replaced or not self.passes.alone):
                 WORKER.warning(
                     f"worker {self.id}: the weights that the script has set after its last step are not in the run's "
-                    "model.pt, which has the server's: set them after replica.finish(), and save the model yourself"
+                    "model.pt, which has the server's: set them after replica.finish(), and save them yourself"
                 )
         self._guard.leave(done)
         self._monitor.close()

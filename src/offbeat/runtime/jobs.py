@@ -89,8 +89,7 @@ def mpi(environment: Mapping[str, str]) -> Job | None:
         elif not address:
             raise ValueError(
                 f"mpirun has started {size} processes on several machines, but the address of rank 0 is unknown: name "
-                "its "
-                "machine with mpirun -x MASTER_ADDR=HOST (Open MPI) or mpirun -genv MASTER_ADDR HOST (MPICH)"
+                "its machine with mpirun -x MASTER_ADDR=HOST (Open MPI) or mpirun -genv MASTER_ADDR HOST (MPICH)"
             )
         key = environment.get("PMIX_NAMESPACE") or _hydra_key(environment, on_one_machine=not address)
         port = PORT + (int(key) if key.isdecimal() else zlib.crc32(os.fsencode(key))) % PORTS  # Open MPI 5 gives a text

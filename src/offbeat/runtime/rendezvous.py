@@ -79,7 +79,7 @@ class Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND`` and ``OFFBEAT_MEMORY``.
 
-        ``OFFBEAT_SERVER=file:PATH`` names a file with address and token, which ``offbeat server --address-file PATH`` writes.
+        ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
 
         Without ``OFFBEAT_SERVER``, all processes of a job join one run, which rank 0 of the job hosts. The module

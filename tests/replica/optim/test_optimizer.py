@@ -221,7 +221,7 @@ def test_a_replica_has_what_an_optimizer_has() -> None:
     other = ob.Replica(model, ob.methods.DanaZero(0.05))
     other.load_state_dict(saved)
     assert other.param_groups[0]["lr"] == 0.01
-    with pytest.raises(ValueError, match=r"pass optimizer=\.\.\. to Replica"):
+    with pytest.raises(ValueError, match=r"pass it as Replica\(model, optimizer="):
         other.add_param_group({"params": [nn.Parameter(torch.zeros(2))]})
     other.leave()
 

@@ -1,5 +1,4 @@
-"""Keeps the ``state_dict`` of torchdata's ``StatefulDataLoader`` correct, although `Replica.shard` iterates over a
-copy."""
+"""Keeps the ``state_dict`` of torchdata's ``StatefulDataLoader`` correct, although `Replica.shard` uses a copy."""
 
 from __future__ import annotations
 

@@ -27,8 +27,7 @@ class GeneratorStates:
 
     They are those of torch on the CPU, of Python's ``random``, of numpy, and of generators that ``owners`` have as
     attributes. All start from ``seed``, and each ``with`` continues where the last one ended. Afterwards the process
-    has
-    its own states again.
+    has its own states again.
     """
 
     def __init__(self, seed: int, owners: Iterable[Any] = ()) -> None:

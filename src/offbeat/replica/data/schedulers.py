@@ -31,8 +31,7 @@ def checked(given: Any, optimizer: Any) -> list[Any]:
         if optimizer is None:
             raise ValueError(
                 f"scheduler = {name} without an optimizer: pass optimizer= too, or create the scheduler for the "
-                "replica, "
-                "and call replica.schedule(scheduler)"
+                "replica, and call replica.schedule(scheduler)"
             )
         if not set(map(id, _groups(scheduler))) <= set(map(id, optimizer.param_groups)):
             raise ValueError(

@@ -233,8 +233,7 @@ class StreamSource:
     kind = "stream"
 
     def __init__(self, items: Iterable[Any], accumulate: int | None, most: int | None = None) -> None:
-        """``most`` is the maximum number of ``items`` in a pass. With ``accumulate`` they come in lists of that
-        length."""
+        """``most`` is the maximum number of ``items`` in a pass. With ``accumulate`` they come in lists."""
         self.items, self.accumulate, self.most, self.name = items, accumulate, most, type(items).__name__
         for name, value in getattr(items, "__dict__", {}).items():
             if isinstance(value, DataLoader) and not isinstance(items, DataLoader):

@@ -1,6 +1,6 @@
 """One worker's part of a pass over a stream: each worker reads all items, and keeps those of its partition.
 
-The run records how far each partition is used, so a restarted worker continues there: see `offbeat.runtime.protocol.leases`.
+The run records how far each partition is used, so a restarted worker continues there: see `protocol.leases`.
 """
 
 from __future__ import annotations

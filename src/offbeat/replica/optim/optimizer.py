@@ -50,8 +50,7 @@ class OptionalOptimizer:
         if not has_rates(self.optimizer):
             raise ValueError(
                 f"{kind} takes the steps at the learning rate of {name}, which has lr = None: set it to a number, or "
-                "use "
-                "a method whose workers take the steps, such as LocalSGD"
+                "use a method whose workers take the steps, such as LocalSGD"
             )
         inner = method
         while part := next((p for f in fields(inner) if isinstance(p := getattr(inner, f.name), Method)), None):
@@ -236,7 +235,6 @@ def needs_gradients(method: Method, given: bool) -> str:
     if not takes_rule(method):
         return (
             f"{kind} takes the steps, so it needs the gradients through step(): to take them yourself, use a method "
-            "such "
-            "as LocalSGD"
+            "such as LocalSGD"
         )
     return f"{kind} steps by a rule of its own here: to take the steps yourself, create the Replica with optimizer=..."

@@ -167,7 +167,7 @@ class HostMachine(ABC, Generic[S]):
 
     @abstractmethod
     def content(self) -> Callable[[], dict[str, Any]]:
-        """A function that returns the model's part of a snapshot as of now. It may be called while the run continues."""
+        """A function that returns the model's part of a snapshot as of now. It may be called during the run."""
 
     @abstractmethod
     def restore(self, method: Method, content: dict[str, Any]) -> list[int]:

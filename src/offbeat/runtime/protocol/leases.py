@@ -20,7 +20,7 @@ A worker that requests minibatches of a pass receives the first of these that ex
 3. One minibatch of a later pass, if the worker's loop has had none. So the body of a loop also runs for a worker that
    joins late, and still each minibatch is used once.
 
-A *stream* has no indices, so nothing of it is leased. It has a *partition* for each worker: partition i of n has the items i,
+A *stream* has no indices, so nothing of it is leased. Each worker has a *partition*: number i of n has the items i,
 i + n, ... The host only records how far each partition is used, so that a restarted worker continues there.
 
 Memory: a few numbers for each unfinished pass, one for each pass that is over before an earlier one, and all leases
@@ -514,7 +514,7 @@ class Leases:
         return key not in self.passes and (number < self.first.get(series, 0) or number in self.over.get(series, ()))
 
     def epoch(self, worker: int = 0) -> int:
-        """The epoch that the run is in. If the epochs are streams, it is the one that the partition of ``worker`` is in."""
+        """The epoch that the run is in. If the epochs are streams, it is that of ``worker``'s partition."""
         if streams := {
             number: pass_ for (series, number), pass_ in self.passes.items() if not series and pass_.partitions
         }:
@@ -760,8 +760,7 @@ def _mismatch(opening: Opening, pass_: Pass) -> str:
         return (
             f"shard: {name} begins with another item at this worker than at others, so some items would be used twice "
             "and others never: pass the DataLoader itself to shard, or items in the same order everywhere, such as "
-            "those "
-            f"of torch.randperm(n, generator=torch.Generator().manual_seed(epoch)). {own_data}"
+            f"those of torch.randperm(n, generator=torch.Generator().manual_seed(epoch)). {own_data}"
         )
     if opening.order.split()[1:2] == pass_.order.split()[1:2]:
         return (

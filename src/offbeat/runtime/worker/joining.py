@@ -83,7 +83,7 @@ class Applicant:
 
         The attempts end with `LinkLost` after `Rendezvous.patience` seconds, or when the worker is `stopped`. They end
         with ``ValueError`` if the host refuses the worker. If it does so because another process has the worker's
-        number, that process may just have crashed. Then the attempts continue until the host would have noticed. After a
+        number, that process may just have crashed. The attempts then last until the host would have noticed. After a
         second without success, the log says what fails.
         """
         patience, log = self.run.patience, self.log
