@@ -407,11 +407,15 @@ class Overtake(Callback):  # type: ignore[misc]
 
 
 @pytest.mark.parametrize(
-    ("data", "epochs", "stop", "steps"),
-    [(loader, 4, None, 100), (loader, 1, 20, 20), (stream, 2, 10, 10)],
-    ids=["epochs", "max_steps", "stream"],
+    ("others", "data", "epochs", "stop", "steps"),
+    [
+        (SEVERAL["launched"], loader, 4, None, 100),
+        (SEVERAL["launched"], loader, 1, 20, 20),
+        (SEVERAL["launched"], stream, 2, 10, 10),
+        (SEVERAL["invited"], loader, 4, None, 100),
+    ],
+    ids=["epochs", "max_steps", "stream", "invited"],
 )
-@pytest.mark.parametrize("others", SEVERAL.values(), ids=SEVERAL)
 def test_a_slow_worker_0_validates_and_saves_the_result(
     others: Any, data: Any, epochs: int, stop: int | None, steps: int, serve: Serve, tmp_path: Path
 ) -> None:

@@ -161,8 +161,7 @@ class Records:
             pair = None if mark is None else self._duplicates.compare(worker, step + k, mark)
             if pair is not None and not self.config.shard[0]:
                 self.warn(
-                    f"workers {pair[0]} and {pair[1]} compute the same gradients: {IN_A_ROW} losses or gradients in a "
-                    "row "
+                    f"workers {pair[0]} and {pair[1]} compute the same gradients: {IN_A_ROW} steps in a row "
                     "were equal, so the work is done twice; the script sets a seed after its Replica is made, or draws "
                     "from a generator with one seed for all: set the seed before, add replica.id to it, or take "
                     "minibatches from replica.shard(loader)"
