@@ -29,7 +29,7 @@ def linked(seconds, *faults, speeds=(1.0,) * 2):
 @pytest.mark.parametrize(
     ("cluster", "gradients", "text"),
     [
-        (linked(0.01), 400, "the 2 workers may reach a loss up to 2.0 times faster"),
+        (linked(0.01), 400, "the 2 workers may reach the same loss up to 2.0 times faster"),
         (linked(0.01, speeds=(1.0, 30.0)), 400, "no faster than the fastest one alone: the others add only 3 %"),
         (linked(330, speeds=(0.1, 0.1)), 5000, "no faster than the fastest one alone: exchanges take too long"),
         (linked(120), 20, "no faster than the fastest one alone: 20 minibatches are too few"),
@@ -39,7 +39,7 @@ def linked(seconds, *faults, speeds=(1.0,) * 2):
 def test_a_run_says_early_what_its_machines_are_worth_and_the_cure(cluster, gradients, text):
     notice = said(cluster, gradients)[0]
     assert text in notice.text
-    assert ("Cure: " in notice.text) == ("no faster" in text)
+    assert ("To fix it, " in notice.text) == ("no faster" in text)
     assert notice.seconds <= 65
 
 

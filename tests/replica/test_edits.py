@@ -153,7 +153,7 @@ def test_weights_that_a_method_cannot_take_over_are_refused_until_they_are_resto
     before = vector(model)
     with torch.no_grad():
         model[2].bias.add_(1)
-    error = rf"parameter 2\.bias was changed by .* {cls.__name__} cannot .* before the Replica is made.*LocalSGD\(period=1\)"
+    error = rf"parameter 2\.bias was changed by .* {cls.__name__} cannot .* before you create the Replica.*LocalSGD\(period=1\)"
     for _ in range(2):
         with pytest.raises(RuntimeError, match=error):
             step()
@@ -246,7 +246,7 @@ def test_in_a_run_with_a_server_a_state_must_be_loaded_before_the_replica_is_mad
     start = vector(model)
     fill(model, 7.0)
     set_zero_gradients(model)
-    with pytest.raises(RuntimeError, match="before the Replica is made"):
+    with pytest.raises(RuntimeError, match="before you create the Replica"):
         replica.step()
     nn.utils.vector_to_parameters(start.clone(), model.parameters())
     for k in range(4):
