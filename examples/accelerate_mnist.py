@@ -1,4 +1,4 @@
-"""MNIST with accelerate, which handles the device, precision and gradient accumulation of each worker.
+"""MNIST with accelerate, which handles the device and precision of each worker.
 
     offbeat launch --workers 2 examples/accelerate_mnist.py
 
@@ -31,16 +31,18 @@ def main() -> None:
     train, test = mnist(args.examples)
     loader = DataLoader(train, batch_size=32, shuffle=True, drop_last=True)  # not prepared: see `shard` below
     model, tests = accelerator.prepare(Net(), DataLoader(test, batch_size=1000))
-    replica = ob.Replica(model, ob.methods.DanaZero(args.lr, momentum=0.9))
-    for epoch in range(args.epochs):
-        for batch in replica.shard(loader):  # each minibatch goes to one of the workers
-            with accelerator.accumulate(model):
+    optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9, nesterov=True)  # not prepared either
+    replica = ob.Replica(model, optimizer=optimizer)
+    for epoch in replica.epochs(args.epochs):
+        for batches in replica.shard(loader, accumulate=2):  # both minibatches of a step go to the same worker
+            total = 0.0
+            for batch in batches:
                 x, y = send_to_device(batch, accelerator.device)
                 loss = F.cross_entropy(model(x), y)
-                accelerator.backward(loss)
-                if accelerator.sync_gradients:  # after every second minibatch
-                    accelerator.clip_grad_norm_(model.parameters(), 1.0)
-                    replica.step(loss)
+                accelerator.backward(loss)  # divides by gradient_accumulation_steps
+                total += loss.detach()
+            accelerator.clip_grad_norm_(model.parameters(), 1.0)
+            replica.step(total / len(batches))
         print(f"epoch {epoch}: accuracy {accuracy(model, tests):.2%}", flush=True)
 
 

@@ -1,9 +1,10 @@
-"""A small transformer learns to write like Shakespeare, with DiLoCo.
+"""A small transformer learns to write like Shakespeare.
 
     offbeat launch --workers 2 examples/chars.py
 
-Each worker takes ``--period`` steps with its own AdamW. Then the workers average their changes of the model, and
-continue from the same new model.
+The script uses a scheduler, gradient clipping and mixed precision. It names no method, so the launcher can choose one:
+
+    offbeat launch --workers 2 --method "diloco(period=20)" examples/chars.py
 """
 
 import argparse
@@ -46,7 +47,6 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=1)
     parser.add_argument("--examples", type=int, help="number of pieces of the text; default: all")
     parser.add_argument("--batch", type=int, default=32, help="pieces in a minibatch")
-    parser.add_argument("--period", type=int, default=20, help="steps of a worker between two averages")
     parser.add_argument(
         "--warmup", type=int, default=20, help="steps of all workers over which the learning rate rises"
     )
@@ -58,19 +58,19 @@ def main() -> None:
     model = Chars(vocabulary, context=64).to(DEVICE)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: min(1.0, (k + 1) / args.warmup))
-    replica = ob.Replica(model, ob.methods.DiLoCo(period=args.period), optimizer=optimizer, scheduler=scheduler)
+    replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
 
     def report(when: str) -> None:
         with torch.no_grad():
             print(f"{when}: loss {loss_of(model, *test[:200]):.6f}", flush=True)
 
     report("start")
-    for epoch in range(args.epochs):
+    for epoch in replica.epochs(args.epochs):
         for x, y in replica.shard(loader):  # each minibatch goes to one of the workers
             loss = loss_of(model, x, y)
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            replica.step(loss)  # a step of the optimizer; after every ``period`` steps also an average
+            replica.step(loss)
             scheduler.step()
         report(f"epoch {epoch}")
 

@@ -3,9 +3,9 @@
     python examples/demo.py --out runs/demo
 
 The workers run the README's lines, and name no method. DistributedDataParallel averages four gradients in a step, so it
-gets twice the rate: the root of four, as is usual for Adam. All three take the same number of gradients, from the same
-weights, with AdamW and a schedule that rises and falls. The picture demo.png has their test losses over the seconds:
-those of a fast worker's own model, and at the end that of the run's result.
+gets twice the learning rate (square-root scaling, as is usual for Adam). All three compute the same number of gradients
+from the same initial weights, with AdamW, a warm-up and a linear decay. The picture demo.png shows their test losses
+over time: those of a fast worker's own model, and at the end that of the run's result.
 
 The processes stand for four machines, but share the few cores of this one. So each gradient lasts at least
 ``--seconds``, mostly by sleeping, and ``--slow`` times as long at worker 0. The machine alone is a fast one. All stay on
@@ -57,7 +57,7 @@ def network(data: TensorDataset) -> nn.Module:
 
 
 def recipe(task: str, steps: int, lr: float) -> tuple[nn.Module, torch.optim.Optimizer, object, DataLoader]:
-    """The model, the optimizer, its scheduler, and a loader with so many minibatches as ``steps``."""
+    """The model, the optimizer, its scheduler, and a loader with ``steps`` minibatches."""
     model = network(data := dataset(task, "train"))
     optimizer = torch.optim.AdamW(model.parameters(), lr)
     scheduler = torch.optim.lr_scheduler.LambdaLR(

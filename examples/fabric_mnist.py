@@ -33,8 +33,8 @@ def main() -> None:
     net = Net()
     model = fabric.setup_module(net)  # first, because it moves the parameters to the device
     optimizer = torch.optim.SGD(net.parameters(), lr=args.lr, momentum=0.9)
-    replica = ob.Replica(net, ob.methods.LocalSGD(period=5), optimizer=optimizer)
-    for epoch in range(args.epochs):
+    replica = ob.Replica(net, optimizer=optimizer)
+    for epoch in replica.epochs(args.epochs):
         for batch in replica.shard(loader):  # each minibatch goes to one of the workers
             x, y = fabric.to_device(batch)
             loss = F.cross_entropy(model(x), y)

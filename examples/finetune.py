@@ -1,4 +1,4 @@
-"""A pretrained language model is fine-tuned on a text, fully or with LoRA.
+"""Fine-tune a pretrained language model on a text, fully or with LoRA.
 
 finetune_plain.py is an ordinary PyTorch script. finetune.py differs in a few lines, and trains on several workers:
 
@@ -64,13 +64,13 @@ def main() -> None:
 
     trained = [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(trained, args.lr or (1e-3 if args.lora else 1e-4), fused=True)
-    optimizer = ob.Replica(model, optimizer=optimizer, default=ob.methods.DiLoCo(period=4))
-    for epoch in range(args.epochs):
-        for x in optimizer.shard(loader):  # each minibatch goes to one of the workers
+    replica = ob.Replica(model, optimizer=optimizer)
+    for epoch in replica.epochs(args.epochs):
+        for x in replica.shard(loader):  # each minibatch goes to one of the workers
             x = x.to(DEVICE)
-            model(x, labels=x).loss.backward()
-            optimizer.step()
-            optimizer.zero_grad()
+            loss = model(x, labels=x).loss
+            loss.backward()
+            replica.step(loss)  # replaces optimizer.step() and optimizer.zero_grad()
         print(f"epoch {epoch}: validation loss {validation_loss(model, valid):.4f}", flush=True)
 
 

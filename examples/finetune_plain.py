@@ -1,4 +1,4 @@
-"""A pretrained language model is fine-tuned on a text, fully or with LoRA.
+"""Fine-tune a pretrained language model on a text, fully or with LoRA.
 
 finetune_plain.py is an ordinary PyTorch script. finetune.py differs in a few lines, and trains on several workers:
 
@@ -65,7 +65,8 @@ def main() -> None:
     for epoch in range(args.epochs):
         for x in loader:
             x = x.to(DEVICE)
-            model(x, labels=x).loss.backward()
+            loss = model(x, labels=x).loss
+            loss.backward()
             optimizer.step()
             optimizer.zero_grad()
         print(f"epoch {epoch}: validation loss {validation_loss(model, valid):.4f}", flush=True)

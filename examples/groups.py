@@ -45,10 +45,12 @@ def main() -> None:
         fully_shard(model, mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
     else:
         model = DistributedDataParallel(model)
+    # The automatic mode does not support workers of several ranks, so this script names a method.
     replica = ob.Replica(model, ob.methods.DanaZero(args.lr), group=dist.group.WORLD)
     for x, y in replica.shard(DataLoader(train, batch_size=64, shuffle=True, drop_last=True)):
-        F.cross_entropy(model(x.to(device)), y.to(device)).backward()  # each rank gets half of a minibatch
-        replica.step()
+        loss = F.cross_entropy(model(x.to(device)), y.to(device))  # each rank gets half of a minibatch
+        loss.backward()
+        replica.step(loss)
     right = sum(int((model(x.to(device)).argmax(1).cpu() == y).sum()) for x, y in DataLoader(test, batch_size=1000))
     print(f"rank {dist.get_rank()} of worker {replica.id}: accuracy {right / len(test):.2%}\n", end="", flush=True)
     replica.leave()

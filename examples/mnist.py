@@ -51,13 +51,13 @@ def main() -> None:
     train, test = mnist(args.examples)
     loader = DataLoader(train, batch_size=64, shuffle=True, drop_last=True)
     model = Net().to(DEVICE)
-    optimizer = ob.Replica(model, ob.methods.DanaZero(args.lr, momentum=0.9))  # in place of torch.optim.SGD
-    for epoch in range(args.epochs):
-        for x, y in optimizer.shard(loader):  # each minibatch goes to one of the workers
-            optimizer.zero_grad()
+    optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9, nesterov=True)
+    replica = ob.Replica(model, optimizer=optimizer)
+    for epoch in replica.epochs(args.epochs):
+        for x, y in replica.shard(loader):  # each minibatch goes to one of the workers
             loss = F.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE))
             loss.backward()
-            optimizer.step()
+            replica.step(loss)  # replaces optimizer.step() and optimizer.zero_grad()
         print(f"epoch {epoch}: accuracy {accuracy(model, DataLoader(test, batch_size=1000)):.2%}", flush=True)
 
 

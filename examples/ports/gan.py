@@ -89,7 +89,9 @@ for epoch in replica.epochs(args.epochs):
         errG = criterion(netD(fake), ones)
         errG.backward()
         optimizerG.step()
-        replica.exchange()  # after the steps of both optimizers
+        replica.exchange(
+            errG
+        )  # DiLoCo averages the updates; the automatic mode, which adds them, trains this GAN worse
     print(f"[{epoch}/{args.epochs}] Loss_D {errD_real + errD_fake:.3f} Loss_G {errG:.3f}", flush=True)
 
 print(f"distance {distance():.4f}")

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser, Trainer, TrainingArguments, set_seed
 
-import offbeat as ob
 from offbeat.integrations.huggingface import distribute
 
 
@@ -43,7 +42,7 @@ def main() -> None:
     config = GPT2Config(vocab_size=16, n_positions=24, n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
     model = GPT2LMHeadModel(config)
     trainer = Trainer(model=model, args=args, train_dataset=sentences(640, 1), eval_dataset=sentences(256, 2))
-    distribute(trainer, default=ob.methods.DiLoCo(period=10))  # makes the trainer a worker
+    distribute(trainer)  # makes the trainer a worker
     trainer.train()
     metrics = trainer.evaluate()
     trainer.save_model()

@@ -73,7 +73,7 @@ def train(loader, model, criterion, optimizer, epoch) -> None:
         losses.update(loss.item(), len(images))
         optimizer.zero_grad()
         loss.backward()
-        optimizer.step()
+        optimizer.step(loss)  # this optimizer is the replica
         if i % 20 == 0:
             print(f"Epoch: [{epoch}][{i}/{len(loader)}] Loss {losses.avg:.4f}", flush=True)
 
@@ -106,8 +106,11 @@ def main() -> None:
 
     model = ResNet().to(DEVICE)
     criterion = nn.CrossEntropyLoss()
-    optimizer = ob.Replica(model, default=ob.methods.DanaZero(args.lr, momentum=args.momentum, weight_decay=args.wd))
+    optimizer = torch.optim.SGD(
+        model.parameters(), args.lr, momentum=args.momentum, weight_decay=args.wd, nesterov=True
+    )
     scheduler = MultiStepLR(optimizer, milestones=[args.epochs // 2, args.epochs * 3 // 4], gamma=0.1)
+    replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
     start_epoch, best_acc1 = 0, 0.0
 
     if args.resume:
@@ -121,8 +124,8 @@ def main() -> None:
         validate(val_loader, model)
         return
 
-    for epoch in optimizer.epochs(start_epoch, args.epochs, scheduler=scheduler):
-        train(optimizer.shard(train_loader), model, criterion, optimizer, epoch)
+    for epoch in replica.epochs(start_epoch, args.epochs):
+        train(replica.shard(train_loader), model, criterion, replica, epoch)
         acc1 = validate(val_loader, model)
         scheduler.step()
         is_best, best_acc1 = acc1 > best_acc1, max(acc1, best_acc1)
@@ -133,7 +136,7 @@ def main() -> None:
             "optimizer": optimizer.state_dict(),
             "scheduler": scheduler.state_dict(),
         }
-        save_checkpoint(state, is_best, args.folder) if optimizer.main else None  # only worker 0 saves
+        save_checkpoint(state, is_best, args.folder) if replica.main else None  # only worker 0 saves
     print(f"best {best_acc1:.3f}")
 
 

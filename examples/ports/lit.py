@@ -9,7 +9,6 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
-import offbeat as ob
 from offbeat.integrations.lightning import OffbeatStrategy
 
 
@@ -67,7 +66,7 @@ def main() -> None:
     best = L.pytorch.callbacks.ModelCheckpoint(
         "checkpoints", monitor="accuracy", mode="max", enable_version_counter=False
     )
-    strategy = OffbeatStrategy(default=ob.methods.LocalSGD(period=4))  # an average every 4 steps
+    strategy = OffbeatStrategy()  # makes the trainer a worker
     trainer = L.Trainer(
         strategy=strategy, max_epochs=args.epochs, callbacks=[best], logger=False, enable_progress_bar=False
     )

@@ -50,7 +50,7 @@ torch.manual_seed(args.seed)
 np.random.seed(args.seed)
 agent = Agent().to(device)
 optimizer = torch.optim.Adam(agent.parameters(), lr=args.lr, eps=1e-5)
-replica = ob.Replica(agent, default=ob.methods.DiLoCo(period=16), optimizer=optimizer)
+replica = ob.Replica(agent, optimizer=optimizer)
 envs = gym.make_vec("CartPole-v1", num_envs=num_envs)
 next_obs = torch.tensor(envs.reset(seed=int(np.random.randint(1 << 30)))[0])
 next_done = torch.zeros(num_envs)
@@ -89,6 +89,6 @@ for update in replica.steps(args.updates):  # the workers share these updates
             optimizer.zero_grad()
             loss.backward()
             nn.utils.clip_grad_norm_(agent.parameters(), 0.5)
-            replica.step()  # a step of the optimizer, and every 16 steps an average over the workers
+            replica.step(loss)  # replaces optimizer.step()
 
 print(f"length {evaluate():.1f}")

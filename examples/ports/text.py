@@ -86,7 +86,7 @@ def get_lr(it: int) -> float:
 torch.manual_seed(args.seed)
 model = GPT().to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, weight_decay=0.1, betas=(0.9, 0.95))
-replica = ob.Replica(model, default=ob.methods.DiLoCo(period=10), optimizer=optimizer)
+replica = ob.Replica(model, optimizer=optimizer)
 for iter_num in replica.steps(args.iters):  # the workers share these steps
     for group in optimizer.param_groups:
         group["lr"] = get_lr(iter_num)
@@ -96,7 +96,7 @@ for iter_num in replica.steps(args.iters):  # the workers share these steps
     loss = model(X, Y)
     loss.backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-    replica.step()  # a step of the optimizer, and every 10 steps an average over the workers
+    replica.step(loss)  # replaces optimizer.step()
     optimizer.zero_grad(set_to_none=True)
 
 print(f"val loss {estimate_loss():.4f}")

@@ -105,15 +105,24 @@ def numbers(text: str, what: str) -> list[float]:
 
 @needs_shakespeare
 def test_two_workers_train_the_character_model_with_diloco(launch: Launch, tmp_path: Path) -> None:
-    """The loss falls in five blocks of five steps, and after the last average both workers have the same model."""
-    options = ("--examples", "200", "--batch", "4", "--period", "5", "--warmup", "5")
-    texts = launch("examples/chars.py", *options)
+    """The loss falls in five rounds of five steps, and after the last average both workers have the same model."""
+    options = ("--examples", "200", "--batch", "4", "--warmup", "5")
+    texts = launch("--method", "diloco(period=5)", "examples/chars.py", *options)
     first, last = numbers(texts[0], "loss")
     assert last < first - 1
     assert numbers(texts[1], "loss") == [first, last]
     trace = ob.Trace.read(tmp_path / "trace.jsonl")
     assert [int((trace.column("worker") == i).sum()) for i in range(2)] == [25, 25]
     assert torch.load(tmp_path / "model.pt", weights_only=True)["token.weight"].shape == (65, 64)
+
+
+@needs_shakespeare
+@pytest.mark.matrix
+def test_two_workers_train_the_character_model_without_a_method(launch: Launch, tmp_path: Path) -> None:
+    first, last = numbers(launch("examples/chars.py", "--examples", "200", "--batch", "4", "--warmup", "5")[0], "loss")
+    assert last < first - 1
+    trace = ob.Trace.read(tmp_path / "trace.jsonl")
+    assert (len(trace), "gain" in trace.columns) == (50, True)
 
 
 @needs_shakespeare

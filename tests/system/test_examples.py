@@ -52,13 +52,25 @@ def run() -> Iterator[object]:
             process.wait()
 
 
-def test_a_plain_script_becomes_a_worker_by_at_most_four_changed_lines() -> None:
-    plain, ours = ((EXAMPLES / name).read_text().splitlines() for name in ("mnist_plain.py", "mnist.py"))
-    changes = [line for line in difflib.ndiff(plain, ours) if line[0] in "+-"]
-    docstring = [line for line in changes if '"""' in line]
-    assert not docstring, "the docstrings differ too"
-    assert 0 < sum(line.startswith("+") for line in changes) <= 4
-    assert sum(line.startswith("-") for line in changes) <= 4
+@pytest.mark.parametrize(
+    ("name", "batch", "saving"),
+    [("mnist", "x, y", ()), ("finetune", "x", ('model.save_pretrained("runs/finetune-plain")',))],
+)
+def test_a_plain_script_becomes_a_worker_by_the_lines_of_the_readme(
+    name: str, batch: str, saving: tuple[str, ...]
+) -> None:
+    plain, ours = ((EXAMPLES / f"{name}{end}.py").read_text().splitlines() for end in ("_plain", ""))
+    changes = [(line[0], line[2:].partition("  # ")[0].strip()) for line in difflib.ndiff(plain, ours)]
+    assert [code for sign, code in changes if sign == "+" and code] == [
+        "import offbeat as ob",
+        "replica = ob.Replica(model, optimizer=optimizer)",
+        "for epoch in replica.epochs(args.epochs):",
+        f"for {batch} in replica.shard(loader):",
+        "replica.step(loss)",
+    ]
+    loops = "for epoch in range(args.epochs):", f"for {batch} in loader:"
+    removed = sorted(code for sign, code in changes if sign == "-")
+    assert removed == sorted([*loops, "optimizer.step()", "optimizer.zero_grad()", *saving])
 
 
 @pytest.mark.usefixtures("small_mnist")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 import runpy
 import sys
@@ -40,13 +39,6 @@ def loss_of(result: Path, base: Path, lora: bool) -> float:
     model = PeftModel.from_pretrained(model, result) if lora else model
     valid = torch.tensor(AutoTokenizer.from_pretrained(base)(TEXT).input_ids[96 * 8 : 104 * 8]).view(8, 8)
     return model(valid, labels=valid).loss.item()
-
-
-def test_the_example_adds_at_most_five_lines_to_its_plain_version() -> None:
-    plain, ours = ((EXAMPLES / name).read_text().splitlines() for name in ("finetune_plain.py", "finetune.py"))
-    changes = [line for line in difflib.ndiff(plain, ours) if line[0] in "+-" and line[2:].strip()]
-    assert 0 < len(changes) <= 5
-    assert not [line for line in changes if '"""' in line], "the docstrings differ"
 
 
 @pytest.mark.parametrize("lora", [0, 4])

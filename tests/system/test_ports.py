@@ -41,6 +41,7 @@ NEEDS = {"ppo": "gymnasium", "huggingface": "transformers", "lit": "lightning"}
 LOCAL = "LocalSGD(Local(SGD(0.1, momentum=0.9, nesterov=True, weight_decay=1e-4)), period=4)"
 DANA = "dana-zero(lr=0.05, weight_decay=1e-4)"
 RUNS = [
+    *((port, "") for port in (TEXT, GAN, PPO, IMAGES, TEXT_HF, DIGITS)),  # as they are
     (TEXT, "async-local-sgd(period=5)"),
     (TEXT, "local-sgd(period=5)"),
     (GAN, "async-local-sgd(period=1)"),
@@ -61,18 +62,23 @@ UPPER_LIMITS = {"gan": 36.66 / 5}
 untrained networks. Its result is between 2.0 and 3.3, depending on the order of steps and the time of the restart."""
 
 
+ADDED = {"text": 4, "gan": 5, "ppo": 4, "images": 6, "huggingface": 2, "lit": 3}
+"""The lines that each port adds. The sixth one of "images" lets only worker 0 save checkpoints."""
+
+
 @pytest.mark.parametrize("port", [TEXT, GAN, PPO, IMAGES, TEXT_HF, DIGITS], ids=lambda port: port.name)
-def test_a_port_adds_at_most_five_lines_to_its_plain_script(port: Port) -> None:
+def test_a_port_adds_a_few_lines_to_its_plain_script_and_only_the_gan_names_a_method(port: Port) -> None:
     plain, ours = ((PORTS / f"{port.name}{end}.py").read_text().splitlines() for end in ("_plain", ""))
     changes = [line for line in difflib.ndiff(plain, ours) if line[0] in "+-" and line[2:].strip()]
-    assert 0 < sum(line.startswith("+") for line in changes) <= 5
+    assert sum(line.startswith("+") for line in changes) == ADDED[port.name]
+    assert any("ob.methods" in line for line in changes) == (port is GAN)
     assert not [line for line in changes if '"""' in line], "the docstrings differ"
 
 
 @pytest.mark.parametrize(
     ("port", "method"),
     matrix_except(RUNS, (TEXT, "local-sgd(period=5)")),
-    ids=lambda value: value.name if isinstance(value, Port) else value.partition("(")[0],
+    ids=lambda value: value.name if isinstance(value, Port) else value.partition("(")[0] or "default",
 )
 def test_three_workers_learn_the_same_although_one_is_killed(processes: Processes, port: Port, method: str) -> None:
     """They use as many minibatches as the plain script, and the killed one returns. The figures of the other two leave
@@ -80,7 +86,8 @@ def test_three_workers_learn_the_same_although_one_is_killed(processes: Processe
     if (needed := NEEDS.get(port.name)) and importlib.util.find_spec(needed) is None:
         pytest.skip(f"{needed} is not installed")
     out = processes.folder / "run"
-    launch = ("launch", "--workers", "3", "--out", str(out), "--method", method, str(PORTS / f"{port.name}.py"))
+    named = ("--method", method) if method else ()
+    launch = ("launch", "--workers", "3", "--out", str(out), *named, str(PORTS / f"{port.name}.py"))
     process = processes.offbeat(*launch, "--seed", "1", OMP_NUM_THREADS="1")
     trace = out / "trace.jsonl"
     wait_until(lambda: trace.exists() and trace.read_text().count('"worker": 1') > 5, "some steps of worker 1", LIMIT)
@@ -88,7 +95,10 @@ def test_three_workers_learn_the_same_although_one_is_killed(processes: Processe
     os.kill(victim, signal.SIGKILL)
     assert processes.wait(process, LIMIT) == 0, processes.output(process)
     found = ob.Trace.read(trace)
-    assert port.steps <= len(found) <= 1.1 * port.steps  # some were lost with the killed worker and computed again
+    lost = 15 if (port, method) == (PPO, "") else 0  # a round may end within an update, whose rest is not repeated
+    assert (
+        port.steps - lost <= len(found) <= 1.1 * port.steps
+    )  # some were lost with the killed worker and computed again
     assert [(i.worker, i.what) for i in found.incidents if i.what == "crashed"] == [(1, "crashed")]
     figures = [
         float(text)
