@@ -63,10 +63,11 @@ nav:
   - Home: index.md
   - Learn:
       - tutorial.md
+      - glossary.md
       - two-pcs.md
-      - choose.md
       - guide/launch.md
       - guide/automatic.md
+      - choose.md
       - guide/machines.md
       - clusters.md
       - gpus.md
@@ -74,6 +75,7 @@ nav:
       - guide/resources.md
       - watching.md
       - guide/simulate.md
+      - guide/own-method.md
       - predict.md
       - troubleshooting.md
   - Methods: [methods/index.md]
@@ -86,7 +88,6 @@ nav:
       - recipes/optimizers.md
       - recipes/gan.md
       - recipes/get-batch.md
-      - recipes/rl.md
       - recipes/batch-norm.md
       - recipes/weights.md
       - recipes/seeds.md

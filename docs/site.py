@@ -34,18 +34,18 @@ COPIED = {
 }
 """Pages that are copies of files in the root folder of the repository."""
 KINDS = {
-    "server": "A server holds the model. Workers send it gradients, or steps of their own, and never wait for each other.",
+    "server": "A server holds the model. Workers send it gradients or updates, each at its own pace.",
     "gossip": "There is no server. Each worker exchanges models with a few others.",
     "periodic": "Workers train on their own and average their models from time to time.",
     "correction": "Ways for a server method to correct stale gradients.",
 }
 API = {
-    "training": ("Training", "Real runs, in your own loop.", ("replica", "auto")),
+    "training": ("Training", "Real runs, in your own training loop.", ("replica", "auto")),
     "simulation": ("Simulation", "Simulated clusters and the runs on them.", ("simulator", "experiment")),
     "records": ("Records and failures", "The trace of a run, and the errors that can end it.", ("trace", "errors")),
-    "tasks": ("Tasks", "Problems for simulations, and for workers without a script.", ("tasks",)),
+    "tasks": ("Tasks", "Built-in models and datasets, for experiments without a script.", ("tasks",)),
     "methods": ("Kinds of method", "The base classes that methods derive from.", ("core.method", "core.master", "core.gossip", "core.periodic", "core.problem")),
-    "values": ("Rules, schedules, topologies", "The parts of methods.", ("core",)),
+    "values": ("Rules, schedules, topologies", "The building blocks of methods.", ("core",)),
 }  # fmt: skip
 """Pages of the API: title, description, and modules. A public name is on the first page that has its module."""
 
@@ -175,7 +175,7 @@ def api_pages() -> Iterator[tuple[str, str]]:
     lines.append("| [Methods](../methods/index.md) | `offbeat.methods`: every method and correction. |")
     yield (
         "api/index.md",
-        "# API\n\nAll names are those of `import offbeat as ob`. [Compatibility](../compatibility.md) lists what else is public.\n\n| page | |\n|---|---|\n"
+        "# API\n\nThese names are available after `import offbeat as ob`. [Compatibility](../compatibility.md) lists what else is public.\n\n| page | |\n|---|---|\n"
         + "\n".join(lines)
         + "\n",
     )

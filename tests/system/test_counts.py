@@ -64,6 +64,7 @@ CASES = {
         Case(methods.DPSGD(), 3, COORDINATOR, 1),
         Case(methods.ADPSGD(), 4, COORDINATOR, 2),  # its offer, and the answer of the other
         Case(methods.DanaZero(), 0, (2, 1, 2), 1),
+        Case(methods.DanaGA(), 0, (3, 2, 2), 1),
         Case(methods.GapAware(), 0, (3, 1, 2), 1),
         Case(methods.GEM(), 0, (1, 2, 2), 1),
     ]
@@ -105,7 +106,7 @@ class Counts(NamedTuple):
 
 def count(start: Callable[..., Run], method: ob.Method, workers: int = 2, device: torch.device = CPU) -> Counts:
     """Train alone, and in a run."""
-    has_optimizer = not isinstance(method, methods.DanaZero | methods.GapAware | methods.GEM)
+    has_optimizer = not isinstance(method, methods.DanaZero | methods.DanaGA | methods.GapAware | methods.GEM)
     plain, host, parties = Census(), Census(), [Census() for _ in range(workers)]
     train(plain, device, has_optimizer)
     with host.counting():

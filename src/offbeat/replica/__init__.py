@@ -1,1 +1,37 @@
-"""One worker of a real run in the user's own training loop."""
+"""Turns a script's own training loop into a worker of a run.
+
+The script keeps its model, optimizer, loader and scheduler, so that the libraries around it continue to work.
+`replica.Replica` joins the run, and each call of its ``step`` advances the method's loop until that needs the next
+gradient. The Trainers in `integrations` use a replica too, and keep their own loops.
+
+**The model.** Parameters stay the module's own tensors. Views of one vector would save a copy, but libraries that save
+models mistake them for tied weights. `model_sync` loads either the worker's own parameters or the run's current model
+into them. It also compares them before each step, because not every write increases a tensor's version counter. The
+method then adopts the script's change or refuses it.
+
+Frozen parameters and buffers come from the first worker, or scripts without a seed would train different models.
+Workers compare digests, so identical pretrained weights never travel. A worker looks for changes to these tensors only
+when it leaves, because a check in every step would be slow. Such changes are lost if the worker is killed.
+
+**The optimizer** (`optim`). If the method's workers take the steps, the optimizer becomes the method's update rule
+(`UserRule`). That rule has side effects and cannot be simulated. If the server takes the steps, only the optimizer's
+settings are sent there. Exchanges never happen inside ``optimizer.step()``: a ``GradScaler`` may skip that call, and
+the other workers would wait. An optimizer's state is too large to keep in the run, so a restarted worker warms up
+instead (`adjustment`).
+
+**The data** (`data`). The host leases minibatches to whichever worker is free, because fixed shares would make fast
+workers wait and would lose a dead worker's data. Leases travel with messages that are sent anyway. They are numbered
+within a pass, so a ``break`` does not lengthen the next one. Only streams have fixed shares, because their items cannot
+be read again. Workers compare 16 examples of each dataset. Each reads them twice and uses the difference as its
+tolerance, since a digest would mistake augmentation or rounding for different data. If it is unclear whether the script
+has skipped a minibatch, it counts as used, so that nothing is trained twice.
+
+**Schedules.** A registered scheduler gets a subclass whose ``step`` follows the run's position. A wrapper would force
+the script to use another object, and an instance attribute would end up in ``state_dict()``. A learning rate that the
+script sets itself spreads to all workers. No worker owns it, because an owner could die.
+
+**The end.** `exit` makes the worker leave however its script ends. Only the script knows which pass is its last, so it
+calls ``finish`` to get the final model, which arrives over a second connection (`result`). For the files of a
+transformers model, the worker records how transformers would save it, and the host repeats those steps without
+importing the library.
+"""

@@ -1,1 +1,29 @@
-"""Sockets, shared memory, and the loop that serves all connections of a process."""
+"""Sockets, shared memory, encryption, and the loop that serves all connections of a process.
+
+Payloads follow their frames on the same authenticated connection. They do not use gloo, which cannot cancel a receive,
+closes a pair for good after a timeout, and opens ports without authentication. The thread that waits for an answer runs
+the `reactor` itself. A thread per connection, or ``asyncio`` next to the script's thread, would cost a hand-over for
+each message.
+
+**On one machine**, processes share `memory` through the descriptor of a sealed ``memfd``. It does not grow with the
+model, because large payloads pass in chunks. macOS has no ``memfd`` and uses TCP. CUDA IPC is not used, because its
+memory is valid only while its owner lives.
+
+**Over a network**, a `stream` of bytes outlives its TCP connections, which are called *lanes*. A broken transfer
+resumes at its last byte, so no state machine has to know about the break. Only a transfer waits for a new lane, because
+a killed process looks like a broken lane, and the others should not wait for it. Kernels let one connection have about
+3 MB in flight, which is 250 Mbit/s at a round trip of 100 ms. Larger buffers need system settings, so a distant
+transfer uses several lanes. The slowest one sets the pace.
+
+**Encryption** (`tls`) is bound to the run's token, because real certificates would need an authority, and Python has
+pre-shared keys only from 3.13 on. It uses TLS 1.2, because TLS 1.3 has no ``tls-unique`` and Python offers no other
+channel binding. The certificate is a placeholder, because some builds of OpenSSL lack the anonymous suites with
+AES-GCM. A token that leaks later does not decrypt recorded traffic.
+
+**Peers that cannot reach each other** use the host's `relay`, on connections of their own. Frames inside the connection
+to the host would delay its heartbeats and need their own flow control. Hole punching fails behind many routers, so it
+would need the relay too. Relayed connections end with the host.
+
+**A host bounds its memory** (`staging`): it stops reading large payloads while too many are in flight, and admits
+connections in turn. Payloads on slow links may use spare memory, so that others do not wait for them.
+"""

@@ -1,1 +1,19 @@
-"""The protocol of a run, as machines without sockets, threads, locks or clocks: events go in, effects come out."""
+"""The protocol of a run, as state machines without sockets, threads, locks or clocks.
+
+``handle(event, now)`` returns effects, which a driver carries out in order. `frames` are ``msgspec`` structs whose
+types and ranges are checked during decoding, so a machine only sees valid fields. `sessions` lists the frames that a
+worker may send in each state. Frames and states are data, so a test can compare them with ``docs/protocol.md``.
+
+`host.HostMachine` handles what all runs share: admission, records, leases and the transfer of frozen tensors.
+`server.ServerMachine` adds the model and serves visits. `coordinator.CoordinatorMachine` instead decides which peers
+take part in each round. `peer.PeerMachine` runs the method's loop and talks to the coordinator, while its `mailbox`,
+`reduce` and `delivery` parts talk to other peers.
+
+If a method replies with differences, the first reply builds on what the worker already has: the version in
+``Hello.held``, or else the run's first model if ``Hello.blocks`` matches it. Otherwise it contains the whole model.
+Versions are valid until the host restarts, or the run begins again with loaded weights.
+
+An automatic run is an ordinary run with a server, whose plan travels inside the method's messages. It rolls back only
+while no worker is done. The host then ends all sessions with ``Refused("lost")``, takes back their minibatches, and
+continues with a new state machine.
+"""
