@@ -71,7 +71,7 @@ netG, netD = Generator().to(device), Discriminator().to(device)
 criterion = nn.BCEWithLogitsLoss()
 optimizerD = torch.optim.Adam(netD.parameters(), lr=args.lr, betas=(0.5, 0.999))
 optimizerG = torch.optim.Adam(netG.parameters(), lr=args.lr, betas=(0.5, 0.999))
-replica = ob.Replica([netD, netG], default=ob.methods.DiLoCo(period=5), optimizer=[optimizerD, optimizerG])
+replica = ob.Replica([netD, netG], default=ob.methods.LocalSGD(period=2), optimizer=[optimizerD, optimizerG])
 for epoch in replica.epochs(args.epochs):
     for (real,) in replica.shard(loader):  # each minibatch goes to one of the workers
         real = real.to(device)
@@ -89,9 +89,7 @@ for epoch in replica.epochs(args.epochs):
         errG = criterion(netD(fake), ones)
         errG.backward()
         optimizerG.step()
-        replica.exchange(
-            errG
-        )  # DiLoCo averages the updates; the automatic mode, which adds them, trains this GAN worse
+        replica.exchange(errG)  # LocalSGD averages updates; the automatic mode adds them, which hurts this GAN
     print(f"[{epoch}/{args.epochs}] Loss_D {errD_real + errD_fake:.3f} Loss_G {errG:.3f}", flush=True)
 
 print(f"distance {distance():.4f}")

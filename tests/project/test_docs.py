@@ -79,6 +79,16 @@ def _restore_log_levels() -> Iterator[None]:
         logger.setLevel(level)
 
 
+@pytest.fixture(autouse=True)
+def _forget_modules(tmp_path: Path) -> Iterator[None]:
+    """Removes the modules that a page has written and imported."""
+    before = {*sys.modules}
+    yield
+    for name in {*sys.modules} - before:
+        if getattr(sys.modules[name], "__file__", None) and str(tmp_path) in str(sys.modules[name].__file__):
+            del sys.modules[name]
+
+
 class Block(NamedTuple):
     """A block of code on a page."""
 
@@ -119,7 +129,6 @@ def test_python_on_a_page_runs(page: str, tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr(sys, "argv", [page])
-    before = {*sys.modules}
     shared: dict[str, Any] = {"__name__": "__main__"}
     replicas: list[ob.Replica] = []
     init = ob.Replica.__init__
@@ -138,9 +147,6 @@ def test_python_on_a_page_runs(page: str, tmp_path: Path, monkeypatch: pytest.Mo
     finally:
         for replica in replicas:
             replica.leave()
-        for name in {*sys.modules} - before:
-            if getattr(sys.modules[name], "__file__", None) and str(tmp_path) in str(sys.modules[name].__file__):
-                del sys.modules[name]
 
 
 def reads_a_run(code: str) -> bool:
@@ -169,6 +175,8 @@ def test_commands_on_a_page_are_valid(page: str, tmp_path: Path, monkeypatch: py
     text = (ROOT / page).read_text("utf-8")
     targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.M)
     for block in blocks(ROOT / page):
+        if block.title:  # a later command may import it
+            Path(block.title).write_text(block.code, encoding="utf-8")
         if block.language != "bash":
             assert block.language in ("python", "text", "toml", "yaml", "diff", "sbatch"), (
                 f"{page}:{block.line}: {block.language!r}"

@@ -41,7 +41,7 @@ NEEDS = {"ppo": "gymnasium", "huggingface": "transformers", "lit": "lightning"}
 LOCAL = "LocalSGD(Local(SGD(0.1, momentum=0.9, nesterov=True, weight_decay=1e-4)), period=4)"
 DANA = "dana-zero(lr=0.05, weight_decay=1e-4)"
 RUNS = [
-    *((port, "") for port in (TEXT, GAN, PPO, IMAGES, TEXT_HF, DIGITS)),  # as they are
+    *((port, "") for port in (TEXT, PPO, IMAGES, TEXT_HF, DIGITS)),  # in the automatic mode
     (TEXT, "async-local-sgd(period=5)"),
     (TEXT, "local-sgd(period=5)"),
     (GAN, "async-local-sgd(period=1)"),
@@ -78,7 +78,7 @@ def test_a_port_adds_a_few_lines_to_its_plain_script_and_only_the_gan_names_a_me
 @pytest.mark.parametrize(
     ("port", "method"),
     matrix_except(RUNS, (TEXT, "local-sgd(period=5)")),
-    ids=lambda value: value.name if isinstance(value, Port) else value.partition("(")[0] or "default",
+    ids=lambda value: value.name if isinstance(value, Port) else value.partition("(")[0] or "automatic",
 )
 def test_three_workers_learn_the_same_although_one_is_killed(processes: Processes, port: Port, method: str) -> None:
     """They use as many minibatches as the plain script, and the killed one returns. The figures of the other two leave
@@ -96,9 +96,7 @@ def test_three_workers_learn_the_same_although_one_is_killed(processes: Processe
     assert processes.wait(process, LIMIT) == 0, processes.output(process)
     found = ob.Trace.read(trace)
     lost = 15 if (port, method) == (PPO, "") else 0  # a round may end within an update, whose rest is not repeated
-    assert (
-        port.steps - lost <= len(found) <= 1.1 * port.steps
-    )  # some were lost with the killed worker and computed again
+    assert port.steps - lost <= len(found) <= 1.1 * port.steps  # some steps of the killed worker were repeated
     assert [(i.worker, i.what) for i in found.incidents if i.what == "crashed"] == [(1, "crashed")]
     figures = [
         float(text)
