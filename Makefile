@@ -7,7 +7,7 @@ PARALLEL := --numprocesses auto --dist loadfile --no-loadscope-reorder
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: install demo test test-all test-clusters test-gpu lint check bench performance docs dist clean
+.PHONY: install demo test test-system test-all test-clusters test-gpu lint check bench performance docs dist clean
 
 install: .venv/installed
 
@@ -27,9 +27,15 @@ demo: .venv/demo
 	rm -rf runs/demo
 	$(BIN)/python examples/demo.py --out runs/demo
 
-# Every fact once, in minutes.
+# The core, the laws of the methods, the simulator, the protocol, and the main job on real processes: under 5 minutes.
+QUICK := tests/base tests/core tests/kernels tests/model tests/simulator tests/runtime/protocol tests/auto/test_watchdog.py \
+	tests/methods/test_conformance.py tests/methods/test_laws.py tests/replica/test_replica.py tests/system/test_examples.py
 test: install
-	$(BIN)/python -m pytest $(PARALLEL) -m "not matrix"
+	$(BIN)/python -m pytest $(PARALLEL) $(QUICK) tests/project/test_matrix.py -m "not matrix"
+
+# All other tests. The two targets together check every fact once.
+test-system: install
+	$(BIN)/python -m pytest $(PARALLEL) $(addprefix --ignore ,$(QUICK)) -m "not matrix"
 
 # And every method over every transport, each port under each method, the trainers of other libraries, and both Trainers
 # at the lowest versions that the extras allow.

@@ -1,4 +1,4 @@
-"""``examples/finetune.py`` with three DiLoCo workers, one of which is killed: memory, and the loss of its result."""
+"""``examples/finetune.py`` with three workers, one of which is killed: memory, and the loss of its result."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def test_the_first_notice_has_the_measured_exchange():
 def test_the_notice_has_the_exchange_of_the_slowest_link(far):
     """The other worker stands for that of the host's own machine."""
     cluster = ob.Cluster(2, ob.Fixed(1.0), network=ob.Network(links=(ob.Link(far, bandwidth=MODEL / 20),)))
-    assert re.match(r"an exchange takes (\d{3} ms|[1-5](\.\d+)? s)", said(cluster)[0].text)
+    assert re.match(r"an exchange takes (\d{3} ms|[1-5](\.\d+)? s)", said(cluster, 200)[-1].text)
 
 
 def test_a_worker_on_the_hosts_machine_does_not_make_a_dense_trial_look_cheap():
@@ -69,7 +69,10 @@ def test_a_run_speaks_again_when_its_gain_is_gone():
 
 def test_a_verdict_that_wavers_does_not_put_off_the_first_notice():
     outlook, figures = Outlook(2), {"planned": 2, "size": 2.0, "exchange": 0.01, "round": 0.1, "bits": 32}
-    events = (SimpleNamespace(worker=0, seconds=k / 10, compute=0.01, extra=figures | {"worth": 1.0 + k % 2}) for k in range(20))
+    events = (
+        SimpleNamespace(worker=0, seconds=k / 10, compute=0.01, extra=figures | {"worth": 1.0 + k % 2})
+        for k in range(20)
+    )
     assert sum(bool(outlook.observe(event, None, None)) for event in events) == 1
 
 

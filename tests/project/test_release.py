@@ -48,7 +48,7 @@ def test_pre_commit_hooks_use_the_pinned_versions() -> None:
 
 
 def test_the_full_matrix_runs_once_a_day_and_on_request() -> None:
-    """A push runs what `make test` runs. The Makefile and the workflow must spell the marker ``matrix`` alike."""
+    """A push runs what `make test` and `make test-system` run. The Makefile and the workflow must spell the marker ``matrix`` alike."""
     workflow, makefile = read_text(".github/workflows/ci.yml"), read_text("Makefile")
     assert re.search(r'^  schedule:\n    - cron: "\d+ \d+ \* \* \*"', workflow, re.M)
     assert re.search(r"^  workflow_dispatch:", workflow, re.M)
@@ -88,7 +88,7 @@ def test_the_command_line_imports_only_dependencies() -> None:
 
 
 def test_the_ci_script_lints_and_tests() -> None:
-    assert {"make lint", "make test"} <= set(read_text(".ci/run").splitlines())
+    assert {"make lint", "make test", "make test-system"} <= set(read_text(".ci/run").splitlines())
 
 
 def test_the_manifests_name_the_image_of_this_version() -> None:

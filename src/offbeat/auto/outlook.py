@@ -10,6 +10,9 @@ ROUNDS, SECONDS = 5, 10.0
 """The forecast comes after `ROUNDS` rounds with the same workers, or at the first round after `SECONDS` seconds."""
 NO_GAIN = 1.05
 """A speed-up below this counts as no speed-up."""
+SLOWER, QUICK = 10, 0.03
+"""The forecast is repeated if exchanges take `SLOWER` times as long as it said, and as `QUICK` seconds. A slow link may
+not have been timed before."""
 LOST_ROUNDS = 1.5
 """The rounds that a run loses in total: at the start while its gain ramps up, and at the end for its last updates."""
 
@@ -22,6 +25,7 @@ class Outlook:
         self._gains: bool | None = None  # the last verdict that was given
         self._seen: tuple[float, bool] | None = None  # the workers in the last plan, and the verdict on it
         self._messages = 0  # in a row for which that has held
+        self._exchange = QUICK  # the seconds that the last forecast has named
         self._exchanges: dict[int, float] = {}  # seconds, by worker; the one that has sent last comes last
 
     def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
@@ -42,9 +46,10 @@ class Outlook:
         self._seen, self._messages = seen, self._messages + 1 if holds else 1
         if is_first and event.seconds < SECONDS and (seen[0] < self.workers or self._messages < ROUNDS * seen[0]):
             return ""
-        if not is_first and (seen[1] == self._gains or self._messages < ROUNDS * seen[0]):
+        is_news = seen[1] != self._gains or figures["exchange"] > SLOWER * self._exchange
+        if not is_first and (not is_news or self._messages < ROUNDS * seen[0]):
             return ""
-        self._gains = seen[1]
+        self._gains, self._exchange = seen[1], max(figures["exchange"], QUICK)
         return f"{_facts(figures)}; {_verdict(figures, overall, length)}"
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 from .._base.files import whole_file
 from .._base.formats import OtherVersion
+from .._base.json import dumps
 from .._base.log import LAUNCH
 from ..errors import LinkLost
 from ..runtime.host.model_file import MODEL, export_file
@@ -153,7 +154,7 @@ class Guest(Process):
                 self._stopping.wait(BEAT)
 
     def _report(self, news: f.News, **more: Any) -> None:
-        self._lines.append(json.dumps(json.loads(news.status) | {"made": time.monotonic()} | more).encode())
+        self._lines.append(dumps(json.loads(news.status) | {"made": time.monotonic()} | more).encode())
 
     def _fetch(self, result: f.Result) -> bool:
         """Write the model and its other files. Returns False if this machine is to leave before."""
@@ -193,7 +194,7 @@ class Guest(Process):
         ) as error:  # the launcher must learn of any, or the workers would continue without their machine
             is_token = isinstance(error, PermissionError) and error.errno is None
             why = f"{self.address} now {OTHER_RUN}" if is_token else str(error) or repr(error)
-            self._lines.append(json.dumps({"failure": why}).encode())
+            self._lines.append(dumps({"failure": why}).encode())
         finally:
             if self._host is not None and self._host.lost is None:
                 self._host.send(f.Leaving(self.result is not None))

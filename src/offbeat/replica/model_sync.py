@@ -122,7 +122,7 @@ class ModelSync:
             pages.trim()
 
     def master(self) -> Tensor:
-        """The parameters [d] that would be shipped now. Asking for them may end a round, whose result the model gets."""
+        """The run's current parameters [d]. Asking for them may end a round, whose result the model gets."""
         request, x = self.worker.request, self.worker.master()
         is_new = self.worker.request is not request
         del request
@@ -132,7 +132,7 @@ class ModelSync:
         return x
 
     def show_shipped(self) -> None:
-        """Write the parameters that would be shipped now into the model, and apply the policy for its buffers."""
+        """Write the run's current parameters into the model, and apply the policy for its buffers."""
         self.pass_edits()
         own, x = self.worker.x, self.worker.master()
         moved = self.ranks.any(not torch.equal(x, own))

@@ -526,7 +526,8 @@ class Replica(Optimizer):
           more, and the minibatches of a failed worker go to another one. The loader builds the minibatches as usual.
           Their order depends only on the run's seed and the pass, because the global random states of torch, Python and
           numpy, and the generators of the loader and its samplers, are seeded while the order is drawn. All workers
-          need the same data, and the same product of ``batch_size`` and ``accumulate``. To check the data, 16 examples
+          need the same data, and the same product of ``batch_size`` and ``accumulate``; in a run with an invitation, a
+          loader with a ``batch_size`` may have any. To check the data, 16 examples
           are read twice. The ranks of a ``group`` split each minibatch: rank r of G gets the examples r, r + G, ...
         - *A sequence or a map-style dataset* is split in the same way, item by item.
         - *Any other iterable* is split in a fixed pattern: worker i of n gets the items i, i + n, ... A restarted

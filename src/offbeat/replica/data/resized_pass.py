@@ -1,7 +1,7 @@
 """A pass of a worker whose steps have another number of examples than the run's minibatches.
 
 Machines that join by an invitation may have their own ``batch_size``. All of them list a pass in minibatches of one size,
-that of the first worker to ask, and lease those. A worker with another size cuts the leased examples into steps of its
+that of the first worker to ask, and lease those. A worker with another size splits the leased examples into steps of its
 own. A lease counts as used with the step that has its last example, so a crash loses none.
 
 A smaller step than worker 0's has a `Passes.weight` below 1, so that an example counts the same on each machine. A larger

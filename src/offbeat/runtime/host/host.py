@@ -535,12 +535,12 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         return self.network.now() - self.machine.began
 
     def x(self) -> Tensor:
-        """The model that would be shipped now. [d]"""
+        """The run's current model. [d]"""
         with self.lock:
             return self.machine.x()
 
     def model(self) -> dict[str, Any]:
-        """The content of the file ``model.pt``: the model that would be shipped now, or this host's part of it."""
+        """The content of the file ``model.pt``: the run's current model, or this host's part of it."""
         return model_content(self.x(), self.machine.admission, self.machine.model_state)
 
     def save(self) -> bool:
@@ -610,7 +610,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 self.archive.trace.flush()
 
     def evaluate(self, problem: Problem) -> None:
-        """Evaluate the model that would be shipped now, and record the figures. Training continues meanwhile."""
+        """Evaluate the run's current model, and record the figures. Training continues meanwhile."""
         with self.lock:
             x, gradients = self.machine.x(), self.machine.gradients
             seconds = self.seconds if self.machine.sessions else self.machine.records.last_gradient_at

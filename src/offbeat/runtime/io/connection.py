@@ -706,7 +706,7 @@ def prepare(sock: socket.socket, timeout: float) -> None:
 
 
 def limit_silence(sock: socket.socket, seconds: float) -> None:
-    """Have the kernel close a connection whose other end has taken no data for so many ``seconds``; 0: never."""
+    """Have the kernel close a connection whose other end has taken no data for ``seconds``; 0: never."""
     _set_option(sock, socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", min(int(1000 * seconds), 2**31 - 1))
 
 

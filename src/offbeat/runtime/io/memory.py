@@ -26,7 +26,7 @@ except ImportError:  # without POSIX only the simulator works
     fcntl = None  # type: ignore[assignment]
 
 ALIGNED = 64
-"""Each slot begins at a multiple of so many bytes, the size of a cache line."""
+"""Each slot begins at a multiple of this number of bytes, the size of a cache line."""
 SEALS = "F_SEAL_SHRINK", "F_SEAL_GROW", "F_SEAL_SEAL"
 WRITE_SEALS = 0x18
 """``F_SEAL_WRITE`` and ``F_SEAL_FUTURE_WRITE``, which the memory must not have: mapping it would fail, and torch would

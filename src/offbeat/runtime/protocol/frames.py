@@ -208,7 +208,7 @@ class Model(Frame, tag=8):
 
 
 class AskModel(Frame, tag=9):
-    """Worker to server, or to any host after `AwaitEnd`: requests the model that would be shipped now.
+    """Worker to server, or to any host after `AwaitEnd`: requests the run's current model.
     Answer: `Model`, or `Reply` if there is ``held``."""
 
     held: tuple[History, Count] | None = None

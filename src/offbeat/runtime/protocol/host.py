@@ -116,7 +116,7 @@ class HostMachine(ABC, Generic[S]):
 
     @abstractmethod
     def x(self) -> Tensor:
-        """The model [d] that would be shipped now. It must not be changed in place."""
+        """The run's current model [d]. It must not be changed in place."""
 
     @property
     @abstractmethod
