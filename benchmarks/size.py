@@ -3,7 +3,7 @@
     python -m benchmarks.size [PART ...] [--millions N] [--only METHOD ...]
 
 runs some of the `PARTS`, and replaces their rows in ``runs/bench/size.json``. If that file is missing, it begins
-with the published record, ``docs/performance/size.json``. With a flag, the rows are only printed.
+with the published record, ``docs/performance/size.json``, if there is one. With a flag, the rows are only printed.
 
 A worker's memory is what it takes beyond a plain loop with the same AdamW; if the method takes the steps, beyond a loop
 with weights and gradients only. The memory that offbeat's processes take with a tiny model is subtracted, and has rows

@@ -204,7 +204,7 @@ def navigation(nav: list[Any], pages: set[str]) -> list[Any]:
         folder = "examples" if page.startswith(("examples/", "Dockerfile")) else page.rpartition("/")[0]
         sections[folders[folder]].append(page)
     sections["Recipes"].append({"Examples": sections["Examples"]})
-    sections["Results"] += [{title: sections[title]} for title in ("Studies", "Benchmarks")]
+    sections["Results"] += [{title: sections[title]} for title in ("Studies", "Benchmarks") if sections[title]]
     sections["Project"].append({"Decisions": sections["Decisions"]})
     return nav
 

@@ -16,7 +16,6 @@ from benchmarks.peers import stack
 from benchmarks.record import Record
 from benchmarks.stacks import Cost, Launched
 from benchmarks.systems import Failed, Start, System
-from tests import ROOT
 from tests.support.pretrained import TEXT, save_tiny_model
 from tests.support.runs import ForkServer, is_alive, time_limit, wait_until
 
@@ -114,8 +113,9 @@ def test_a_part_replaces_only_its_own_rows(tmp_path: Path, monkeypatch: pytest.M
 def test_a_part_is_merged_into_the_published_record_if_there_is_no_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    published = Record.read(ROOT / size.PUBLISHED)
-    monkeypatch.setattr(size, "PUBLISHED", ROOT / size.PUBLISHED)
+    published = Record.new("size", "How large?", [Row("earlier", "M", (2.0,), "b")], 1.0)
+    published.write(tmp_path)
+    monkeypatch.setattr(size, "PUBLISHED", tmp_path / "size.json")
     monkeypatch.setattr(size, "PARTS", {"a": lambda choice: [Row("row", "M", (1.0,), "a")]})
     monkeypatch.chdir(tmp_path)
     size.main(["a"])
