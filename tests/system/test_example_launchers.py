@@ -117,7 +117,6 @@ def test_two_workers_train_the_character_model_with_diloco(launch: Launch, tmp_p
 
 
 @needs_shakespeare
-@pytest.mark.matrix
 def test_two_workers_train_the_character_model_without_a_method(launch: Launch, tmp_path: Path) -> None:
     first, last = numbers(launch("examples/chars.py", "--examples", "200", "--batch", "4", "--warmup", "5")[0], "loss")
     assert last < first - 1

@@ -35,7 +35,7 @@ SERVED = {"none", "SGD", "momentum", "AdamW", "groups", "fused SGD", "fused Adam
 
 
 @dataclass(frozen=True)
-class Damped(ob.Local):
+class OwnLocal(ob.Local):
     """A method of a user's own, which reads its old parameters from the second step on."""
 
     def local(self, w: Any, g: Tensor) -> Any:
@@ -64,7 +64,7 @@ KINDS = {
     "fragments": Kind(lambda rule: methods.StreamingDiLoCo(rule, period=2, fragments=2), "none"),
     "gradients to a server": Kind(lambda rule: methods.ASGD(), "rounding", "server"),
     "corrected gradients": Kind(lambda rule: methods.GapAware(), "rounding", "server"),
-    "a user's own": Kind(Damped, "none"),
+    "a user's own": Kind(OwnLocal, "none"),
 }
 
 
