@@ -154,7 +154,7 @@ def test_both_spellings_of_a_flag_mean_the_same_and_the_help_shows_the_preferred
     parsed = partial(cli.flags.parse, cli.COMMANDS[name].load(), name)
     by_new, by_old = (parsed([*arguments, flag, *value.split()]) for flag in (new, old))
     assert by_new == by_old != parsed(arguments)
-    assert re.search(rf" {new}( \S+)?,( --no-\S+,)? {old}\b", output(capsys, name, "--help"))
+    assert re.search(rf" {old}( \S+)?,( --no-\S+,)? {new}\b", output(capsys, name, "--help"))
 
 
 @pytest.mark.parametrize("command", ["launch", "server", "simulate", "compare"])

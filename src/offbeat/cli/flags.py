@@ -62,8 +62,8 @@ ModuleNames = Annotated[
 ]
 Trackers = Annotated[tuple[str, ...], NONE, arg(metavar="TRACKER [TRACKER ...]")]
 
-ALIASES = {(Cluster, "workers"): arg(name="learners", aliases=["--workers"])}
-"""Second names of flags; the help shows ``aliases`` first. The papers on DiLoCo call workers learners."""
+ALIASES = {(Cluster, "workers"): arg(aliases=["--learners"])}
+"""Second names of flags. The papers on DiLoCo call workers learners."""
 SPELLINGS = {
     "again": "--reopen",
     "every": "--snapshot-every",
@@ -102,7 +102,8 @@ def _grouped(command: Any, default: Any) -> type[Any]:
     defaults = {f.name: getattr(default, f.name, f.default) for f in fields(command)}
 
     def flag(name: str, *more: object) -> tuple[str, Any, Any]:
-        extras = arg(help=helps[name] or None, aliases=[SPELLINGS[name]] if name in SPELLINGS else None), *more
+        spelling = arg(name=SPELLINGS[name][2:], aliases=[f"--{name}"]) if name in SPELLINGS else arg()
+        extras = arg(help=helps[name] or None), spelling, *more
         value = field() if defaults[name] is MISSING else field(default_factory=lambda: defaults[name])
         return name, Annotated[hints[name], *extras], value
 

@@ -123,7 +123,7 @@ def test_a_host_refuses_a_malformed_message_and_goes_on(serve: Serve) -> None:
     x, (data, *counts) = run.x(), METHOD.push(worker.node.state)
     report = f.Progress(losses=[1.0], compute=[0.0], waited=[0.0], rates=[None])
     worker.exchange.push((torch.zeros_like(data), *counts), report, LeaseRequest())
-    with pytest.raises(ob.LinkLost, match="worker 0 sends a block that does not have 8 positions"):
+    with pytest.raises(ob.LinkLost, match="worker 0 sends a group that does not have 8 positions"):
         worker.exchange.reply()
     assert (run.machine.server.version, int(run.machine.server.state.log.received)) == (1, 1)
     assert torch.equal(run.x(), x)
