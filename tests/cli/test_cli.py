@@ -147,7 +147,7 @@ def test_help_of_compare_has_the_flags_of_a_grid(capsys: pytest.CaptureFixture[s
         ("simulate", "--workers", "--learners", "3"),
     ],
 )
-def test_both_spellings_of_a_flag_mean_the_same_and_the_help_shows_the_preferred_one_first(
+def test_both_spellings_of_a_flag_mean_the_same_and_the_help_shows_both(
     capsys: pytest.CaptureFixture[str], command: str, new: str, old: str, value: str
 ) -> None:
     name, *arguments = command.split()
@@ -551,7 +551,7 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("simulate --speed Gamma(mean=0)", "Gamma.mean = 0: must be finite and above 0"),
         ("simulate --events Join(1,3.0)", "worker 1 is in the run already"),
         ("simulate --batch 0", "Digits.batch = 0: choose 1 to 1437"),
-        ("simulate --wrkers 3", "Perhaps you meant: --workers, --learners INT"),
+        ("simulate --wrkers 3", "Perhaps you meant: --learners, --workers INT"),
         ("simulate --method d-psgd --workers 1 --topology Ring", "cannot read 'Ring'"),
         ("simulate --task mnist", "MNIST: train-images-idx3-ubyte is missing"),
         ("compare --task mnist", "MNIST: train-images-idx3-ubyte is missing"),
