@@ -27,7 +27,7 @@ demo: .venv/demo
 	rm -rf runs/demo
 	$(BIN)/python examples/demo.py --out runs/demo
 
-# The core, the laws of the methods, the simulator, the protocol, and the main job on real processes: under 5 minutes.
+# The core, the laws of the methods, the simulator, the protocol, and the main job on real processes.
 QUICK := tests/base tests/core tests/kernels tests/model tests/simulator tests/runtime/protocol tests/auto/test_watchdog.py \
 	tests/methods/test_conformance.py tests/methods/test_laws.py tests/replica/test_replica.py tests/system/test_examples.py
 test: install
