@@ -19,6 +19,7 @@ from rich.text import Text
 
 import offbeat as ob
 from offbeat.cli.invitation import Invitation
+from tests import ROOT
 from tests.project.test_docs import DOCS, blocks
 from tests.support.gate import Gate
 from tests.support.runs import gradient_counts, wait_until
@@ -45,7 +46,14 @@ class Terminal:
         command = ["setsid", "--ctty", "--wait", sys.executable, "-m", "offbeat", *words]
         self.process = subprocess.Popen(
             [*machines.enter(name, machines.folder / name), *command],
-            env={**os.environ, "CI": "", "TERM": "xterm", "COLUMNS": "120", "OMP_NUM_THREADS": "1"},
+            env={
+                **os.environ,
+                "CI": "",
+                "TERM": "xterm",
+                "COLUMNS": "120",
+                "OMP_NUM_THREADS": "1",
+                "PYTHONPATH": str(ROOT),
+            },
             stdin=device,
             stdout=device,
             stderr=device,
