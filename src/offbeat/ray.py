@@ -31,7 +31,7 @@ from ._base.log import SERVER
 from .core.method import Method
 from .errors import LinkLost
 from .launcher.folder import holds_run
-from .launcher.store import Store
+from .launcher.store import STARTED, Store
 from .names import read
 from .replica.exit import leave_all
 from .runtime.host.host import Host
@@ -41,8 +41,6 @@ from .runtime.shutdown import LEAVING
 from .trace import Trace
 
 TRAIN = Callable[[], Any]
-STARTED = "ray.txt"
-"""A file in the run's folder. After a move to another node, it shows that this node has the same folder."""
 LINGER = 10.0
 """Seconds for which the run waits at its end for workers that may be lost: see `RunConfig.linger`."""
 
@@ -83,11 +81,14 @@ class HostActor:
             )
         self.folder.mkdir(parents=True, exist_ok=True)
         (self.folder / STARTED).touch()
+        if self.store is not None:  # the host may move before its first snapshot
+            self.store.put(self.folder)
         address = ray.util.get_node_ip_address()
         self.host = Host(config, token, self.folder, read, SERVER, address)
         self.address = f"{address}:{self.host.port}"
         if restarted or resume:
             self.host.resume(restarted=not restarted)  # whether the workers are new too
+            self.host.machine.resumed |= restarted  # a store has no trace before the first snapshot
         self.placed: set[int] = set()  # workers whose tasks have started
         self.has_begun, self.started = bool(restarted), time.monotonic()
         self.gauges = {name: Gauge(f"offbeat_{name}", f"{name} of the run") for name in ("gradients", "workers")}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.launcher.store import Store
+from offbeat.launcher.store import STARTED, Store
 
 pytest.importorskip("fsspec")
 
@@ -29,3 +29,10 @@ def test_a_store_transfers_the_files_that_a_run_resumes_from(tmp_path: Path) -> 
     uploads.put(source)
     assert Store(f"file://{store}").fetch(target)
     assert files(target) == {"trace.jsonl": "more", "snapshots/2.snapshot": "snapshots/1.snapshot"}
+
+
+def test_a_store_has_a_run_before_its_first_snapshot(tmp_path: Path) -> None:
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source" / STARTED).touch()
+    Store(f"file://{tmp_path}/store").put(tmp_path / "source")
+    assert Store(f"file://{tmp_path}/store").fetch(tmp_path / "target")

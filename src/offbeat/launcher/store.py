@@ -8,8 +8,10 @@ from typing import Any
 
 from ..runtime.host.export import FILES
 
-KEPT = ("trace.jsonl", "frozen/*.bin", "snapshots/*", "model.pt", *FILES)
-"""Files that a run resumes from, and its results. The trace is first, because snapshots refer to positions in it."""
+STARTED = "ray.txt"
+"""A file that a run has from its start. After a move to another node, it shows that this node has the same folder."""
+KEPT = (STARTED, "trace.jsonl", "frozen/*.bin", "snapshots/*", "model.pt", *FILES)
+"""Files that a run resumes from, and its results. The trace precedes the snapshots, which refer to positions in it."""
 
 
 class Store:
