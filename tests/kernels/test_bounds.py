@@ -26,6 +26,7 @@ OPERATIONS = [
     lambda a, b, k: a / (b.abs() + k),
     lambda a, b, k: -a,
     lambda a, b, k: a.sqrt(),
+    lambda a, b, k: a.sign(),
     lambda a, b, k: a.clamp(min=k),
     lambda a, b, k: a.clamp(max=k),
     lambda a, b, k: a.clamp(k, 1.0),

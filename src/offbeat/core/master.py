@@ -46,6 +46,11 @@ class Stale(NamedTuple):
     square_decay: float = 0.999  # `Master.square_decay`
 
     @property
+    def decayed(self) -> Tensor:
+        """The gradient plus weight decay. [d]"""
+        return self.g + self.decay if isinstance(self.decay, Tensor) or self.decay else self.g
+
+    @property
     def lag(self) -> Tensor:
         """The number of updates of the server's model since `sent` was sent (tau), 0-dim."""
         return self.step - self.at
@@ -76,7 +81,7 @@ class Correction(OldNames, ABC):
 
     @abstractmethod
     def correct(self, memory: Any, mine: Any, stale: Stale) -> tuple[Tensor, Any, Any]:
-        """Return the direction [d] that replaces ``stale.g + stale.decay``, the new ``memory`` and the new ``mine``."""
+        """Return the direction [d] that replaces ``stale.decayed``, the new ``memory`` and the new ``mine``."""
 
 
 @dataclass(frozen=True)
@@ -89,7 +94,7 @@ class Uncorrected(Correction):
     """
 
     def correct(self, memory: Any, mine: Any, stale: Stale) -> tuple[Tensor, Any, Any]:
-        return stale.g + stale.decay if isinstance(stale.decay, Tensor) else stale.g, memory, mine
+        return stale.decayed, memory, mine
 
 
 class MasterState(NamedTuple):

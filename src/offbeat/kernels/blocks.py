@@ -176,7 +176,7 @@ class Operation:
         return isinstance(other, Operation) and self.key == other.key
 
     def __call__(self, *vectors: Tensor) -> Tensor:
-        size = len(vectors[0])
+        size = vectors[0].numel()
         if all(map(is_constant, vectors)):
             return self._run([t[:1] for t in vectors]).expand(size)
         return self._run(vectors, out=pages.empty(size, self.dtype)) if self.has_out else self._run(vectors)

@@ -144,6 +144,7 @@ _RULES: dict[str, Callable[..., Bounds]] = {
     "minimum": _minimum,
     "mul": _mul,
     "neg": _neg,
+    "sign": lambda a: _around(-float(a.low < 0), float(a.high > 0)),
     "sqrt": _sqrt,
     "sub": _sub,
     "where": lambda condition, a, b: _around(*a[:2], *b[:2]),

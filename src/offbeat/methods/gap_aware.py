@@ -76,9 +76,10 @@ class GapPenalty(Correction):
     def correct(self, memory: StepStatistics, mine: Tensor, stale: Stale) -> tuple[Tensor, StepStatistics, Tensor]:
         memory, step = self.expected_step(memory, mine, stale)
         gap = (stale.x - stale.sent).abs()
-        moves = torch.minimum(memory.square, step) > 0  # C is 0 before the first step, and while the learning rate is 0
-        penalty = torch.where(moves, 1 + gap / step, 1.0)
-        return (stale.g + stale.decay) / penalty, memory, mine + 1
+        # C is 0 before the first step, and while the learning rate is 0. On a CPU, `where` is slower than this mask.
+        moves = torch.minimum(memory.square, step).sign()
+        penalty = 1 + moves * gap / step.clamp(min=torch.finfo(step.dtype).tiny)
+        return stale.decayed / penalty, memory, mine + 1
 
 
 @dataclass(frozen=True)
@@ -139,7 +140,7 @@ class GlobalGapPenalty(Correction):
         t = LengthStatistics(length, memory.updates + entered, memory.largest.clamp(min=stale.lr))
         step = t.largest * t.length / (1 - self.decay ** t.updates.clamp(min=1.0))
         penalty = torch.where(step > 0, 1 + gap / step, 1.0)
-        return (stale.g + stale.decay) / penalty, t, mine + 1
+        return stale.decayed / penalty, t, mine + 1
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ class StalenessPenalty(Correction):
     """
 
     def correct(self, memory: Any, mine: Any, stale: Stale) -> tuple[Tensor, Any, Any]:
-        return (stale.g + stale.decay) / stale.lag.clamp(min=1.0), memory, mine
+        return stale.decayed / stale.lag.clamp(min=1.0), memory, mine
 
 
 @dataclass(frozen=True)
