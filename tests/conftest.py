@@ -22,7 +22,6 @@ from tests.support.runs import (
     Processes,
     ServerThread,
     busy_threads,
-    shared_memory_names,
     time_limit,
     wait_for_threads,
 )
@@ -134,12 +133,11 @@ def fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer
 
 @pytest.fixture
 def processes(fork_server: ForkServer, tmp_path: Path) -> Iterator[Processes]:
-    """Starts processes. Those that still run after the test are killed; no shared memory may be left behind."""
-    processes, names = Processes(fork_server, tmp_path), shared_memory_names()
+    """Starts processes. Those that still run after the test are killed."""
+    processes = Processes(fork_server, tmp_path)
     with time_limit():
         yield processes
     processes.kill_all()
-    assert shared_memory_names() == names
 
 
 @pytest.fixture

@@ -247,7 +247,7 @@ def test_offsets_above_two_to_the_31_reach_their_elements():
 
 def test_a_payload_above_4_gib_is_announced_and_counted_rightly():
     form, x = Form(torch.empty(HUGE, device="meta")), Vector.full(HUGE, 0.0, torch.float32)
-    decoder = wire.Decoder(lambda frame, length: lengths.append(length), NotImplemented)
+    decoder = wire.Decoder(lambda frame, length: lengths.append(length))
     lengths, arrived = [], []
     heads = [wire.encode(f.Model(), wire.Place.CHUNKS, form.pack(x).numel())]
     heads += [wire.encode_chunk(4 * block.size)[0] for block in x.blocks]

@@ -1,4 +1,4 @@
-"""The methods `Overlap` and `Rounded`, and shared memory that is pinned for a GPU."""
+"""The methods `Overlap` and `Rounded`."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class Endpoint:
         self.on_event(event)
 
     def admit(self, link: Any, frame: f.Frame, length: int) -> None:
-        if max(length, *(frame.sizes if isinstance(frame, f.SharedMemory) else (0,))) > self.max_payload:
+        if length > self.max_payload:
             raise f.Corrupt("too much")
 
     @property

@@ -52,15 +52,7 @@ def decode_frames(decoder: Decoder, data: bytes, chunk: int = 1 << 30) -> Iterat
         space = decoder.free_space()
         count = min(len(space), len(rest), chunk)
         space[:count], rest = rest[:count], rest[count:]
-        for arrived in decoder.received(count):
-            if isinstance(arrived.frame, f.SharedMemory):
-                raise f.Corrupt("shared memory that was not requested")
-            yield arrived
-
-
-def refuse_shared_memory(length: int) -> tuple[Tensor, int]:
-    """For `Decoder.take_shared`: connections in these tests have no shared memory."""
-    raise f.Corrupt("a payload in memory that is not shared")
+        yield from decoder.received(count)
 
 
 class HostHarness:
@@ -97,9 +89,7 @@ class HostHarness:
 
     def connect(self, link: Any, is_local: bool = False) -> None:
         """Open a connection, as after a successful handshake."""
-        self.open_links[link] = Decoder(
-            lambda frame, length: self.machine.admit(link, frame, length), refuse_shared_memory
-        )
+        self.open_links[link] = Decoder(lambda frame, length: self.machine.admit(link, frame, length))
         self.sent[link] = deque()
         self.handle(Opened(link, is_local=is_local))
 
@@ -112,7 +102,7 @@ class HostHarness:
         if link not in self.open_links:
             return
         try:
-            for frame, payload, _ in decode_frames(self.open_links[link], data):
+            for frame, payload in decode_frames(self.open_links[link], data):
                 self.handle(Received(link, frame, payload))
                 if link not in self.open_links:
                     return

@@ -18,7 +18,7 @@ from offbeat.runtime.protocol.frames import Corrupt
 from offbeat.runtime.protocol.leases import Grant, LeaseRequest
 from offbeat.runtime.protocol.seats import Program
 from offbeat.runtime.protocol.wire import NOTHING, Decoder, Place
-from tests.support.host_machine import HostHarness, decode_frames, frame_bytes, refuse_shared_memory
+from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
 
 TEXTS = ["", "7", "DanaZero()", "__import__('os').mkdir('mine')", "(" * 50, "\0", "ü" * 9, "x" * 3000, "127.0.0.1:1"]
 
@@ -31,7 +31,7 @@ EXAMPLES = (
     f.BufferAnswer([0]), f.Leaving(True), PEER, f.Enter(1), f.Entered(1), f.PeerList([PEER]), f.Donor(1, 1), f.DonorLost(1, 1),
     f.Newcomers([(1, 1)]), f.BeginRound(1), f.Proceed(2, [0, 1]), f.AskAverage(1, 0, [0, 1]), f.Group(1, [0, 1]), f.GroupLeft(1, 1, 0, [0, 1]), f.Averaged(1, 0), f.MayLeave(),
     f.PeerHello(1, 1), f.PeerWelcome(1, 1), f.PeerMessage(1, 0), f.FirstState(1, 0), f.Inherit(1), f.PeerVisit(1), f.Accepted(1), f.Declined(1), f.Answer(1), f.Settled(1),
-    f.AveragePart(1, 0), f.PartsLost(), f.AskMean(1, 0, 0), f.Mean(1, "a", [0, 1]), f.SharedMemory((8, 8), 1),
+    f.AveragePart(1, 0), f.PartsLost(), f.AskMean(1, 0, 0), f.Mean(1, "a", [0, 1]),
     f.AskSums(), f.Sums([1.0]), f.AwaitEnd(1, "now"), f.EndReached(1.0, 30.0), f.EndRound(3, 0.5), f.RoundOver([0, 1]),
     f.AskRelay(0, "it", 1, 1), f.Call(1, 1), f.TakeCall(0, "it", 1, 1), f.Relayed(),
     f.Guest("pc", 1, Program("1.0", "train.py", "digest", ["--lr", "1"])), f.News("pc", 1, 30.0, "{}"), f.AskResult(0),
@@ -93,8 +93,8 @@ def corrupted_bytes(rng: Random, frame: f.Frame, payload: Tensor) -> bytes:
             return rng.randbytes(rng.randrange(1, 200))
         case 3:  # a wrong length of the payload
             return frame_bytes(frame, payload, length=rng.choice([8, 2**20, 2**63]), place=Place.INLINE)
-        case 4:  # a header that refers to a payload in shared memory
-            return frame_bytes(frame, NOTHING, place=Place.SHARED, length=payload.numel() or 8)
+        case 4:  # a header that announces chunks, which do not follow
+            return frame_bytes(frame, NOTHING, place=Place.CHUNKS, length=payload.numel() or 8)
         case 5:  # a frame of another kind
             return frame_bytes(rng.choice(EXAMPLES), rng.choice([payload, NOTHING]))
         case 6:  # the frame twice
@@ -106,11 +106,10 @@ class FakeLink:
     """The driver's end of a connection to its host. It sends frames, and receives bytes."""
 
     closed = False
-    memory = None
 
     def __init__(self, network: FakeNetwork, owner: Any, name: str, key: Any) -> None:
         self.network, self.owner, self.name, self.key = network, owner, name, key
-        self.decoder = Decoder(lambda frame, length: self.owner.admit(self, frame, length), refuse_shared_memory)
+        self.decoder = Decoder(lambda frame, length: self.owner.admit(self, frame, length))
         self.address = "127.0.0.1"
         self.pending, self.sinks = False, self.decoder.sinks
 
@@ -121,7 +120,7 @@ class FakeLink:
     def receive(self, data: bytes) -> None:
         """Decode bytes from the host, and pass the frames to the owner."""
         try:
-            for frame, payload, _ in decode_frames(self.decoder, data):
+            for frame, payload in decode_frames(self.decoder, data):
                 self.owner.handle(Received(self, frame, payload))
                 if self.closed:
                     return

@@ -469,9 +469,3 @@ def descendants(pid: int) -> list[int]:
     except (FileNotFoundError, ProcessLookupError):
         return []
     return [pid for child in children for pid in (child, *descendants(child))]
-
-
-def shared_memory_names() -> set[str]:
-    """The names of offbeat's shared memory, which a killed process could leave behind."""
-    folder = Path("/dev/shm")
-    return {path.name for path in folder.iterdir() if path.name.startswith("offbeat")} if folder.is_dir() else set()

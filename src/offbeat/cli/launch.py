@@ -91,7 +91,7 @@ class LaunchCommand(Command):
     faults: Annotated[tuple[Fault, ...], NONE] = ()
     """Slow some workers down, each given as "Straggler(worker, factor)"."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
-    """How tensors are sent between processes. On one machine, auto uses shared memory."""
+    """How processes connect. On one Linux machine, auto and shared use Unix sockets."""
     relay: bool = False
     """Send all traffic between workers through the host, so that workers need no open port."""
     shards: int = 1

@@ -89,7 +89,8 @@ class Serve(Command):
     seed: int = 0
     """Random seed for the order of the data."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
-    """How tensors are sent. auto uses shared memory within a machine, and TCP between machines."""
+    """How processes connect. auto uses Unix sockets within a machine, and TCP between machines. shared admits only
+    workers of this machine."""
     shard: Annotated[tuple[int, int], arg(metavar="INDEX COUNT")] = (0, 1)
     """Which part of the model this server holds, counted from 0, and the number of parts."""
     device: str = "cpu"

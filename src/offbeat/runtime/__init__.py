@@ -12,5 +12,5 @@ is written from references to the state, which never changes.
 
 ``tests/system/disaster`` replaces the lowest layer with a simulated network, on which the state machines and the
 workers' drivers run unchanged. Connections break, processes die and disks fill up at moments that follow from a seed.
-Sockets, shared memory, encryption and the host's files are outside that simulation, and are tested with real processes.
+Sockets, encryption and the host's files are outside that simulation, and are tested with real processes.
 """

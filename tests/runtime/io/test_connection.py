@@ -1,18 +1,15 @@
-"""Connections, shared memory and the loop that serves them, with real sockets and mostly in one thread."""
+"""Connections and the loop that serves them, with real sockets and mostly in one thread."""
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import math
 import os
 import selectors
 import socket
 import threading
 import time
-from array import array
 from collections.abc import Callable
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,7 +17,6 @@ import pytest
 import torch
 
 from offbeat.runtime.io import connection, reactor
-from offbeat.runtime.io.memory import SEALS, Memory
 from offbeat.runtime.io.network import any_host, listen
 from offbeat.runtime.io.strangers import MAX_STRANGERS
 from offbeat.runtime.protocol import frames as f
@@ -28,12 +24,10 @@ from offbeat.runtime.protocol.events import DeadlinePassed, Event, PartReceived
 from offbeat.runtime.protocol.handshake import GREETING
 from offbeat.runtime.protocol.wire import Place, checksum, encode
 from tests.support.endpoints import (
-    PAYLOAD_BYTES,
     TOKEN,
     Endpoint,
     connected_pair,
     each_transport,
-    linux_only,
     open_files,
     serve_until,
 )
@@ -43,17 +37,9 @@ from tests.support.runs import wait_until
 
 
 @each_transport
-@pytest.mark.parametrize("shared", [False, True])
-def test_frames_arrive_in_order(local: bool, shared: bool, make_endpoint: Callable[..., Endpoint]) -> None:
-    """In both directions at once, also if payloads are larger than the sockets' buffers or the shared memory."""
+def test_frames_arrive_in_order(local: bool, make_endpoint: Callable[..., Endpoint]) -> None:
+    """In both directions at once, also if payloads are larger than the sockets' buffers."""
     a, b = connected_pair(make_endpoint, local)
-    if shared:
-        with a.network.locked():
-            a.links[0].create_shared_memory((100_000, 50), 2)
-        a.links[0].send(f.Heartbeat())
-        serve_until(a, b, condition=lambda: b.frames)
-        b.events.pop()
-        assert (b.links[0].memory is not None) == local
     payloads = [
         (torch.arange(size) % 251).to(torch.uint8) for size in (0, 1, 7, 8, 50, 51, 100_000, 9, 3_000_000, 0, 8)
     ]
@@ -65,21 +51,6 @@ def test_frames_arrive_in_order(local: bool, shared: bool, make_endpoint: Callab
         for k, (frame, payload) in enumerate(end.frames):
             assert frame == f.Model(k)
             assert torch.equal(payload, payloads[k])
-
-
-@linux_only
-def test_a_payload_stays_intact_when_its_slot_of_shared_memory_is_used_again(
-    make_endpoint: Callable[..., Endpoint],
-) -> None:
-    a, b = connected_pair(make_endpoint, True)
-    a.links[0].create_shared_memory((PAYLOAD_BYTES, PAYLOAD_BYTES), 1)
-    for k in range(5):
-        a.links[0].send(f.Heartbeat(), torch.full((PAYLOAD_BYTES,), k, dtype=torch.uint8))
-        serve_until(a, b, condition=lambda: len(b.frames) > k)  # noqa: B023
-        b.links[0].send(f.Heartbeat())  # acknowledges the payload
-        serve_until(a, b, condition=lambda: len(a.frames) > k)  # noqa: B023
-    assert b.links[0].memory.received == 5
-    assert [payload.unique().tolist() for _, payload in b.frames] == [[k] for k in range(5)]
 
 
 @each_transport
@@ -462,104 +433,6 @@ def test_wait_can_be_woken_by_another_thread(make_endpoint: Callable[..., Endpoi
     wake()
     thread.join(60)
     assert not thread.is_alive()
-
-
-# ---------------------------------------------------------------- memory
-
-
-def regular(folder: Path) -> int:
-    (folder / "mine").write_bytes(bytes(2 * PAYLOAD_BYTES))
-    return os.open(folder / "mine", os.O_RDWR)
-
-
-def fifo(folder: Path) -> int:
-    os.mkfifo(folder / "fifo")
-    return os.open(folder / "fifo", os.O_RDWR | os.O_NONBLOCK)
-
-
-def memory(size: int, *seals: str) -> Callable[[Path], int]:
-    def make(folder: Path) -> int:
-        fd = os.memfd_create("offbeat", os.MFD_ALLOW_SEALING)
-        os.truncate(fd, size)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, sum(getattr(fcntl, name) for name in seals))
-        return fd
-
-    return make
-
-
-OFFERS: dict[str, Callable[[Path], int]] = {
-    "a file": regular,
-    "a fifo": fifo,
-    "a device": lambda folder: os.open("/dev/zero", os.O_RDWR),
-    "a file of the system": lambda folder: os.open("/etc/passwd", os.O_RDONLY),
-    "memory that can shrink": memory(2 * PAYLOAD_BYTES),
-    "memory that cannot be written": memory(2 * PAYLOAD_BYTES, *SEALS, "F_SEAL_WRITE"),
-    "too little memory": memory(PAYLOAD_BYTES, *SEALS),
-    "too much memory": memory(1 << 40, *SEALS),
-}
-
-
-@linux_only
-@pytest.mark.parametrize("offer", OFFERS)
-def test_invalid_shared_memory_is_neither_mapped_nor_changed(
-    offer: str, tmp_path: Path, make_endpoint: Callable[..., Endpoint]
-) -> None:
-    """A worker that dials a hostile host loses no data and keeps no descriptor."""
-    host, worker = connected_pair(make_endpoint, True)
-    before, fd = open_files(), OFFERS[offer](tmp_path)
-    data = encode(f.SharedMemory((PAYLOAD_BYTES, PAYLOAD_BYTES), 1))
-    host.links[0].sock.sendmsg([data], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [fd]))])
-    os.close(fd)
-    serve_until(worker, condition=lambda: worker.closed)
-    assert isinstance(worker.closed[0].error, f.Corrupt)
-    assert "not touched" in worker.closed[0].reason or "cannot be mapped" in worker.closed[0].reason
-    assert open_files() < before
-    assert not (tmp_path / "mine").exists() or (tmp_path / "mine").read_bytes() == bytes(2 * PAYLOAD_BYTES)
-
-
-@linux_only
-@pytest.mark.parametrize("receiver", ["worker", "host"])
-def test_unexpected_file_descriptors_are_closed(receiver: str, make_endpoint: Callable[..., Endpoint]) -> None:
-    host, worker = connected_pair(make_endpoint, True)
-    sender, other = (host, worker) if receiver == "worker" else (worker, host)
-    before = open_files()
-    with open(os.devnull) as file:
-        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [file.fileno()] * 20))]
-        for _ in range(50):
-            try:
-                sender.links[0].sock.sendmsg([encode(f.Heartbeat())], rights)
-            except OSError:
-                break
-            serve_until(other, condition=lambda: True)
-    assert open_files() <= before + 1
-    if receiver == "worker":
-        assert "sends more than one file descriptor" in worker.closed[0].reason
-    else:
-        assert len(host.frames) == 50
-
-
-@linux_only
-@pytest.mark.parametrize("sizes", [(1 << 25, 0), (0, 1 << 47)])
-def test_shared_memory_that_is_too_large_is_refused(
-    sizes: tuple[int, int], make_endpoint: Callable[..., Endpoint]
-) -> None:
-    host, worker = connected_pair(make_endpoint, True)
-    fd = memory(1 << 12)(Path())
-    rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [fd]))]
-    host.links[0].sock.sendmsg([encode(f.SharedMemory(sizes, 1))], rights)
-    os.close(fd)
-    serve_until(worker, condition=lambda: worker.closed)
-    assert worker.closed[0].reason == "too much"
-
-
-@linux_only
-def test_too_little_room_for_shared_memory_is_reported_with_the_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This is checked before memory is allocated, because the kernel would end other processes to make room."""
-    monkeypatch.setattr(os, "posix_fallocate", lambda *about: pytest.fail("it allocates all memory of this machine"))
-    before = open_files()
-    with pytest.raises(OSError, match=r"there is no room for [0-9,]+ bytes of shared memory"):
-        Memory.make((1 << 60, 0), 1)
-    assert open_files() == before
 
 
 # ---------------------------------------------------------------- addresses, long time-outs and pauses

@@ -22,7 +22,7 @@ def effects() -> list[Effect]:
 @pytest.fixture
 def delivery(effects: list[Effect]) -> Delivery:
     """The connections of worker 0, which has a frame for worker 1 and dials it."""
-    delivery = Delivery(0, 100, effects.append, 0, 30.0)
+    delivery = Delivery(0, 100, effects.append, 30.0)
     delivery.update([f.PeerInfo(1, 101, "10.0.0.2:5000", 0, "in")])
     delivery.send_unnumbered(1, PART, torch.zeros(8, dtype=torch.uint8))
     return delivery
@@ -45,7 +45,7 @@ def test_a_peer_that_cannot_be_reached_is_answered_over_its_own_connection(
     """Both peers dial at once, and a firewall blocks one direction."""
     (dial,) = effects
     assert isinstance(dial, Connect)
-    delivery.on_opened("from worker 1", None, False)
+    delivery.on_opened("from worker 1", None)
     delivery.on_greeting("from worker 1", f.PeerHello(1, 101))
     delivery.on_closed("to worker 1", dial.key)
     sent = [(effect.link, effect.frame) for effect in effects if isinstance(effect, Transmit)]
@@ -57,7 +57,7 @@ def test_the_bytes_of_a_frame_count_each_time_that_it_is_sent(delivery: Delivery
     delivery.send(1, f.PeerMessage(1, None), torch.zeros(16, dtype=torch.uint8))
     delivery.on_closed(None, (1, 101))
     for times in 1, 2, 3:
-        delivery.on_opened(times, None, False)
+        delivery.on_opened(times, None)
         delivery.on_greeting(times, f.PeerHello(1, 101))
         assert delivery.sent - before == 16 * times
         delivery.on_closed(times, None)

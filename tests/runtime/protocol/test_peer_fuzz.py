@@ -17,7 +17,7 @@ from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.mailbox import MAX_EARLY
 from offbeat.runtime.protocol.wire import Decoder
 from tests.support.cases import matrix_pairs
-from tests.support.host_machine import HostHarness, constant_payload, decode_frames, refuse_shared_memory
+from tests.support.host_machine import HostHarness, constant_payload, decode_frames
 from tests.support.hostile import corrupted_bytes
 from tests.support.peer_machines import X0, End, Peer, World
 
@@ -60,7 +60,7 @@ class Corruptor:
         self.count += 1
         try:
             data = corrupted_bytes(self.rng, event.frame, event.payload)
-            received = list(decode_frames(Decoder(self.admit, refuse_shared_memory), data))
+            received = list(decode_frames(Decoder(self.admit), data))
         except f.Corrupt as error:
             end.send(f.Refused(str(error), "lost"))
             end.close()

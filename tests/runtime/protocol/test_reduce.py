@@ -21,7 +21,7 @@ class Member:
 
     def __init__(self, peers: Peers, worker: int) -> None:
         self.peers, self.worker = peers, worker
-        self.delivery = Delivery(worker, 1, self.send, 0, 20.0)
+        self.delivery = Delivery(worker, 1, self.send, 20.0)
         self.reducer = Reducer(self.delivery, torch.device("cpu"), lambda frame: peers.asked.append(worker))
         self.in_flight: dict[int, deque[tuple[f.AveragePart, Tensor]]] = {}  # by sender
         self.result: Any = None

@@ -23,7 +23,7 @@ from offbeat.runtime.protocol.handshake import GREETING, NONCE, REFUSAL, Handsha
 from offbeat.runtime.protocol.leases import TASK, Lease, LeaseRequest
 from offbeat.runtime.protocol.wire import AT_ONCE, MAX_FRAME, SIZE, Decoder, Place, checksum, encode
 from offbeat.trace import Event, Load
-from tests.support.host_machine import HostHarness, decode_frames, frame_bytes, refuse_shared_memory
+from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
 from tests.support.hostile import EXAMPLES, corrupted_bytes, flip_bits
 from tests.support.runs import ServerThread, connect_worker
 
@@ -68,7 +68,7 @@ def new_decoder(max_payload: int = 1 << 20) -> Decoder:
         if length > max_payload:
             raise f.Corrupt("too much")
 
-    return Decoder(admit, refuse_shared_memory)
+    return Decoder(admit)
 
 
 def payload(rng: Random, size: int) -> Tensor:
@@ -80,14 +80,13 @@ def payload(rng: Random, size: int) -> Tensor:
 
 
 def test_frames_are_decoded_from_pieces_of_any_size() -> None:
-    frames = [frame for frame in EXAMPLES if not isinstance(frame, f.SharedMemory)]
     for seed in range(300):
         rng, decoder = Random(seed), new_decoder()
-        sent = [(rng.choice(frames), payload(rng, rng.choice([0, 0, 1, 8, 500, 100_000]))) for _ in range(5)]
+        sent = [(rng.choice(EXAMPLES), payload(rng, rng.choice([0, 0, 1, 8, 500, 100_000]))) for _ in range(5)]
         data = b"".join(frame_bytes(*item) for item in sent)
         received = [
             (frame, data.clone())
-            for frame, data, _ in decode_frames(
+            for frame, data in decode_frames(
                 decoder, data, rng.choice([1, 7, 100, 10**6]) if len(data) < 9999 else 9999
             )
         ]

@@ -67,9 +67,7 @@ def test_methods_with_rounds_end_with_the_model_of_a_simulation(
 
 
 @pytest.mark.parametrize(("cls", "transport"), matrix_pairs(GOSSIP, ["shared", "tcp"]))
-def test_gossip_over_shared_memory_and_sockets(
-    cls: type[ob.Method], transport: str, start_run: Callable[..., Run]
-) -> None:
+def test_gossip_over_local_sockets_and_tcp(cls: type[ob.Method], transport: str, start_run: Callable[..., Run]) -> None:
     run = start_run(with_short_blocks(cls), 2, 24, transport=transport)
     x, trace = train_all(run)
     assert len(trace) == 24

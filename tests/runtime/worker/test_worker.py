@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import json
 import math
 import threading
@@ -90,7 +89,6 @@ def test_a_signal_handler_can_always_stop_a_server(serve: Serve) -> None:
 
 
 def test_a_requested_model_does_not_change_later(serve: Serve) -> None:
-    """It arrives in shared memory, which later messages overwrite."""
     run = serve(config(SGD, 9, workers=1, transport="shared"))
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     shipped = worker.master()
@@ -98,20 +96,6 @@ def test_a_requested_model_does_not_change_later(serve: Serve) -> None:
     train(worker, PROBLEM)
     wait_for_end(run)
     assert torch.equal(shipped, before)
-
-
-def test_a_connection_works_without_space_for_shared_memory(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(fd: int, begin: int, length: int) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr("os.posix_fallocate", fail)
-    run = serve(config(SGD, 20, workers=1))
-    run_workers([run.rendezvous(0)], PROBLEM)
-    wait_for_end(run)
-    assert run.log_lines[0].startswith("there is no room for")
-    assert "of shared memory (No space left on device): payloads of" in run.log_lines[0]
-    assert run.succeeded
-    assert len(run.trace()) == 20
 
 
 # shards

@@ -98,13 +98,9 @@ class Link:
         self.process, self.owner, self.name, self.key, self.is_local = process, owner, name, key, is_local
         self.other: Link  # the other end
         self.closed = self.pending = False
-        self.memory = None
         self.address = process.address
         self.last_arrival = 0.0  # when the last frame that was sent arrives; frames cannot overtake each other
         self.sinks = {}
-
-    def create_shared_memory(self, sizes: tuple[int, int], places: int) -> None:
-        pass
 
     def send(self, frame: Frame, payload: Tensor | None = None) -> None:
         if not self.closed:
@@ -178,7 +174,7 @@ class ByteLink(Link):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.decoder = Decoder(lambda frame, length: self.owner.admit(self, frame, length), NotImplemented)
+        self.decoder = Decoder(lambda frame, length: self.owner.admit(self, frame, length))
         self.is_cut_off = False
 
     def send(self, frame: Frame, payload: Tensor | None = None) -> None:

@@ -1,13 +1,13 @@
-"""Sockets, shared memory, encryption, and the loop that serves all connections of a process.
+"""Sockets, encryption, and the loop that serves all connections of a process.
 
 Payloads follow their frames on the same authenticated connection. They do not use gloo, which cannot cancel a receive,
 closes a pair for good after a timeout, and opens ports without authentication. The thread that waits for an answer runs
 the `reactor` itself. A thread per connection, or ``asyncio`` next to the script's thread, would cost a hand-over for
 each message.
 
-**On one machine**, processes share `memory` through the descriptor of a sealed ``memfd``. It does not grow with the
-model, because large payloads pass in chunks. macOS has no ``memfd`` and uses TCP. CUDA IPC is not used, because its
-memory is valid only while its owner lives.
+**On one machine**, processes connect through Unix sockets on Linux, and by TCP on macOS. Shared memory is about as fast,
+because a payload has to be copied in and out of it too. CUDA IPC is not used, because its memory is valid only while
+its owner lives.
 
 **Over a network**, a `stream` of bytes outlives its TCP connections, which are called *lanes*. A broken transfer
 resumes at its last byte, so no state machine has to know about the break. Only a transfer waits for a new lane, because

@@ -17,7 +17,6 @@ from ..protocol.events import (
     Log,
     Opened,
     Received,
-    ShareMemory,
     Splice,
     Store,
     Transmit,
@@ -77,11 +76,6 @@ class Actor(Generic[M]):
             match effect:
                 case Transmit(link, frame, payload):
                     link.send(frame, payload)
-                case ShareMemory(link, sizes, places):
-                    try:
-                        link.create_shared_memory(sizes, places)
-                    except OSError as error:
-                        self.log.warning(f"{error}: payloads of {link.name} go over its socket")
                 case Store(states):
                     settle(states)
                 case Close(link):

@@ -11,23 +11,19 @@ import secrets
 import selectors
 import socket
 import time
-from array import array
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from functools import partial
 from typing import Any
 
-from torch import Tensor
-
 from ..._base.formats import OtherVersion
 from ..protocol.events import Closed, Opened, PartReceived, Received
-from ..protocol.frames import Corrupt, FirstState, Frame, Model, Refused, SharedMemory
+from ..protocol.frames import Corrupt, FirstState, Frame, Model, Refused
 from ..protocol.handshake import ENCRYPTED, NONCE, STREAM_NAME, Handshake, Lane
 from ..protocol.parcel import Chunk, Parcel, Payload, max_whole, view
 from ..protocol.progress import Transfer
 from ..protocol.wire import AT_ONCE, Data, Decoder, Place, Sink, checksum, encode, encode_chunk
 from .dialler import Dialler, Redial, round_trip
-from .memory import Memory
 from .reactor import SIGN_INTERVAL, Owner, Reactor
 from .stream import BULK, Stream
 from .tls import NoAgreement, TlsSocket
@@ -89,15 +85,10 @@ class Connection:
         self.timeout = timeout
         self.stream: Stream | None = None  # also its `sock`, once a connection over a network is open
         self.is_local = sock.family == getattr(socket, "AF_UNIX", None)
-        self.memory: Memory | None = None
-        self._descriptors = array("i")  # received file descriptors that are not mapped yet
-        self._payloads_taken = 0  # payloads taken from shared memory so far, modulo 2**32
         staging = reactor.staging
         if self.is_local:
             staging.local.add(self)
-        self._decoder = Decoder(
-            self._admit, self._shared_payload, partial(staging.admit, self), partial(staging.hand_over, self)
-        )
+        self._decoder = Decoder(self._admit, partial(staging.admit, self), partial(staging.hand_over, self))
         self.sinks: dict[type[Frame], Sink] = self._decoder.sinks
         lane = lane or Lane(secrets.token_bytes(STREAM_NAME))
         self._handshake: Handshake | None = Handshake(token, secrets.token_bytes(NONCE), dials, name, lane=lane)
@@ -144,15 +135,13 @@ class Connection:
             return
         length = 0 if payload is None else payload.numel()
         if payload is None or not length:
-            self._outgoing.append(encode(frame, taken=self._payloads_taken))
+            self._outgoing.append(encode(frame))
         elif isinstance(payload, Parcel):
             self.reactor.staging.send(self, length)
-            self._outgoing.append(encode(frame, Place.CHUNKS, length, taken=self._payloads_taken))
+            self._outgoing.append(encode(frame, Place.CHUNKS, length))
             self._outgoing.append(self._tracked(frame, length, payload.take()))
-        elif self.memory is not None and (shared_checksum := self.memory.put(payload)) is not None:
-            self._outgoing.append(encode(frame, Place.SHARED, length, shared_checksum, self._payloads_taken))
         else:
-            self._outgoing.append(encode(frame, Place.INLINE, length, checksum(payload), self._payloads_taken))
+            self._outgoing.append(encode(frame, Place.INLINE, length, checksum(payload)))
             self._outgoing.append(view(payload))
         self.sent_bytes += length
         self._on_payload(length)
@@ -178,22 +167,6 @@ class Connection:
         if self.open and not self._closing:
             self.last_event = self._last_sign = time.monotonic()
             self.owner.handle(PartReceived(self, self.is_transferring))
-
-    def create_shared_memory(self, sizes: tuple[int, int], places: int) -> None:
-        """Create shared memory for payloads, if the other end is on this machine. The accepting end calls this before
-        it sends a frame.
-
-        ``sizes`` are the bytes of the largest payload that this end sends, and of the largest that it receives. Each
-        direction has ``places`` slots. Raises ``OSError`` if there is not enough memory.
-        """
-        if not self.is_local or self.memory is not None:
-            return
-        self.memory = Memory.make(sizes, places)
-        data = encode(SharedMemory(sizes, places))
-        ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [self.memory.fd]))]
-        with contextlib.suppress(OSError):  # the next read reports a broken connection
-            self.sock.sendmsg([data], ancillary)
-        self.memory.close_descriptor()
 
     @property
     def pending(self) -> bool:
@@ -280,7 +253,7 @@ class Connection:
         while budget > 0 or (stream is not None and stream.pending()):
             space = self._decoder.free_space()
             try:
-                count = self._receive(space)
+                count = self.sock.recv_into(space)
             except OSError as error:
                 self._on_read_error(error)
                 return
@@ -305,14 +278,9 @@ class Connection:
     def _decode(self, count: int) -> bool:
         """Decode ``count`` more bytes, and pass complete frames on. Returns whether more may be read."""
         decoder, now = self._decoder, time.monotonic()
-        for arrived in decoder.received(count):
+        for frame, payload in decoder.received(count):
             self.last_event = now
-            if self.memory is not None:
-                self.memory.acknowledge(arrived.header.taken)
-            if isinstance(arrived.frame, SharedMemory):
-                self._map_memory(arrived.frame)
-            else:
-                self.owner.handle(Received(self, arrived.frame, arrived.payload))
+            self.owner.handle(Received(self, frame, payload))
             if self.closed or self._closing:
                 return False
         if decoder.sender_is_busy or self._busy_since is not None:
@@ -342,47 +310,11 @@ class Connection:
         if not self.is_local:
             limit_silence(self.sock, self.timeout + now - (since or now))
 
-    def _receive(self, space: memoryview) -> int:
-        """Read bytes into ``space``, and also the descriptor of shared memory if the accepting end may still send
-        one."""
-        if not self.is_local or not self.dials or self.memory is not None:
-            return int(self.sock.recv_into(space))
-        count, ancillary, _, _ = self.sock.recvmsg_into([space], socket.CMSG_SPACE(4))
-        for level, kind, data in ancillary:
-            if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-                self._descriptors.frombytes(data[: len(data) // 4 * 4])
-        if len(self._descriptors) > 1:
-            raise Corrupt(f"{self.name} sends more than one file descriptor")
-        return int(count)
-
     def _admit(self, frame: Frame, length: int) -> None:
-        if not isinstance(frame, SharedMemory):
-            self.owner.admit(self, frame, length)
+        self.owner.admit(self, frame, length)
         self._on_payload(length)
         if length > max_whole():
             self._receiving = Transfer(f"receiving {_subject(frame)} from {self.name}", length, time.monotonic())
-
-    def _shared_payload(self, length: int) -> tuple[Tensor, int]:
-        """The next payload in shared memory, and its checksum."""
-        if self.memory is None:
-            raise Corrupt("a payload in shared memory, which this connection does not have")
-        self._payloads_taken = (self._payloads_taken + 1) & 0xFFFFFFFF
-        return self.memory.take(length)
-
-    def _map_memory(self, frame: SharedMemory) -> None:
-        """Map the shared memory that the accepting end has created."""
-        if self.memory is not None or not self._descriptors:
-            raise Corrupt("shared memory that is sent twice or without its descriptor")
-        self.owner.admit(self, frame, 0)
-        fd = self._descriptors.pop()
-        self._close_descriptors()
-        received, sent = frame.sizes  # the accepting end puts first what it sends
-        self.memory = Memory.join(fd, (sent, received), frame.places)
-
-    def _close_descriptors(self) -> None:
-        while self._descriptors:
-            with contextlib.suppress(OSError):
-                socket.close(self._descriptors.pop())
 
     def _flush(self) -> None:
         """Send as much of the queued data as the socket takes."""
@@ -678,12 +610,8 @@ class Connection:
         else:
             with contextlib.suppress(KeyError, ValueError):
                 self.reactor.selector.unregister(self.sock)
-        self._close_descriptors()
         self._outgoing.clear()
         self._decoder.close()
-        if self.memory is not None:
-            self.memory.close_descriptor()
-            self.memory = None
 
 
 def _subject(frame: Frame) -> str:

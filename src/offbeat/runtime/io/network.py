@@ -10,6 +10,7 @@ import math
 import os
 import socket
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Hashable
@@ -24,7 +25,6 @@ from ..protocol.handshake import Lane
 from .collectives import Collectives, join
 from .connection import Connection
 from .dialler import REDIAL_PATIENCE, Redial
-from .memory import AVAILABLE
 from .reactor import Owner, Reactor
 from .relay import Relay
 from .strangers import Strangers
@@ -37,16 +37,16 @@ ACCEPT_AT_ONCE = 16
 ACCEPT_PAUSE = 0.1
 """Seconds without accepting connections after the system has refused one, for example because of too many open
 files."""
-LOCAL = hasattr(socket, "AF_UNIX") and hasattr(socket, "SO_PEERCRED") and AVAILABLE
-"""Whether processes of one machine can connect through local sockets, and so share memory."""
+LOCAL = sys.platform == "linux"
+"""Whether processes of one machine can connect through local sockets. Only Linux has names for them without a file."""
 
 
 class Listener:
     """Listens at ``host`` and ``port`` (0: any free port), and accepts connections from processes that know ``token``.
 
     The connections belong to ``owner``. With ``local``, processes of this machine and user connect through a local
-    socket, and can share memory. With ``encrypted``, connections from the network must use TLS. ``warn`` logs
-    connections that fail: see `Strangers`. Raises ``OSError`` if it cannot listen.
+    socket. With ``encrypted``, connections from the network must use TLS. ``warn`` logs connections that fail:
+    see `Strangers`. Raises ``OSError`` if it cannot listen.
     """
 
     closed = False
@@ -166,8 +166,7 @@ class ProcessNetwork(Reactor):
     """The connections of a process to others that know ``token``.
 
     A machine that does not respond for ``timeout`` seconds counts as dead. With ``local``, processes of one machine
-    connect through local sockets, and can share memory. With ``encrypted``, other machines must dial this process with
-    ``tls://``.
+    connect through local sockets. With ``encrypted``, other machines must dial this process with ``tls://``.
     """
 
     def __init__(

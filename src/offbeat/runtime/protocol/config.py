@@ -24,7 +24,7 @@ class RunConfig:
     seed: int = 0
     """The random seed of the run. The order of the data follows from it."""
     transport: str = "auto"
-    """How payloads travel: ``shared`` memory, the connection (``tcp``), or ``auto``: shared within a machine."""
+    """How processes connect: by a Unix socket (``shared``), by ``tcp``, or ``auto``: a Unix socket within a machine."""
     timeout: float = 30.0
     """Seconds without a frame after which a connection times out."""
     beat: float = 1.0

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from ...core.method import Message
 from . import frames as f
-from .events import Close, Connect, Effect, Link, Log, ShareMemory, Transmit
+from .events import Close, Connect, Effect, Link, Log, Transmit
 from .parcel import Payload
 
 Identity = tuple[int, int]
@@ -60,26 +60,16 @@ class RemotePeer:
 class Delivery:
     """The connections of one incarnation of a peer to all other peers.
 
-    It passes effects to ``emit``. `redial` must be called at `deadline`. ``memory``: bytes of the largest payload in
-    shared memory, which holds ``places`` payloads; 0: no connection shares memory. ``timeout``: seconds after which the
-    log reports an unreachable peer.
+    It passes effects to ``emit``. `redial` must be called at `deadline`. ``timeout``: seconds after which the log
+    reports an unreachable peer.
     """
 
-    def __init__(
-        self,
-        worker: int,
-        incarnation: int,
-        emit: Callable[[Effect], None],
-        memory: int,
-        timeout: float,
-        places: int = 2,
-    ) -> None:
+    def __init__(self, worker: int, incarnation: int, emit: Callable[[Effect], None], timeout: float) -> None:
         self.worker, self.incarnation, self.emit = worker, incarnation, emit
-        self.memory, self.places, self.timeout = memory, places, timeout
+        self.timeout = timeout
         self.now = 0.0
         self.alive: dict[int, RemotePeer] = {}  # the other peers that the coordinator lists, by worker
         self.identities: dict[Link, Identity | None] = {}  # the peer at the other end; None: not known yet
-        self.local_links: set[Link] = set()  # connections whose ends can share memory
         self.number = 0  # of the last numbered frame that was sent
         self.sent = 0  # bytes of payload since the last gradient that was reported
 
@@ -161,11 +151,9 @@ class Delivery:
 
     # connections
 
-    def on_opened(self, link: Link, key: Identity | None, is_local: bool) -> None:
+    def on_opened(self, link: Link, key: Identity | None) -> None:
         """Handle a new connection. ``key``: the identity of the dialled peer; None: the other end has dialled."""
         self.identities[link] = None
-        if is_local:
-            self.local_links.add(link)
         if key is None:
             return
         remote = self.find(key)
@@ -181,7 +169,6 @@ class Delivery:
         Returns the identity of the peer at the other end if frames to that peer used this connection.
         """
         identity = self.identities.pop(link, None)
-        self.local_links.discard(link)
         remote = self.find(key or identity)
         in_use = remote is not None and link is not None and remote.link is link  # None: a dial has failed at once
         if remote is None or not (in_use or remote.dialling is link or (key is not None and remote.dialling is True)):
@@ -206,8 +193,6 @@ class Delivery:
                 remote.dialling = False
                 self._attach(remote, link)
             return
-        if self.memory and link in self.local_links:
-            self.emit(ShareMemory(link, (self.memory, self.memory), self.places))
         self.emit(Transmit(link, f.PeerWelcome(self.worker, self.incarnation)))
         if remote is None or remote.link is not None:
             return
@@ -269,5 +254,4 @@ class Delivery:
 
     def _close(self, link: Link) -> None:
         self.identities.pop(link, None)
-        self.local_links.discard(link)
         self.emit(Close(link))

@@ -36,7 +36,7 @@ class Opened(Struct, frozen=True):
     key: Hashable = None
     """The key of the `Connect` that requested it; None: the other end has dialled."""
     is_local: bool = False
-    """Whether both ends can share memory."""
+    """Whether it is a local socket between two processes of one machine."""
 
 
 class Received(Struct, frozen=True):
@@ -92,14 +92,6 @@ class Connect(Struct, frozen=True):
     address: str
     name: str
     """The name of the other end, for messages."""
-
-
-class ShareMemory(Struct, frozen=True):
-    """Send payloads through shared memory if possible. The fields are those of `frames.SharedMemory`."""
-
-    link: Link
-    sizes: tuple[int, int]
-    places: int
 
 
 class Transmit(Struct, frozen=True):
@@ -171,6 +163,4 @@ class KeepGroups(Struct, frozen=True):
     groups: frozenset[int]
 
 
-Effect = (
-    Connect | ShareMemory | Transmit | Close | Splice | Unsplice | Log | Record | Save | Store | GroupSum | KeepGroups
-)
+Effect = Connect | Transmit | Close | Splice | Unsplice | Log | Record | Save | Store | GroupSum | KeepGroups

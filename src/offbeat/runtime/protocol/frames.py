@@ -144,7 +144,7 @@ class Welcome(Frame, tag=3):
     provided: list[Count] = []
     """Those that the host sends after this frame, in this order, because the worker's differ from the run's."""
     transport: Short = "auto"
-    """How payloads travel between peers: see `RunConfig.transport`."""
+    """How peers on one machine connect: see `RunConfig.transport`."""
     round: Count = 0
     """For a peer: the first round that a newcomer could begin with now."""
     running: bool = False
@@ -590,18 +590,6 @@ class Mean(Frame, tag=45):
     """A name for this average, by which a replay finds all that took part."""
     workers: Members
     """The workers whose vectors were averaged."""
-
-
-# connections
-
-
-class SharedMemory(Frame, tag=46):
-    """Accepting end to dialling end: payloads may use shared memory, whose file descriptor comes with this frame."""
-
-    sizes: tuple[Count, Count]
-    """Bytes of the largest payloads that the sender of this frame can send and receive through the memory."""
-    places: Annotated[int, Meta(ge=1, le=8)]
-    """The number of payloads that fit into the memory at once, in each direction."""
 
 
 # sums over a model that several servers hold

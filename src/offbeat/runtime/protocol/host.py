@@ -139,7 +139,7 @@ class HostMachine(ABC, Generic[S]):
 
     @abstractmethod
     def _new_session(self, link: Link, is_local: bool) -> S:
-        """A session for a new connection. ``is_local``: whether both ends can share memory."""
+        """A session for a new connection. ``is_local``: see `Opened`."""
 
     @abstractmethod
     def _prepare_welcome(self, session: S, hello: f.Hello) -> dict[str, Any]:
@@ -375,7 +375,7 @@ class HostMachine(ABC, Generic[S]):
             self.transfers.model_state = ModelState()
         session.warning = self.admission.agree(hello)
         if self.config.transport == "shared" and not session.is_local:
-            raise Refusal("a process on another machine cannot share memory: use the transport tcp or auto")
+            raise Refusal("a process on another machine cannot use the transport shared: use the transport tcp or auto")
         joining = {s.worker: s.process for s in self.links.values() if s.state == State.JOINING}
         alive = {w: (s.process, self.now - s.last_received < 3 * self.config.beat) for w, s in self.sessions.items()}
         worker = self.admission.choose_number(hello, alive, joining, self.finished)

@@ -29,7 +29,6 @@ from ...core.method import Message, Method
 from ...core.periodic import is_timed
 from ...core.rounds import StepTimes
 from ...core.tree import finite
-from ...kernels import blocks
 from ...kernels.vector import Vector
 from . import frames as f
 from .delivery import Delivery, Identity
@@ -52,7 +51,7 @@ from .events import (
 from .form import Form
 from .leases import Grant, Lease, LeaseRequest
 from .mailbox import Forms, Mailbox
-from .parcel import Payload, max_whole
+from .parcel import Payload
 from .reduce import IncarnationLost, Reducer
 from .shared_rates import SharedRates
 
@@ -111,8 +110,8 @@ class PeerMachine:
         self.device = None if isinstance(x0, Vector) else x0.device  # of the state; None: it is in blocks
         self.forms = Forms.of(method, x0)
         self._effects: list[Effect] = []
-        emit, (memory, places) = self._effects.append, _shared_memory(self.forms, x0, welcome.transport)
-        self.delivery = Delivery(self.worker, self.incarnation, emit, memory, welcome.timeout, places)
+        emit = self._effects.append
+        self.delivery = Delivery(self.worker, self.incarnation, emit, welcome.timeout)
         self.reducer = Reducer(self.delivery, self.device, self._send_report)
         self.mailbox = Mailbox(
             welcome, method, self.forms, self.device, self.delivery, self.reducer, emit, self._log_operation
@@ -511,8 +510,8 @@ class PeerMachine:
 
     def _on_event(self, event: Event) -> None:
         match event:
-            case Opened(link, key, is_local):
-                self.delivery.on_opened(link, cast(Identity | None, key), is_local)
+            case Opened(link, key):
+                self.delivery.on_opened(link, cast(Identity | None, key))
             case DeadlinePassed() if self.now >= self._last_received + self.welcome.timeout:
                 # frames that arrived during a pause of this process are handled before this event
                 raise IncarnationLost(f"the coordinator was silent for {self.now - self._last_received:.0f} s")
@@ -562,9 +561,6 @@ class PeerMachine:
             allowed, due = True, 0
         elif isinstance(frame, f.PeerHello | f.PeerWelcome):
             allowed, due = self.delivery.identities.get(link, self) is None, 0
-        elif isinstance(frame, f.SharedMemory):
-            most = self.delivery.memory
-            allowed, due = max(frame.sizes) <= most and frame.places == self.delivery.places, 0
         else:
             allowed = self.delivery.identities.get(link) is not None
             due = self.mailbox.payload_size(frame, length)
@@ -663,14 +659,6 @@ class PeerMachine:
 
     def _transmit(self, frame: f.Frame, payload: Payload | None = None) -> None:
         self._effects.append(Transmit(self.link, frame, payload))
-
-
-def _shared_memory(forms: Forms, x0: Tensor, transport: str) -> tuple[int, int]:
-    """The bytes of each place in the memory that two peers of one machine share, and the number of places."""
-    size, places = max(forms.message.bytes, forms.answer.bytes, forms.state.bytes, 8), 2
-    if size > max_whole():  # then only the parts of averages use it: single blocks, several at a time
-        size, places = blocks.BLOCK * x0.element_size(), 8
-    return 0 if transport == "tcp" else size, places
 
 
 def spent(request: Gradient | Begin) -> Gradient | Begin:

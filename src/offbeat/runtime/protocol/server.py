@@ -38,11 +38,11 @@ from ...trace import Operations
 from . import frames as f
 from .admission import Parse, Refusal
 from .config import RunConfig
-from .events import INFO, Link, ShareMemory, Store
+from .events import INFO, Link, Store
 from .form import Form
 from .host import HostMachine, NotFiniteRefusal
 from .leases import Grant
-from .parcel import Payload, digests, max_whole
+from .parcel import Payload, digests
 from .sessions import Session, State
 
 GAP_SAMPLE = 1 << 16
@@ -193,15 +193,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         except ValueError as error:
             raise Refusal(str(error)) from None
         session.needs_sums = self.config.shard[1] > 1 and method.has_sums
-        if self._shares_memory(session):
-            model = self.model_form.bytes
-            down, up = session.forms.bytes
-            sizes = min(max(down, model), max_whole()), min(max(up, model), max_whole())
-            self._emit(ShareMemory(session.link, sizes, 1))
         return {}
-
-    def _shares_memory(self, session: WorkerSession) -> bool:
-        return self.config.transport != "tcp" and session.is_local
 
     def _on_join(self, session: WorkerSession) -> None:
         assert self.server is not None
@@ -211,7 +203,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         version = held[1] if held and held[0] == self._history else 0 if known == self._first_blocks else None
         session.grant, session.reply_form = None, session.forms.first_reply
         self._send_replies(self.server.elapse(self.seconds))
-        if is_near := self._shares_memory(session) and isinstance(self.server.method, ClockedMethod):
+        if is_near := session.is_local and isinstance(self.server.method, ClockedMethod):
             self.records.trace(Operations(session.worker, session.incarnation, [["near"]]))
         self._send_reply(session, self.server.join(session.worker, version, is_near), known)
 

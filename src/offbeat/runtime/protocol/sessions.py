@@ -89,7 +89,7 @@ class Session:
     """A connection to a host: one incarnation of a worker, or a process that has not joined yet."""
 
     link: Link
-    is_local: bool  # whether both ends can share memory
+    is_local: bool  # see `Opened.is_local`
     last_received: float  # time of the last frame, or part of one
     state: State = State.CONNECTED
     worker: int = -1  # -1 before its `Hello` is accepted

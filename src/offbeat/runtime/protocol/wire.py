@@ -23,9 +23,9 @@ NOTHING = torch.empty(0, dtype=torch.uint8)
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 """The dtypes that the vector of a model may have. Frames and snapshots contain an index into this tuple."""
 
-MAGIC = b"obt3"
+MAGIC = b"obt4"
 """The first bytes of a header."""
-_HEADER = struct.Struct("<4sBxxxIIIQQ")
+_HEADER = struct.Struct("<4sBxxxIIQQ")
 SIZE = _HEADER.size + 4
 """Bytes of a header, including its own CRC-32."""
 WORD_MASK = (1 << 64) - 1
@@ -52,19 +52,17 @@ class Place(IntEnum):
 
     NONE = 0
     INLINE = 1  # after the frame
-    SHARED = 2  # in memory that both ends map
-    CHUNKS = 3  # in the chunks that follow
+    CHUNKS = 2  # in the chunks that follow
     # headers without a frame
-    CHUNK = 4  # the next chunk follows this header
-    KNOWN = 5  # the next chunk is left out, because the receiver has it
-    BUSY = 6  # no payload: the sender is alive, but does not read at present
+    CHUNK = 3  # the next chunk follows this header
+    KNOWN = 4  # the next chunk is left out, because the receiver has it
+    BUSY = 5  # no payload: the sender is alive, but does not read at present
 
 
 class Header(NamedTuple):
     """What a header contains about payloads."""
 
     place: int  # a `Place`
-    taken: int  # payloads that the sender has taken from shared memory so far, modulo 2**32
     length: int  # bytes of the frame's payload
     checksum: int  # of the frame's payload
 
@@ -74,7 +72,6 @@ def encode(
     place: Place = Place.NONE,
     length: int = 0,
     checksum: int = 0,
-    taken: int = 0,
     text: bytes = b"",
 ) -> bytes:
     """The header and the frame, if any, as bytes, without the payload. The other parameters are as in `Header`, except
@@ -83,7 +80,7 @@ def encode(
     text = text or (b"" if frame is None else frames.encode(frame))
     if len(text) > MAX_FRAME:
         raise ValueError(f"a frame {type(frame).__name__} of {len(text):,} bytes: at most {MAX_FRAME:,} are allowed")
-    head = _HEADER.pack(MAGIC, place, len(text), zlib.crc32(text), taken & 0xFFFFFFFF, length, checksum)
+    head = _HEADER.pack(MAGIC, place, len(text), zlib.crc32(text), length, checksum)
     return head + zlib.crc32(head).to_bytes(4, "little") + text
 
 
@@ -99,7 +96,6 @@ class Arrived(NamedTuple):
 
     frame: Frame
     payload: Payload
-    header: Header
 
 
 Sink = Callable[[int, Tensor], None]
@@ -111,19 +107,18 @@ class Decoder:
     frames. Each payload has memory of its own.
 
     ``admit`` is called with each frame and the length of its payload before there is memory for the payload, and raises
-    `Corrupt` if they are not due. ``take_shared`` returns a payload of a given length from shared memory, and its
-    checksum. ``may_begin`` is asked with the length of a payload in chunks before it is read, and ``may_end`` before it
-    is yielded. While they return False the decoder is `blocked`, and each call of `received` asks again.
+    `Corrupt` if they are not due. ``may_begin`` is asked with the length of a payload in chunks before it is read, and
+    ``may_end`` before it is yielded. While they return False the decoder is `blocked`, and each call of `received` asks
+    again.
     """
 
     def __init__(
         self,
         admit: Callable[[Frame, int], None],
-        take_shared: Callable[[int], tuple[Tensor, int]],
         may_begin: Callable[[int], bool] = lambda length: True,
         may_end: Callable[[], bool] = lambda: True,
     ) -> None:
-        self.admit, self.take_shared, self.may_begin, self.may_end = admit, take_shared, may_begin, may_end
+        self.admit, self.may_begin, self.may_end = admit, may_begin, may_end
         self.sinks: dict[type[Frame], Sink] = {}
         """Where the chunks that follow a kind of frame go, instead of being kept."""
         self.blocked = False
@@ -131,7 +126,7 @@ class Decoder:
         self.buffer = bytearray(AT_ONCE)
         self.begin = self.end = 0  # the bytes in `buffer` that are not decoded yet
         self.frame: Frame | None = None  # a decoded frame whose payload is not complete
-        self.header = Header(Place.NONE, 0, 0, 0)  # its header
+        self.header = Header(Place.NONE, 0, 0)  # its header
         self.chunks: list[Chunk] | None = None  # those of its payload so far; None: it has none, or may not begin yet
         self.due = 0  # bytes of its chunks that have not arrived
         self.reading: Header | None = None  # the header of the payload or chunk that is being read
@@ -182,7 +177,7 @@ class Decoder:
     def _arrived(self, payload: Payload) -> Arrived:
         frame, self.frame, self.chunks = self.frame, None, None
         assert frame is not None
-        return Arrived(frame, payload, self.header)
+        return Arrived(frame, payload)
 
     def _read(self, header: Header) -> Tensor | None:
         """The payload or chunk of ``header``; None if it is not complete."""
@@ -192,11 +187,7 @@ class Decoder:
         if len(self.missing):
             return None
         data, self.data, self.missing, self.reading = self.data, NOTHING, memoryview(b""), None
-        if header.place == Place.SHARED:
-            data, actual = self.take_shared(header.length)
-        else:
-            actual = checksum(data) if header.length else 0
-        if actual != header.checksum:
+        if (checksum(data) if header.length else 0) != header.checksum:
             name = type(self.frame).__name__
             raise Corrupt(f"{header.length:,} bytes of payload with {name} do not match their checksum")
         return data
@@ -215,7 +206,7 @@ class Decoder:
             self._make_room(SIZE)
             return False
         head = self.buffer[self.begin : self.begin + SIZE]
-        magic, place, size, crc, taken, length, payload_checksum = _HEADER.unpack_from(head)
+        magic, place, size, crc, length, payload_checksum = _HEADER.unpack_from(head)
         if magic != MAGIC or zlib.crc32(head[:-4]) != int.from_bytes(head[-4:], "little"):
             raise Corrupt("bytes that are not the header of a frame")
         has_payload = place not in (Place.NONE, Place.BUSY)
@@ -226,7 +217,7 @@ class Decoder:
         if available < SIZE + size:
             self._make_room(SIZE + size)
             return False
-        header, begin = Header(place, taken, length, payload_checksum), self.begin + SIZE
+        header, begin = Header(place, length, payload_checksum), self.begin + SIZE
         self.sender_is_busy = place == Place.BUSY
         if place < Place.CHUNK:
             self._begin_frame(header, memoryview(self.buffer)[begin : begin + size], crc)

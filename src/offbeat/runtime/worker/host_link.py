@@ -98,9 +98,7 @@ class HostLink:
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
         allowed = self.max_payload if isinstance(frame, f.Reply | f.Model) else 0
-        if isinstance(frame, f.SharedMemory):
-            length, allowed = max(frame.sizes), self.max_payload if frame.places == 1 else -1
-        elif isinstance(frame, f.StateTensor):
+        if isinstance(frame, f.StateTensor):
             size = self.entry_sizes[frame.number] if frame.number < len(self.entry_sizes) else -1
             allowed = part_size(size, frame.offset) if frame.offset in offsets(size) else -1
         elif isinstance(frame, f.AskState):

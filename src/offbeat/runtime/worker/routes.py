@@ -53,7 +53,8 @@ class Router(Actor[PeerMachine]):
             ask = f.AskRelay(self.machine.worker, self.process, *callee, failure)
             self._dial_coordinator(ask, partial(self._on_asked, ask))
         else:
-            self.network.dial(effect.address, effect.name, _Direct(self), callee, patience=CONNECT_TIMEOUT)
+            local = self.machine.welcome.transport != "tcp"
+            self.network.dial(effect.address, effect.name, _Direct(self), callee, local=local, patience=CONNECT_TIMEOUT)
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
         if length or not self._is_call(link, frame):
@@ -81,7 +82,7 @@ class Router(Actor[PeerMachine]):
             self._dial_coordinator(take, partial(self._on_taken, call))
 
     def _dial_coordinator(self, request: f.Frame, then: Callable[[Link | Closed], None]) -> None:
-        # not by a local socket: the descriptor of shared memory could not pass the relay
+        # not by a local socket: both ends of a relayed connection must speak a `Stream`
         self.network.dial(self.coordinator, "the coordinator", _Leg(request, then), local=False)
 
     def _on_asked(self, ask: f.AskRelay, result: Link | Closed) -> None:
