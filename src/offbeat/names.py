@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import importlib
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from .auto import choice  # noqa: F401 - so that `Automatic` is a known method
@@ -25,6 +28,14 @@ from .tasks import TASKS
 
 KINDS = (Method, Correction, Merge, Code, Fragmentation, Rule, Schedule, Topology, Speed, MemberEvent, Fault)
 """Base classes of values that can be written as text. Their subclasses are known, a user's once they are imported."""
+
+
+def load(modules: Sequence[str]) -> None:
+    """Import ``modules`` of the user, from this folder or installed ones. Values can then use their classes."""
+    if modules and os.getcwd() not in sys.path:
+        sys.path.insert(0, os.getcwd())
+    for module in modules:
+        importlib.import_module(module)
 
 
 def names() -> dict[str, Callable[..., Any]]:

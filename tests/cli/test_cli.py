@@ -28,7 +28,7 @@ from offbeat.cli.attach import _displayed
 from offbeat.cli.display import headline
 from offbeat.core.values import parse
 from offbeat.experiment import Comparison, rerun
-from offbeat.names import method_of
+from offbeat.names import load, method_of
 from offbeat.tasks import TASKS
 from offbeat.watch.status import RunStatus
 from offbeat.watch.view import View
@@ -504,7 +504,7 @@ def test_a_method_of_the_user_can_be_read_once_its_module_is_imported(monkeypatc
         ValueError, match=r"unknown constructor 'MineAlone'.*start `offbeat launch`.*with --import methods"
     ):
         cli.run._read("MineAlone(lr=0.1)")
-    cli.flags.load(["mine_alone"])
+    load(["mine_alone"])
     assert repr(cli.run._read("MineAlone(lr=0.1)")).startswith("MineAlone(lr=0.1")
     assert type(cli.run._read("DanaZero()")) is ob.methods.DanaZero
     for text in ("mine-alone(lr=0.1)", "MineAlone(lr=0.1)"):

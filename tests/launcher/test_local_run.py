@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -459,3 +460,9 @@ def test_a_user_defined_method_needs_the_name_of_its_module(processes: Processes
     process = processes.offbeat(*words, "other", "project/train.py", "1", "ends")
     assert processes.wait(process) == 3
     assert "start `offbeat launch` or `offbeat server` with --import methods" in processes.output(process)
+    (folder / "plain.py").write_text(re.sub(r"ob\.methods\.DanaZero\([^)]*\)", "None", TRAIN))
+    flags = "--import", "my_own", "--method", "my-own"
+    process = processes.offbeat(
+        *words, "named", *flags, "project/plain.py", "1", "ends"
+    )  # it does not import the module
+    assert processes.wait(process) == 0, processes.output(process)

@@ -25,8 +25,8 @@ class Outlook:
         self._gains: bool | None = None  # the last verdict that was given
         self._seen: tuple[float, bool] | None = None  # the workers in the last plan, and the verdict on it
         self._messages = 0  # in a row for which that has held
-        self._exchange = QUICK  # the seconds that the last forecast has named
-        self._exchanges: dict[int, float] = {}  # seconds, by worker; the one that has sent last comes last
+        self._forecast_exchange = QUICK  # the seconds that the last forecast has named
+        self._latest: dict[int, float] = {}  # seconds of each worker's last exchange; the newest comes last
 
     def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
         """The message to show after a gradient; empty if there is none. The run has ``total`` minibatches and its
@@ -34,23 +34,24 @@ class Outlook:
         figures, overall = event.extra, event.extra.get("worth", 0.0)
         if not overall > 0 or figures["planned"] < 2:
             return ""
-        self._exchanges.pop(event.worker, None)
-        self._exchanges[event.worker] = figures["exchange"]
-        figures = {**figures, "exchange": max([*self._exchanges.values()][-int(figures["planned"]) :])}
+        self._latest.pop(event.worker, None)
+        self._latest[event.worker] = figures["exchange"]
+        figures = {**figures, "exchange": max([*self._latest.values()][-int(figures["planned"]) :])}
         losses = {in_pass: figures["exchange"], total: LOST_ROUNDS * figures["round"]}  # seconds, by minibatches
         shares = {length: seconds / (length * max(event.compute, 1e-9)) for length, seconds in losses.items() if length}
         overall, length = 1 / (1 / overall + sum(shares.values())), max(shares, key=shares.__getitem__, default=0)
+        shortest = f"{'a run' if length == total else 'an epoch'} of {length:,} minibatches"
         seen, is_first = (figures["planned"], overall >= NO_GAIN), self._gains is None
         # a verdict that wavers must not put off the first one
         holds = self._seen is not None and seen[0] == self._seen[0] and (is_first or seen[1] == self._seen[1])
         self._seen, self._messages = seen, self._messages + 1 if holds else 1
         if is_first and event.seconds < SECONDS and (seen[0] < self.workers or self._messages < ROUNDS * seen[0]):
             return ""
-        is_news = seen[1] != self._gains or figures["exchange"] > SLOWER * self._exchange
+        is_news = seen[1] != self._gains or figures["exchange"] > SLOWER * self._forecast_exchange
         if not is_first and (not is_news or self._messages < ROUNDS * seen[0]):
             return ""
-        self._gains, self._exchange = seen[1], max(figures["exchange"], QUICK)
-        return f"{_facts(figures)}; {_verdict(figures, overall, length)}"
+        self._gains, self._forecast_exchange = seen[1], max(figures["exchange"], QUICK)
+        return f"{_facts(figures)}; {_verdict(figures, overall, shortest)}"
 
 
 def _facts(figures: Mapping[str, float]) -> str:
@@ -59,12 +60,12 @@ def _facts(figures: Mapping[str, float]) -> str:
     return f"an exchange takes {_time(figures['exchange'])}, and a round {_time(figures['round'])}, with {messages}"
 
 
-def _verdict(figures: Mapping[str, float], overall: float, length: int) -> str:
+def _verdict(figures: Mapping[str, float], overall: float, shortest: str) -> str:
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
         return f"the {workers} may reach the same loss up to {overall:.1f} times faster than the fastest one alone"
     if figures["worth"] >= NO_GAIN:
-        cause = f"{length:,} minibatches are too few for exchanges that take this long"
+        cause = f"{shortest} is too short for exchanges that take this long"
         cure = "train for longer, or with longer epochs, or use one machine"
     elif figures["size"] < NO_GAIN + 0.1:
         cause = f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps, as they or their links are slow"

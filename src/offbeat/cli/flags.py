@@ -6,8 +6,6 @@ prefix, unless two have the same name. Values other than numbers and text are wr
 
 from __future__ import annotations
 
-import importlib
-import os
 import re
 import sys
 from collections.abc import Callable, Sequence
@@ -215,14 +213,6 @@ def words_after(argv: Sequence[str], flag: str) -> list[str]:
     """The words that follow ``flag`` in ``argv``, up to the next flag."""
     start = next((i for i, word in enumerate(argv) if word == flag), len(argv)) + 1
     return list(takewhile(lambda word: not word.startswith("-"), argv[start:]))
-
-
-def load(modules: Sequence[str]) -> None:
-    """Import ``modules`` of the user, from this folder or installed ones. Values can then use their classes."""
-    if modules and os.getcwd() not in sys.path:
-        sys.path.insert(0, os.getcwd())
-    for module in modules:
-        importlib.import_module(module)
 
 
 def task_class(name: str) -> type[Any]:

@@ -22,7 +22,7 @@ from .._base.token import read_token
 from ..core.values import refuse, require, require_count
 from ..experiment import warmed
 from ..experiment.summaries import WATCHDOG, entries
-from ..names import method_of
+from ..names import load, method_of
 from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import MODEL, unite_files
 from ..runtime.shutdown import grace
@@ -33,7 +33,7 @@ from ..trace import Trace, file_in
 from ..watch.background import prepare_watcher
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
 from .display import board, command_line, err, line_printer, out, page, show_work, shown, table
-from .flags import NONE, ModuleNames, TaskName, Trackers, load, task_class, value_of, words_after
+from .flags import NONE, ModuleNames, TaskName, Trackers, task_class, value_of, words_after
 from .invitation import Invitation
 from .machine import default_workers, introduce, worker_variables
 
@@ -333,6 +333,7 @@ class LaunchCommand(Command):
         flags += ["--gradients", str(gradients)] if gradients else []
         modules = ["--import", *self.imports] if self.imports else []
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
+        variables |= {"OFFBEAT_IMPORT": " ".join(self.imports)} if self.imports else {}
         if self.imports and self.script and self.script[0] != "-m":  # the server finds modules beside the script, too
             folder = str(Path(self.script[0]).resolve().parent)
             variables["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, os.environ.get("PYTHONPATH", ""))))

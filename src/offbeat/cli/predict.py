@@ -15,7 +15,7 @@ from ..auto.choice import Automatic
 from ..core.method import Method
 from ..core.values import brief, require, require_count
 from ..errors import Failure
-from ..names import method_of, read
+from ..names import load, method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
 from ..predict.scaling_map import nearest_cell
 from ..predict.worth import Preset, estimated_worth, measured_worth, recorded_recipe
@@ -24,7 +24,7 @@ from ..simulator.speedup import lengths
 from ..trace import Trace
 from .command import Command, usage_errors, writable
 from .display import command_line, counting, err, out, progress, shown, table
-from .flags import ModuleNames, load, preset_of
+from .flags import ModuleNames, preset_of
 
 RecordPath = Annotated[Positional[Path], arg(metavar="RUN")]
 PlacePreset = Annotated[

@@ -25,14 +25,14 @@ from .._base.token import is_loopback, read_token
 from ..core.problem import Problem, widened
 from ..errors import Failure
 from ..model import vitals
-from ..names import launched_method, method_of, read
+from ..names import launched_method, load, method_of, read
 from ..simulator.faults import Fault
 from ..simulator.speed import Speed
 from ..watch import status
 from ..watch.background import prepare_watcher
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import board, err, show_work, shown
-from .flags import NONE, ModuleNames, Trackers, load, task_of
+from .flags import NONE, ModuleNames, Trackers, task_of
 from .invitation import PORTS, Invitation, invitation, plain_text_warning
 from .unblocked import drain, unblocked_output
 
@@ -298,6 +298,7 @@ class Work(Command):
                 "--task, --speed and --faults are for tasks, and have no effect on a script: leave them out"
             )
         variables = {"OFFBEAT_SERVER": self.server, "OFFBEAT_WORKER": "" if self.number is None else str(self.number)}
+        variables["OFFBEAT_IMPORT"] = " ".join(self.imports)
         os.environ.update({name: value for name, value in variables.items() if value})
         if not os.environ.get("OFFBEAT_SERVER"):
             raise UsageError("no server is named: give --server HOST:PORT, or set OFFBEAT_SERVER")

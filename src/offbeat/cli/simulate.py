@@ -29,7 +29,7 @@ from ..experiment import Cell, Comparison, Grid, compare, rerun, warmed
 from ..experiment.summaries import WATCHDOG, entries, outcome
 from ..launcher.folder import choose
 from ..methods import all_methods, find
-from ..names import method_of
+from ..names import load, method_of
 from ..runtime.host import snapshot
 from ..simulator.chips import Chips
 from ..simulator.cluster import Cluster
@@ -48,7 +48,6 @@ from .flags import (
     TaskName,
     Trackers,
     described,
-    load,
     preset_of,
     task_class,
     task_of,
@@ -362,9 +361,9 @@ class Report(Command):
 
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():
-            from ..report import load
+            from .. import report
 
-            result = load(self.folder)
+            result = report.load(self.folder)
         page(result, writable(self.folder))
         return 0
 

@@ -7,7 +7,7 @@ import weakref
 
 from .._base.log import WORKER
 from ..core.method import Method
-from ..names import launched_method
+from ..names import launched_method, load
 from ..runtime.rendezvous import Address, Rendezvous
 from ..runtime.worker.driver import Driver
 from .exit import was_done
@@ -59,6 +59,7 @@ def choose_method(method: Method | None, default: Method | None, rendezvous: Ren
         raise ValueError(
             f"method = {method!r}, default = {default!r}: pass only one; use default to let the launcher choose"
         )
+    load(rendezvous.imports)
     launched = launched_method(rendezvous.method)
     if method is not None and launched is not None and repr(launched) != repr(method):
         raise ValueError(

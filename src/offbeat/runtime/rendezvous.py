@@ -55,6 +55,8 @@ class Rendezvous:
     """``nccl`` or ``gloo``: averages are taken in process groups. Empty: by messages, through main memory."""
     memory: float | None = None
     """GB of main memory that the worker may use; None: what its machine and its control groups allow."""
+    imports: tuple[str, ...] = ()
+    """The user's modules that define the classes of the run's method."""
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
@@ -77,7 +79,7 @@ class Rendezvous:
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ, launchers: bool = True) -> Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
-        ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND`` and ``OFFBEAT_MEMORY``.
+        ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND``, ``OFFBEAT_MEMORY`` and ``OFFBEAT_IMPORT``.
 
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -114,6 +116,7 @@ class Rendezvous:
             host=environment.get("OFFBEAT_HOST", ""),
             backend=environment.get("OFFBEAT_BACKEND", ""),
             memory=number("OFFBEAT_MEMORY"),
+            imports=tuple(environment.get("OFFBEAT_IMPORT", "").split()),
         )
         if run.servers and isinstance(run.servers[0], AddressFile):
             return replace(run, token=run.token or run.servers[0].wait(run.patience))

@@ -76,8 +76,15 @@ def test_the_rest_of_a_minibatch_goes_to_another_worker(serve: Serve) -> None:
 @pytest.mark.usefixtures("each_size")
 @pytest.mark.parametrize(
     ("method", "has_optimizer"),
-    [(ob.methods.ASGD(lr=1.0), False), (ob.methods.AddedMoves(ob.SGD(1.0)), False), (None, True)],
-    ids=["server", "own rule", "optimizer"],
+    [
+        (ob.methods.ASGD(lr=1.0), False),
+        (ob.methods.AddedMoves(ob.SGD(1.0)), False),
+        (None, True),
+        (ob.methods.AllReduce(ob.SGD(1.0)), False),
+        (ob.methods.AllReduce(), True),
+        (ob.methods.LocalSGD(period=1), True),
+    ],
+    ids=["server", "own rule", "optimizer", "peers", "peers with an optimizer", "local steps"],
 )
 def test_an_example_moves_the_model_equally_far_at_each_worker(serve: Serve, method, has_optimizer) -> None:
     """The loss is linear, so each example adds itself to the result, divided by the batch size of worker 0."""
@@ -105,11 +112,12 @@ def test_a_guest_is_refused_a_stream_whose_items_others_take(serve: Serve) -> No
     leave_run(run, first, guest)
 
 
-def test_a_scheduler_follows_the_run_in_the_workers_own_steps(serve: Serve) -> None:
+@pytest.mark.parametrize("examples", [36, 6], ids=["once each", "drawn repeatedly"])
+def test_a_scheduler_follows_the_run_in_the_workers_own_steps(serve: Serve, examples) -> None:
     run = serve(run_config(ob.methods.AddedMoves(), workers=1, has_invitation=True))
     rates = []
     for worker, (batch, steps) in enumerate([(6, 3), (2, None)]):
-        model, data = nn.Linear(1, 1), loader(36, batch)
+        model, data = nn.Linear(1, 1), loader(examples, batch, shuffle=False, sampler=[k % examples for k in range(36)])
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k, n=len(data): 1 - k / n)  # noqa: B008
         replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler, rendezvous=run.rendezvous(worker))
@@ -120,4 +128,4 @@ def test_a_scheduler_follows_the_run_in_the_workers_own_steps(serve: Serve) -> N
         replica.model_state()
         replica.leave(done=worker == 1)
     run.join()
-    assert rates == pytest.approx([0.1 * (1 - examples / 36) for examples in (0, 6, 12, *range(18, 36, 2))])
+    assert rates == pytest.approx([0.1 * (1 - used / 36) for used in (0, 6, 12, *range(18, 36, 2))])

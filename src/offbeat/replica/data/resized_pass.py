@@ -18,14 +18,14 @@ from typing import Any
 from ...runtime.protocol.leases import Key, Lease
 from .leased_pass import LeasedPass, Loading
 from .passes import Passes, Plan
-from .sources import DataSource
+from .sources import Batching, DataSource
 
 
 def sized_pass(passes: Passes, source: DataSource, key: Key, plan: Plan) -> LeasedPass:
     """The pass over ``source`` in a run with an invitation. This settles the size of the run's minibatches."""
-    if not (own := source.step_size):
+    if (batching := source.batching) is None:
         return LeasedPass(passes, source, key, plan)
-    data, is_first = f"{len(source.data)} examples", passes.worker.terms.worker == 0
+    own, data, is_first = batching.size, f"{batching.examples} examples", passes.worker.terms.worker == 0
     size = int(passes.first_note(f"minibatch of {data}", str(own)) or own)
     reference = int(passes.first_note(f"first step of {data}", str(own) if is_first else None) or own)
     weight = 1.0 if is_first else min(1.0, own / reference)
@@ -37,22 +37,24 @@ def sized_pass(passes: Passes, source: DataSource, key: Key, plan: Plan) -> Leas
         )
     if size == own:
         return LeasedPass(passes, source, key, plan, weight)
-    return ResizedPass(passes, source, key, plan, weight, size)
+    return ResizedPass(passes, source, batching, key, plan, weight, size)
 
 
 class ResizedPass(LeasedPass):
     """Leases minibatches of ``size`` examples, and yields those of ``source``. Positions count the worker's own steps."""
 
-    def __init__(self, passes: Passes, source: DataSource, key: Key, plan: Plan, weight: float, size: int) -> None:
-        super().__init__(passes, source.resized(size), key, plan, weight)
-        self.own, self.size = source, size
+    def __init__(
+        self, passes: Passes, source: DataSource, batching: Batching, key: Key, plan: Plan, weight: float, size: int
+    ) -> None:
+        super().__init__(passes, batching.resized(size), key, plan, weight)
+        self.own, self.batching, self.size = source, batching, size
         self._examples: deque[tuple[Any, Lease, int]] = deque()  # leased, each with how many of its lease follow it
         self._joins = self.worker.joins  # when they were leased
 
     def items(self, skip: int) -> Generator[Any]:
-        self.worker.leases_per_step = self.own.step_size / self.size
+        self.worker.leases_per_step = self.batching.size / self.size
         try:
-            yield from super().items(skip * self.own.step_size // self.size)
+            yield from super().items(skip * self.batching.size // self.size)
         finally:
             self.worker.leases_per_step = None
             self._forget_stale()
@@ -62,7 +64,7 @@ class ResizedPass(LeasedPass):
         return self.own.load(self)
 
     def _next(self) -> list[Any] | None:
-        count, examples = self.own.step_size, self._examples
+        count, examples = self.batching.size, self._examples
         self._forget_stale()
         while len(examples) < count and not self._exhausted:
             leased = self._lease()
@@ -74,13 +76,13 @@ class ResizedPass(LeasedPass):
                 examples.extend((index, lease, len(indices) - 1 - k) for k, index in enumerate(indices))
         taken = [examples.popleft() for _ in range(min(count, len(examples)))]
         complete = [lease for _, lease, rest in taken if not rest]
-        indices = self.own.step_of([index for index, _, _ in taken])
+        indices = self.batching.step_of([index for index, _, _ in taken])
         if not indices or self.own.too_small(indices):
             for lease in complete:
                 self.worker.use(lease)
             return None
         _, last, rest = taken[-1]
-        done = math.ceil((min((last.minibatch + 1) * self.size, len(self.own.data)) - rest) / count)
+        done = math.ceil((min((last.minibatch + 1) * self.size, self.batching.examples) - rest) / count)
         self.loading.append(Loading(self._joins, complete, indices, last._replace(minibatch=done - 1)))
         return indices
 

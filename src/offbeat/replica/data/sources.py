@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
 from copy import copy
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler, Subset
@@ -32,6 +32,15 @@ COPIED = "_offbeat_copied"
 """The attribute of such a copy with the loader's attributes at the last pass."""
 
 
+class Batching(NamedTuple):
+    """How a source cuts its order into steps, if the same order can be cut into steps of any size."""
+
+    size: int  # examples in a step
+    examples: int  # in a pass
+    resized: Callable[[int], DataSource]  # the same order, in minibatches of another size
+    step_of: Callable[[list[Any]], list[Any]]  # the item of the order for up to `size` examples; empty if it drops them
+
+
 class DataSource(ABC):
     """Data whose minibatches can be made from indices."""
 
@@ -43,16 +52,11 @@ class DataSource(ABC):
     """Objects that may change while an order is listed: see `orders.preserved`."""
     data: Any
     """What the indices refer to."""
-    step_size = 0
-    """Examples in a step, if the same order can be cut into steps of any size; else 0."""
 
-    def resized(self, size: int) -> DataSource:
-        """The same order in minibatches of ``size`` examples. It needs a `step_size`."""
-        raise NotImplementedError
-
-    def step_of(self, examples: list[Any]) -> list[Any]:
-        """The item of `order` for up to `step_size` ``examples``, without those that the loader would drop."""
-        raise NotImplementedError
+    @property
+    def batching(self) -> Batching | None:
+        """None if the size of its steps is fixed."""
+        return None
 
     def sample(self) -> Sample:
         """A sample of the `data`."""
@@ -132,17 +136,23 @@ class LoaderSource(DataSource):
         if self.length == 0:
             examples = len(loader.dataset)  # type: ignore[arg-type]
             raise ValueError(f"the loader has no minibatch ({examples} examples): use a smaller batch size")
-        if type(self.sampler) is BatchSampler and self.length is not None and isinstance(self.data, Sized):
-            self.step_size = self.sampler.batch_size
 
-    def resized(self, size: int) -> LoaderSource:
-        other = copy(self)
-        other.sampler = BatchSampler(self.sampler.sampler, size, self.sampler.drop_last)
-        other.length, other.step_size = len(other.sampler), size
-        return other
+    @property
+    def batching(self) -> Batching | None:
+        batches = self.sampler
+        if type(batches) is not BatchSampler or not isinstance(batches.sampler, Sized) or self.length is None:
+            return None
 
-    def step_of(self, examples: list[Any]) -> list[Any]:
-        return [] if self.sampler.drop_last and len(examples) < self.step_size else examples
+        def resized(size: int) -> LoaderSource:
+            other = copy(self)
+            other.sampler = BatchSampler(batches.sampler, size, batches.drop_last)
+            other.length = len(other.sampler)
+            return other
+
+        def step_of(examples: list[Any]) -> list[Any]:
+            return [] if batches.drop_last and len(examples) < batches.batch_size else examples
+
+        return Batching(batches.batch_size, len(batches.sampler), resized, step_of)
 
     def order(self) -> Iterator[list[Any]]:
         if self.batched:
@@ -217,16 +227,19 @@ class AccumulatedSource(DataSource):
     def __init__(self, source: DataSource, count: int, most: int | None = None) -> None:
         """``most`` is the maximum number of minibatches of ``source`` in a pass."""
         self.source, self.count, self.most, self.owners, self.name = source, count, most, source.owners, source.name
-        self.data, self.step_size = source.data, count * source.step_size
+        self.data = source.data
         self.length = None if source.length is None else math.ceil(min(source.length, most or math.inf) / count)
 
-    def resized(self, size: int) -> DataSource:
-        return self.source.resized(size)
+    @property
+    def batching(self) -> Batching | None:
+        if (inner := self.source.batching) is None or self.most is not None:
+            return None
 
-    def step_of(self, examples: list[Any]) -> list[Any]:
-        size = self.source.step_size
-        minibatches = (self.source.step_of(examples[k : k + size]) for k in range(0, len(examples), size))
-        return [indices for indices in minibatches if indices and not self.source.too_small(indices)]
+        def step_of(examples: list[Any]) -> list[Any]:
+            minibatches = (inner.step_of(examples[k : k + inner.size]) for k in range(0, len(examples), inner.size))
+            return [indices for indices in minibatches if indices and not self.source.too_small(indices)]
+
+        return inner._replace(size=self.count * inner.size, step_of=step_of)
 
     def order(self) -> Iterator[list[Any]]:
         whole = islice((indices for indices in self.source.order() if not self.source.too_small(indices)), self.most)
