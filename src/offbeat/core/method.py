@@ -33,6 +33,7 @@ Message = Any
 _DECLARED: dict[str, tuple[tuple[str, ...], bool | None]] = {
     "in_place": (("local", "absorb"), False),
     "passes_gradient": (("local",), None),
+    "takes_model": (("init", "params", "local", "push", "pull", "pull_after"), False),
     "averages_all": (("contribute", "group"), False),
 }
 """The flags that methods declare about their handlers. Each entry has the handlers that the flag describes, and the
@@ -270,6 +271,9 @@ class ServerMethod(Method):
     additive: ClassVar[bool] = False
     """Whether a worker's message has exactly one vector, which is a gradient or a change of the parameters. What a
     lossy code drops from such a message can be added to the next one."""
+    takes_model: ClassVar[bool] = False
+    """Whether a reply begins with the worker's next parameters, and `pull` does not read the previous ones. A large reply
+    is then written straight into the script's model. A subclass with its own worker handlers does not inherit this."""
 
     def packed(self, size: int) -> int:
         """The length of each vector in a worker's message for ``size`` parameters. Compression changes it."""
@@ -445,7 +449,7 @@ class Oracle(NamedTuple):
 class GradientServer(ServerMethod):
     """A server method whose workers only compute gradients. A subclass defines only the server's handlers."""
 
-    additive = True
+    additive = takes_model = True
 
     def init(self, start: Tensor) -> Oracle:
         return Oracle(start, unused(start))

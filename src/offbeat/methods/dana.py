@@ -105,6 +105,7 @@ class DanaSlim(Master):
     the server receives no gradient. When a worker leaves, the look-ahead of its momentum stays in Theta.
     """
 
+    takes_model = True
     lr: Rate = DEFAULT_RATE
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9

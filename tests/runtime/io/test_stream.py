@@ -244,7 +244,7 @@ def test_a_sender_keeps_a_chunk_only_until_it_has_arrived(connect: Connect) -> N
                 made.append(weakref.ref(chunk := DATA[:MIB]))
                 yield chunk
 
-    worker.max_payload, worker.links[0].sinks[f.Model] = 96 * MIB, lambda index, chunk: None
+    worker.max_payload, worker.links[0].sinks[f.Model] = 96 * MIB, lambda index, chunk: True
     host.links[0].send(f.Model(), Computed([], 96 * MIB))
     ends.until(lambda: worker.frames and not host.links[0].is_transferring)
     assert max(alive) < 48, "those in the buffers of the kernel"

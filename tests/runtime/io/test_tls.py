@@ -101,7 +101,7 @@ def test_a_large_payload_is_encrypted_chunk_by_chunk(make_endpoint: Callable[...
     a.network.encrypted = True
     b.network.dial(f"tls://127.0.0.1:{a.network.listen('127.0.0.1', 0, a).port}", "the other", b)
     serve_until(a, b, condition=lambda: a.links and b.links)
-    a.links[0].sinks[Model] = lambda index, data: arrived.append(torch.equal(data, chunk))
+    a.links[0].sinks[Model] = lambda index, data: arrived.append(torch.equal(data, chunk)) or True
     tracemalloc.start()
     try:
         b.links[0].send(Model(), Counted([], size * count))

@@ -1,12 +1,14 @@
-"""A worker compares its need of main memory with what it has when it joins."""
+"""A worker compares its need of main memory with what it has when it joins, and keeps no copy of a reply."""
 
 from __future__ import annotations
 
 import pytest
+import torch
 from torch import nn
 
 import offbeat as ob
 from offbeat._base.cpus import memory, memory_in_use
+from offbeat.kernels.home import Home
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.loaders import Serve, run_config
 
@@ -49,3 +51,31 @@ def test_memory_in_use_leaves_out_mapped_files(tmp_path) -> None:
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/self/status").write_text("VmRSS:\t  900 kB\nRssAnon:\t  300 kB\nRssFile:\t  600 kB\n")
     assert memory_in_use(tmp_path) == 300 * 1024
+
+
+@pytest.mark.parametrize("kind", [ob.methods.DanaZero, ob.methods.DanaSlim])
+def test_a_large_reply_goes_straight_into_the_model(serve: Serve, kind, monkeypatch, request) -> None:
+    def train(folder):
+        torch.manual_seed(0)
+        run, model = serve(run_config(kind(lr=0.1, weight_decay=0.1), workers=1), folder=folder), nn.Linear(20, 10)
+        with ob.Replica(model, rendezvous=run.rendezvous(0)) as replica:
+            for _ in range(4):
+                model(torch.randn(3, 20)).square().mean().backward()
+                replica.step()
+        run.join()
+        return model.weight
+
+    whole, written, replace = train("whole"), [], Home.replace
+    request.getfixturevalue("small_blocks")
+    monkeypatch.setattr(Home, "replace", lambda home, k, values: (written.append(k), replace(home, k, values)))
+    assert torch.equal(train("blocks"), whole)
+    assert written == [0, 1, 2, 3] * 4
+
+
+def test_a_subclass_with_its_own_pull_keeps_its_parameters() -> None:
+    class Blending(ob.methods.ASGD):
+        def pull(self, w, reply):
+            return super().pull(w, (w.x + reply) / 2)
+
+    assert ob.methods.ASGD.takes_model
+    assert not Blending.takes_model

@@ -128,14 +128,17 @@ class Form:
                 tensors = [t.to(part.dtype) for t, part in zip(tensors, self.parts, strict=True)]
         return tensors[0] if isinstance(self.like, Tensor) else rebuild(self.like, tensors)
 
-    def sink(self, put: Callable[[int, Tensor], None]) -> Callable[[int, Tensor], None]:
-        """For a message of one vector: a function that checks each chunk, and passes its numbers on to ``put``."""
-        (part,) = self.parts
+    def sink(self, put: Callable[[int, Tensor], None]) -> Callable[[int, Tensor], bool]:
+        """A `wire.Sink` that checks each chunk of the first tensor, a vector, and passes its numbers on to ``put``."""
+        part = self.parts[0]
         sizes = list(part.chunk_sizes())
 
-        def receive(index: int, chunk: Tensor) -> None:
-            _require_size(chunk, sizes[index] if index < len(sizes) else 0, part)
+        def receive(index: int, chunk: Tensor) -> bool:
+            if index >= len(sizes):
+                return False
+            _require_size(chunk, sizes[index], part)
             put(index, chunk.view(part.sent_as))
+            return True
 
         return receive
 

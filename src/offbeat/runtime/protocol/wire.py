@@ -98,8 +98,8 @@ class Arrived(NamedTuple):
     payload: Payload
 
 
-Sink = Callable[[int, Tensor], None]
-"""Takes the index and the bytes of each chunk of a payload, which then only has their numbers."""
+Sink = Callable[[int, Tensor], bool]
+"""Is offered the index and the bytes of each chunk of a payload. If it takes them, the payload only keeps their length."""
 
 
 class Decoder:
@@ -193,8 +193,8 @@ class Decoder:
         return data
 
     def _add_chunk(self, chunks: list[Chunk], chunk: Chunk) -> None:
-        if isinstance(chunk, Tensor) and (sink := self.sinks.get(type(self.frame))) is not None:  # type: ignore[arg-type]
-            sink(len(chunks), chunk)
+        sink = self.sinks.get(type(self.frame))  # type: ignore[arg-type]
+        if isinstance(chunk, Tensor) and sink is not None and sink(len(chunks), chunk):
             chunk = chunk.numel()
         chunks.append(chunk)
         self.due -= chunk if isinstance(chunk, int) else chunk.numel()

@@ -15,7 +15,7 @@ from torch import Tensor
 from ...core.clocked import ClockedMethod
 from ...core.compression import Malformed
 from ...core.fragments import Fragments
-from ...core.method import Message, ServerMethod, only_sends_gradients
+from ...core.method import Message, ServerMethod
 from ...core.shares import slice_of
 from ...core.tree import leaves, rebuild
 from ...errors import LinkLost, MessageRejected
@@ -279,7 +279,8 @@ class RemoteServer(Exchange):
 
         A reply that breaks off leaves a mixture there. The worker then joins again, and gets a whole model.
         """
-        direct = not self.divided and self.servers[0].forms.reply[0].is_large and only_sends_gradients(self.method)
+        is_taken = self.method.takes_model and not self.method.late
+        direct = is_taken and not self.divided and self.servers[0].forms.reply[0].is_large
         return self.model.home if direct else None
 
     def reply(self) -> tuple[Message, Grant]:
