@@ -54,7 +54,7 @@ def test_masters_follow_a_round_that_the_end_of_a_pass_has_ended(serve: Serve) -
         with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker)) as replica:
             for _ in range(3):
                 for step, _ in enumerate(replica.shard(range(40))):
-                    if not step:
+                    if not distances:  # in later passes, one worker may wait for the other's round
                         opened.wait()
                     (model(random_inputs(step)) - 4 * worker).square().mean().backward()
                     masters = torch.cat([master.reshape(-1) for master in optimizer.weights])
@@ -63,7 +63,7 @@ def test_masters_follow_a_round_that_the_end_of_a_pass_has_ended(serve: Serve) -
         return distances[1:]  # before the first step, a script may still load its optimizer
 
     with ThreadPoolExecutor() as pool:
-        assert max(max(distances) for distances in pool.map(train, range(2))) < 1e-9
+        assert max(distance for distances in pool.map(train, range(2)) for distance in distances) < 1e-9
 
 
 class NamedMasters(MastersInState):
