@@ -81,7 +81,7 @@ class HostActor:
             )
         self.folder.mkdir(parents=True, exist_ok=True)
         (self.folder / STARTED).touch()
-        if self.store is not None:  # the host may move before its first snapshot
+        if self.store is not None and not exists:  # the host may move before its first snapshot
             self.store.put(self.folder)
         address = ray.util.get_node_ip_address()
         self.host = Host(config, token, self.folder, read, SERVER, address)

@@ -145,8 +145,8 @@ def test_a_run_survives_the_loss_of_the_hosts_node(cluster: Any, tmp_path: Path,
     before = run.status()["process"]
     cluster.remove_node(extra, allow_graceful=False)
     extra = cluster.add_node(num_cpus=2, resources={"host": 1})
-    gate.allow(200, range(3))
-    wait_for_status(run, lambda s: s["process"] != before and len(s["workers"]) == 3 and s["gradients"] > 200)
+    gate.allow(250, range(3))  # the first 100 steps of each worker may be lost
+    wait_for_status(run, lambda s: s["process"] != before and len(s["workers"]) == 3 and s["gradients"] > 400)
     gate.open()
     check_result(run.wait(), 3)
     cluster.remove_node(extra)
