@@ -466,3 +466,15 @@ def test_a_user_defined_method_needs_the_name_of_its_module(processes: Processes
         *words, "named", *flags, "project/plain.py", "1", "ends"
     )  # it does not import the module
     assert processes.wait(process) == 0, processes.output(process)
+
+
+def test_the_host_of_a_job_imports_the_users_modules(processes: Processes) -> None:
+    (processes.folder / "my_own.py").write_text(
+        "import dataclasses, offbeat as ob\n@dataclasses.dataclass(frozen=True)\nclass MyOwn(ob.methods.ASGD): pass\n"
+    )
+    (processes.folder / "plain.py").write_text(re.sub(r"ob\.methods\.DanaZero\([^)]*\)", "None", TRAIN))
+    variables = {"OFFBEAT_IMPORT": "my_own", "OFFBEAT_METHOD": "MyOwn()", "OFFBEAT_OUT": "run"}
+    torchrun = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"
+    process = processes.start(*torchrun, "plain.py", "1", "ends", **variables)
+    assert processes.wait(process) == 0, processes.output(process)
+    assert ob.Trace.read(processes.folder / "run/trace.jsonl").header["method"].startswith("MyOwn(")

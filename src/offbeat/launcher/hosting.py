@@ -59,6 +59,7 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
     command += ["--host", any_host() if job.address else "127.0.0.1", "--out", str(out)]
     command += ["--workers", str(job.size), "--idle-timeout", f"{LINGER:g}"]
     command += ["--method", run.method] if run.method else []
+    command += ["--import", *run.imports] if run.imports else []
     command += ["--resume"] if resumed else []
     environment = {**os.environ, "OFFBEAT_TOKEN": run.token}
     with open(out / "server.log", "ab") as log:
