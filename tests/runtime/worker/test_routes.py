@@ -21,7 +21,7 @@ from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.worker import routes
 from tests.support.cases import matrix_except
-from tests.support.endpoints import Endpoint, serve_until
+from tests.support.endpoints import Endpoint, linux_only, serve_until
 from tests.support.peer_runs import (
     PEERS,
     PROBLEM,
@@ -194,3 +194,22 @@ def test_a_process_without_the_token_or_a_place_in_the_run_is_not_relayed(
     assert not run.host.network.relay.splices
     take_gradients(2, done=True)(driver)
     run.wait()
+
+
+@linux_only
+@pytest.mark.parametrize("transport", ["auto", "tcp"])
+def test_peers_of_one_machine_use_local_sockets_unless_the_transport_is_tcp(
+    transport: str, start_run: Callable[..., Run]
+) -> None:
+    run, is_local = start_run(ob.methods.AllReduce(), 2, None, transport=transport), set()
+
+    def act(driver: Any) -> None:
+        take_steps(driver, 2)
+        with driver.network.lock:
+            is_local.update(link.is_local for link in driver.machine.delivery.identities)
+        take_gradients(2, done=True)(driver)
+
+    for worker in range(2):
+        run.start_worker(worker, act)
+    run.wait()
+    assert is_local == {transport == "auto"}
