@@ -232,7 +232,7 @@ class AccumulatedSource(DataSource):
 
     @property
     def batching(self) -> Batching | None:
-        if (inner := self.source.batching) is None or self.most is not None:
+        if (inner := self.source.batching) is None:
             return None
 
         def step_of(examples: list[Any]) -> list[Any]:
