@@ -90,7 +90,7 @@ class Incident(NamedTuple):
     """One of joined, left, crashed, diverged, lost message, left out (of a round), set aside (minibatches)."""
     lost: int = 0
     """The number of gradients that it was computing or sending, which others compute again; or of minibatches set
-    aside."""
+    aside. A real run's host cannot see these gradients, and assumes that they are a whole round."""
     undone: int = 0
     """The number of gradients that had reached only its own model, so that their effect is lost."""
 

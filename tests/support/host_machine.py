@@ -20,6 +20,7 @@ from offbeat.runtime.protocol.events import (
     Close,
     Closed,
     DeadlinePassed,
+    Effect,
     Event,
     Log,
     Opened,
@@ -73,7 +74,11 @@ class HostHarness:
 
     def handle(self, event: Event) -> None:
         """Pass an event to the machine, and record the effects."""
-        for effect in self.machine.handle(event, self.now):
+        self.record(self.machine.handle(event, self.now))
+
+    def record(self, effects: list[Effect]) -> None:
+        """Record the effects of a call of the machine."""
+        for effect in effects:
             match effect:
                 case Transmit(link, frame, payload):
                     data = NOTHING if payload is None else payload.clone()

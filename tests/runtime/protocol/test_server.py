@@ -273,3 +273,13 @@ def test_the_log_has_the_reason_why_a_worker_refuses_a_frame() -> None:
     assert "worker 0 has refused a frame of this host: a frame with a wrong checksum" in host.log
     assert "a" not in host.open_links
     assert [entry.what for entry in host.trace] == ["joined", "crashed"]
+
+
+@pytest.mark.parametrize(("method", "address"), [(ob.methods.ASGD(), ""), (ob.methods.AllReduce(), "127.0.0.1:29500")])
+def test_a_worker_does_not_count_as_crashed_when_its_host_stops(method: ob.Method, address: str) -> None:
+    host = HostHarness(method)
+    host.join("a", X0, address=address)
+    host.record(host.machine.disconnect_all())
+    assert "a" not in host.open_links
+    assert host.incidents == [(0, "joined"), (0, "left")]
+    assert host.log[-1] == "worker 0 is disconnected because the host stops"

@@ -225,6 +225,22 @@ def test_a_run_takes_exactly_the_requested_number_of_gradients(serve: Serve) -> 
     assert same(replay(trace, SGD, PROBLEM).x, run.x())
 
 
+def test_a_crash_in_a_timed_round_loses_more_than_one_gradient(serve: Serve) -> None:
+    """The server does not know how many steps such a round has."""
+    run = serve(config(ob.methods.AddedMoves(seconds=0.2), 1_000_000))
+    exchange = remote_server(run.rendezvous(0), PROBLEM)
+    worker = Worker(exchange, make_logger(run.log_lines))
+    while exchange.pushed < 3:
+        worker.use(worker.draw())
+        worker.step(PROBLEM.grad(worker.x, 0, worker.node.step)[0], 0.0)
+    for _ in range(3):
+        worker.use(worker.draw())
+    kill(exchange)
+    wait_until(lambda: not run.machine.sessions, "the end of its incarnation")
+    wait_until(lambda: any(i.what == "crashed" for i in run.trace().incidents), "the crash in the trace")
+    assert 3 <= run.trace().incidents[-1].lost <= exchange.pushed
+
+
 def test_a_run_without_a_gradient_limit_ends_with_the_workers_loops(serve: Serve) -> None:
     """It waits until as many workers as were launched have ended their loops. Workers that only leave do not count."""
     run = serve(config(SGD, None, workers=2))

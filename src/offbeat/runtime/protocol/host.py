@@ -556,10 +556,11 @@ class HostMachine(ABC, Generic[S]):
             return []
         return sorted(set(range(self.config.workers)) - self.finished)
 
-    def _end_session(self, session: S, orderly: bool) -> None:
+    def _end_session(self, session: S, orderly: bool, host_stops: bool = False) -> None:
         """End a session and close its connection, unless that has happened already.
 
-        A worker that has joined counts as left if ``orderly``, else as crashed.
+        A worker that has joined counts as left if ``orderly``, else as crashed. If the ``host_stops``, it loses its
+        undelivered gradients as in a crash, but counts as left.
         """
         if self.links.pop(session.link, None) is None:
             return
@@ -574,14 +575,13 @@ class HostMachine(ABC, Generic[S]):
         self.idle_since = self.now
         returned = self.leases.leave(session.worker)
         lost = 0 if orderly else min(returned, session.undelivered)
-        self.records.trace(Incident(self.seconds, session.worker, "left" if orderly else "crashed", lost))
+        has_crashed = not (orderly or host_stops)
+        self.records.trace(Incident(self.seconds, session.worker, "crashed" if has_crashed else "left", lost))
         self._on_leave(session, orderly)
         if not orderly:
             self.model_state.buffers.pop(session.worker, None)
-        self.records.log(
-            f"worker {session.worker} {'has left' if orderly else 'is lost'}",
-            INFO if orderly else WARNING,
-        )
+        outcome = "has left" if orderly else "is disconnected because the host stops" if host_stops else "is lost"
+        self.records.log(f"worker {session.worker} {outcome}", WARNING if has_crashed else INFO)
         if orderly and session.worker in self.finished and not self._complete:
             self._emit(Save())  # a resumed host must not wait for this worker
 
@@ -595,7 +595,7 @@ class HostMachine(ABC, Generic[S]):
         self._effects = []
         for session in list(self.links.values()):
             if session.state != State.STAYING:
-                self._end_session(session, False)
+                self._end_session(session, False, host_stops=True)
         return self._effects
 
     # going back to an earlier model

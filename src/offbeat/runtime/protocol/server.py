@@ -84,6 +84,7 @@ class WorkerSession(Session):
     grant: Grant | None = None  # minibatches that are sent with the next reply
     point: Tensor | None = None  # the point [d] of its next gradient, if the server knows it
     length: int | None = None  # the number of gradients that its next message must have, if the server knows it
+    last_length: int = 0  # the number of gradients in its last message, as an estimate where `length` is unknown
     needs_sums: bool = False  # whether its messages are served with sums over the parts of several servers
     held: Visit | None = None  # the message that waits for these
     visits: int = 0
@@ -91,7 +92,7 @@ class WorkerSession(Session):
 
     @property
     def undelivered(self) -> int:
-        return self.length or 1
+        return self.length or self.last_length or 1
 
 
 def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype, weights: Sequence[str] = ()) -> VisitForms:
@@ -364,7 +365,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         except Malformed as error:
             raise f.Corrupt(f"worker {worker} sends {error}") from None
         session.visits += 1
-        session.lag, session.gap, session.stamp = lag, gap, push.stamp
+        session.lag, session.gap, session.stamp, session.last_length = lag, gap, push.stamp, push.gradients
         first = next(iter(leaves(message)), None)
         first = sample(first, 64) if isinstance(first, Vector) else first
         if push.gradients:
