@@ -318,7 +318,7 @@ def test_a_run_continues_after_sigterm_to_its_server(processes: Processes) -> No
     assert processes.wait(server) == 0, processes.output(server)
     trace = ob.Trace.read(path)
     assert same(rerun(trace).x, load_model(processes.folder / "run"))
-    assert [i.what for i in trace.incidents] == ["joined", "crashed"]
+    assert [i.what for i in trace.incidents] == ["joined", "left"]
     second_server = processes.offbeat(*argv, "--resume", "--port", address.rpartition(":")[2], **token)
     wait_until(lambda: gradient_counts(path).total() > len(trace) + 20, "more gradients")
     first_line = json.loads(processes.output(second_server).partition("\n")[0])
@@ -327,7 +327,7 @@ def test_a_run_continues_after_sigterm_to_its_server(processes: Processes) -> No
         process.send_signal(signal.SIGTERM)
         assert processes.wait(process) == 0, processes.output(process)
     trace = ob.Trace.read(path)
-    assert [i.what for i in trace.incidents] == ["joined", "crashed", "joined", "left"]
+    assert [i.what for i in trace.incidents] == ["joined", "left", "joined", "left"]
     assert [event.step for event in trace] == list(range(len(trace)))
     assert same(rerun(trace).x, load_model(processes.folder / "run"))
 
