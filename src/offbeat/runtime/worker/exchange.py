@@ -316,9 +316,9 @@ class RemoteServer(Exchange):
         return self._united(shares)
 
     def caught_up(self, host: HostLink, version: int, x: Tensor) -> Tensor:
-        host.send(f.AskModel((self.history, version)))
         first_reply = forms(self.method, self.fragments, self.model.dtype).first_reply
-        host.max_payload = max(host.max_payload, first_reply.bytes)
+        host.max_payload = max(host.max_payload, first_reply.bytes)  # before the request: another thread may receive
+        host.send(f.AskModel((self.history, version)))
         _, payload, form = self._receive_reply(host, "the model", first_reply)
         reply = self._completed(host, form.unpack(payload, self.model.state_device), x)
         held = self.method.held(self.method.init(reply))
