@@ -76,6 +76,13 @@ def test_a_verdict_that_wavers_does_not_put_off_the_first_notice():
     assert sum(bool(outlook.observe(event, None, None)) for event in events) == 1
 
 
+def test_a_worker_that_joins_late_is_not_judged_by_its_first_step():
+    joins, warms_up = ob.Join(1, at=30.0), ob.Straggler(1, 20.0, start=30.0, end=30.1)
+    network = ob.Network(bandwidth=MODEL / 0.001)
+    (notice,) = said(ob.Cluster(1, ob.Fixed(0.1), network=network, events=(joins,), faults=(warms_up,)), 1000)
+    assert "the 2 workers may reach the same loss" in notice.text
+
+
 def test_an_automatic_run_is_one_of_added_moves():
     cluster = ob.Cluster(4, faults=(ob.Crashes(0.02, 3.0),))
     automatic, named = (

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
-"""The forecast comes after `ROUNDS` rounds with the same workers, or at the first round after `SECONDS` seconds."""
+"""The forecast comes after `ROUNDS` rounds with the same workers, or at the first round `SECONDS` seconds after the
+newest worker's first exchange began. Until then, the timings are those of its first steps, which are slow."""
 NO_GAIN = 1.05
 """A speed-up below this counts as no speed-up."""
 SLOWER, QUICK = 10, 0.03
@@ -27,11 +29,14 @@ class Outlook:
         self._messages = 0  # in a row for which that has held
         self._forecast_exchange = QUICK  # the seconds that the last forecast has named
         self._latest: dict[int, float] = {}  # seconds of each worker's last exchange; the newest comes last
+        self._began: dict[int, float] = {}  # when each worker's first exchange began
 
     def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
         """The message to show after a gradient; empty if there is none. The run has ``total`` minibatches and its
         current pass ``in_pass``, if these are known. A pass ends with an exchange that does not overlap with steps."""
         figures, overall = event.extra, event.extra.get("worth", 0.0)
+        if figures.get("exchange", math.nan) >= 0:
+            self._began.setdefault(event.worker, event.seconds - figures["exchange"])
         if not overall > 0 or figures["planned"] < 2:
             return ""
         self._latest.pop(event.worker, None)
@@ -45,7 +50,8 @@ class Outlook:
         # a verdict that wavers must not put off the first one
         holds = self._seen is not None and seen[0] == self._seen[0] and (is_first or seen[1] == self._seen[1])
         self._seen, self._messages = seen, self._messages + 1 if holds else 1
-        if is_first and event.seconds < SECONDS and (seen[0] < self.workers or self._messages < ROUNDS * seen[0]):
+        is_early = event.seconds - max(self._began.values(), default=0.0) < SECONDS
+        if is_first and is_early and (seen[0] < self.workers or self._messages < ROUNDS * seen[0]):
             return ""
         is_news = seen[1] != self._gains or figures["exchange"] > SLOWER * self._forecast_exchange
         if not is_first and (not is_news or self._messages < ROUNDS * seen[0]):
