@@ -176,6 +176,20 @@ def test_a_slow_worker_gets_minibatches_of_each_pass(serve: Serve, caplog: pytes
         assert counts[1].total() > before, number
     assert sum(counts, Counter()) == Counter(dict.fromkeys(range(8), 3))
     assert caplog.text.count("was over before this worker began it") == 1
+    assert "replica.epochs(n)" in caplog.text
+    leave_run(run, a, b)
+
+
+def test_a_script_that_loops_over_epochs_is_not_advised_to(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+    run = serve(run_config())
+    a, b = make_replicas(run)
+    epochs = b.epochs(3)
+    assert next(epochs) == 0
+    for _ in a.epochs(3):
+        list(train_on(a, a.shard(loader(8))))
+    list(train_on(b, b.shard(loader(8))))
+    assert "was over before this worker began it" in caplog.text
+    assert "replica.epochs(n)" not in caplog.text
     leave_run(run, a, b)
 
 

@@ -181,7 +181,7 @@ class LeasedPass:
             passes.warn_once(
                 "nothing",
                 f"shard: pass {self.opening.number} has nothing left for this worker, so the body of its loop does "
-                "not run; `for epoch in replica.epochs(n)` begins where the run is",
+                f"not run{passes.hint_to_catch_up}",
             )
         return None
 
@@ -200,7 +200,7 @@ class LeasedPass:
                 self.passes.warn_once(
                     "late",
                     f"shard: pass {self.opening.number} was over before this worker began it, so its loop gets one "
-                    f"minibatch of pass {lease.number}; `for epoch in replica.epochs(n)` begins where the run is",
+                    f"minibatch of pass {lease.number}{self.passes.hint_to_catch_up}",
                 )
             return self._other[1][lease.minibatch]
         try:

@@ -104,6 +104,11 @@ class Passes:
         finally:
             self._current = None
 
+    @property
+    def hint_to_catch_up(self) -> str:
+        """The end of a warning about a pass that this worker has missed; empty if its script loops over `epochs`."""
+        return "; `for epoch in replica.epochs(n)` begins where the run is" if self._current is None else ""
+
     def run_epoch(self, count: int = 0) -> int:
         """The epoch that the run is in. ``count`` is how many there will be, 0 if unknown."""
         return int(self.request(LeaseRequest(epoch=True, epochs=count)).epoch)
