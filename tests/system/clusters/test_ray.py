@@ -56,11 +56,25 @@ class Own(ob.methods.ASGD):
 """
 
 
+class PatientCluster(Cluster):
+    """Tries up to three times to start a node. Ray gives up a node whose dashboard agent needs more than 15 s to start,
+    as it may on a busy machine, and has no setting for that limit (ray-project/ray#65983)."""
+
+    def add_node(self, **options: Any) -> Any:
+        for _ in range(2):
+            try:
+                return super().add_node(**options)
+            except Exception as error:
+                if "timed out during startup" not in str(error):
+                    raise
+        return super().add_node(**options)
+
+
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Any]:
     """A head without CPUs, which runs neither workers nor hosts, and two nodes with four CPUs each."""
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
-    nodes = Cluster(initialize_head=True, head_node_args={"num_cpus": 0})
+    nodes = PatientCluster(initialize_head=True, head_node_args={"num_cpus": 0})
     for _ in range(2):
         nodes.add_node(num_cpus=4)
     ray.init(address=nodes.address, runtime_env={"env_vars": {"PYTHONPATH": PYTHONPATH, "OMP_NUM_THREADS": "1"}})
