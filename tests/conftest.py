@@ -15,6 +15,8 @@ import torch
 
 import offbeat as ob
 from offbeat.replica.exit import _process
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.worker.host_link import HostLink
 from tests.support.cases import COLLECTED
 from tests.support.endpoints import Endpoint, open_files
 from tests.support.runs import (
@@ -68,6 +70,19 @@ def each_size(request: pytest.FixtureRequest) -> None:
     """Run a test as it is, and with `small_blocks`."""
     if request.param == "in blocks":
         request.getfixturevalue("small_blocks")
+
+
+@pytest.fixture
+def prompt_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The answer to an `AskModel` arrives before the worker gets to its next line, as it may on a busy machine."""
+    send = HostLink.send
+
+    def send_and_wait(host: HostLink, frame: f.Frame, *payload: Any) -> None:
+        send(host, frame, *payload)
+        if isinstance(frame, f.AskModel):
+            host.network.wait(host.readable)
+
+    monkeypatch.setattr(HostLink, "send", send_and_wait)
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -12,7 +12,6 @@ import offbeat as ob
 from offbeat.methods import SparseBins, SparseLoCo
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.leases import LeaseRequest
-from offbeat.runtime.worker.host_link import HostLink
 from offbeat.runtime.worker.worker import Worker
 from offbeat.simulator.replay import replay
 from tests.support.runs import ServerThread, connect_worker, wait_until
@@ -151,20 +150,7 @@ def test_a_worker_joins_again_after_a_reply_with_wrong_lengths(serve: Serve, len
     worker.leave(False)
 
 
-@pytest.fixture
-def prompt_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The answer to an `AskModel` arrives before the worker gets to its next line, as it may on a busy machine."""
-    send = HostLink.send
-
-    def send_and_wait(host: HostLink, frame: f.Frame, *payload: Any) -> None:
-        send(host, frame, *payload)
-        if isinstance(frame, f.AskModel):
-            host.network.wait(host.readable)
-
-    monkeypatch.setattr(HostLink, "send", send_and_wait)
-
-
-@pytest.mark.usefixtures("prompt_host")
+@pytest.mark.usefixtures("each_size", "prompt_host")
 def test_the_result_of_the_run_comes_from_the_log(serve: Serve, replies: list[tuple[int, int]]) -> None:
     run = serve(config(replace(METHOD, seconds=1e-3, grace=0.0), None, workers=2))
     first, second = (ob.Replica(net(), rendezvous=run.rendezvous(k)) for k in range(2))

@@ -87,6 +87,16 @@ def test_a_script_alone_gets_a_result_with_every_step(name: str) -> None:
     assert int(train(join(Rendezvous(), METHODS[name])).count_nonzero()) == EXAMPLES
 
 
+@pytest.mark.usefixtures("each_size", "prompt_host")
+@pytest.mark.parametrize("name", ["server", "diloco"])
+def test_a_result_that_arrives_at_once_is_accepted(name: str, serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+    run = serve(run_config(METHODS[name]))
+    first, second = train_two(run)
+    assert "lacks the last steps" not in caplog.text
+    assert torch.equal(first, second)
+    assert torch.equal(first, shipped(run))
+
+
 def test_peers_that_leave_after_a_pass_get_the_result(serve: Serve) -> None:
     run = serve(run_config(METHODS["diloco"]))
     first, second = train_two(run, end="leave")
