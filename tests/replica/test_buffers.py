@@ -14,8 +14,8 @@ import offbeat as ob
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.description import StateAccount, StateEntry
-from offbeat.runtime.protocol.digests import as_bytes
 from offbeat.runtime.protocol.model_state import average
+from offbeat.runtime.protocol.tensor_bytes import as_bytes
 from tests.support.host_machine import HostHarness
 from tests.support.peer_runs import Run, start_run
 from tests.support.runs import ServerThread

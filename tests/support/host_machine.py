@@ -15,7 +15,6 @@ from offbeat.names import read
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
-from offbeat.runtime.protocol.digests import parts
 from offbeat.runtime.protocol.events import (
     Close,
     Closed,
@@ -33,6 +32,7 @@ from offbeat.runtime.protocol.events import (
 from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.host import HostMachine
 from offbeat.runtime.protocol.server import ServerMachine
+from offbeat.runtime.protocol.tensor_bytes import parts
 from offbeat.runtime.protocol.wire import DTYPES, NOTHING, Arrived, Decoder, Place, checksum, encode
 
 F = TypeVar("F", bound=f.Frame)

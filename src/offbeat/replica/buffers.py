@@ -10,7 +10,7 @@ from .._base.log import WORKER
 from ..errors import LinkLost
 from ..runtime.protocol import frames as f
 from ..runtime.protocol.description import STATE_DTYPES
-from ..runtime.protocol.digests import parts
+from ..runtime.protocol.tensor_bytes import parts
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.host_link import connected, receive_entries

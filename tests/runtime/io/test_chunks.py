@@ -19,7 +19,7 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.events import PartReceived
 from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.needs import Needs
-from offbeat.runtime.protocol.parcel import Parcel, digests
+from offbeat.runtime.protocol.parcel import Parcel, block_digests
 from offbeat.runtime.protocol.wire import Place, encode, encode_chunk
 from tests.support.endpoints import connected_pair, each_transport, serve_until
 from tests.support.runs import connect_worker, wait_until
@@ -45,7 +45,7 @@ def test_only_blocks_that_the_receiver_lacks_are_sent(make_endpoint):
     a, b = connected_pair(make_endpoint, False)
     own = X.clone()
     own[70] = 0.0
-    a.links[0].send(f.Model(), FORM.pack(X, digests(own)))
+    a.links[0].send(f.Model(), FORM.pack(X, block_digests(own)))
     serve_until(a, b, condition=lambda: b.frames)
     assert a.links[0].sent_bytes == 4 * 64
     assert torch.equal(FORM.unpack(b.frames[0][1], own=own), X)

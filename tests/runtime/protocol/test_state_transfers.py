@@ -20,8 +20,8 @@ from offbeat.runtime.host.vault import FileVault
 from offbeat.runtime.io import network
 from offbeat.runtime.io.connection import Connection
 from offbeat.runtime.protocol import description as model
-from offbeat.runtime.protocol import digests
 from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol import tensor_bytes
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.description import StateAccount, StateEntry
 from offbeat.runtime.protocol.digests import digest_and_sum
@@ -96,7 +96,7 @@ class Run(HostHarness):
         shared = self.workers[name]
         for k in self.welcomes[name].provided:
             arrived = []
-            for offset in digests.offsets(shared.entries[k].bytes):
+            for offset in tensor_bytes.offsets(shared.entries[k].bytes):
                 assert len(self.frames(name, f.StateTensor)) <= WINDOW
                 frame, part = self.expect(name, f.StateTensor)
                 assert (frame.number, frame.offset) == (k, offset)
@@ -120,7 +120,7 @@ class Run(HostHarness):
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     """A host for which the frozen parameters of a small `Adapted` are large, and have many parts."""
     monkeypatch.setattr(model, "SMALL", 100)
-    monkeypatch.setattr(digests, "PART", PART)
+    monkeypatch.setattr(tensor_bytes, "PART", PART)
     return Run(tmp_path)
 
 
@@ -170,8 +170,8 @@ def test_there_is_no_limit_of_size(tmp_path: Path) -> None:
     assert run.logged("(10,737.4 MB) differ")
     run.connect("supply")
     run.send("supply", f.OfferState(first.incarnation))
-    run.send("supply", f.StateTensor(0), torch.zeros(digests.PART, dtype=torch.uint8))
-    run.send("supply", f.StateTensor(0, offset=9 << 30), torch.zeros(digests.PART, dtype=torch.uint8))
+    run.send("supply", f.StateTensor(0), torch.zeros(tensor_bytes.PART, dtype=torch.uint8))
+    run.send("supply", f.StateTensor(0, offset=9 << 30), torch.zeros(tensor_bytes.PART, dtype=torch.uint8))
     assert "from byte 9,663,676,416 on instead of 0 from byte 1,048,576 on" in run.refusal("supply").reason
 
 
@@ -478,7 +478,7 @@ def test_a_worker_supplies_while_its_script_computes(serve: Serve, wire: list[in
     run.join()
     frozen = first.base.nbytes + first.table.nbytes
     assert sum(size for size in wire if size > 10_000) == pytest.approx(2 * frozen, rel=1e-3)
-    assert max(wire) < digests.PART + 100
+    assert max(wire) < tensor_bytes.PART + 100
     assert run.machine.joins == {0: 1, 1: 1}
     Adapted(3, ROWS).load_state_dict(torch.load(run.folder / "model.pt"))
 

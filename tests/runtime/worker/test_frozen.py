@@ -19,8 +19,9 @@ from offbeat.runtime.host.safetensors_files import read_tensors
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.description import Change, StateAccount, StateEntry
-from offbeat.runtime.protocol.digests import PART, WORDS, as_bytes, digest, digest_and_sum, parts
+from offbeat.runtime.protocol.digests import WORDS, digest, digest_and_sum
 from offbeat.runtime.protocol.model_state import ModelState
+from offbeat.runtime.protocol.tensor_bytes import PART, as_bytes, parts
 from offbeat.runtime.worker import frozen
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import HostLink

@@ -33,7 +33,8 @@ from offbeat.runtime.protocol.events import (
 )
 from offbeat.runtime.protocol.fields import Endpoint
 from offbeat.runtime.protocol.frames import Corrupt, Frame, Heartbeat, Refused
-from offbeat.runtime.protocol.parcel import Parcel, view
+from offbeat.runtime.protocol.parcel import Parcel
+from offbeat.runtime.protocol.tensor_bytes import view
 from offbeat.runtime.protocol.wire import NOTHING, Decoder, Place, checksum, encode, encode_chunk
 
 NUMBERED = f.PeerMessage, f.FirstState, f.Inherit, f.PeerVisit, f.AskMean, f.Accepted, f.Declined, f.Answer, f.Mean

@@ -16,8 +16,7 @@ from torch import Tensor
 
 from ..._base.files import whole_file
 from ..._base.json import dumps
-from ..protocol.digests import as_bytes
-from ..protocol.parcel import view
+from ..protocol.tensor_bytes import as_bytes, view
 
 SHARD = 5 * 10**9
 """The most bytes of tensors in one file, unless a single tensor is larger."""

@@ -28,7 +28,7 @@ from ..._base.files import whole_file
 from ...kernels import blocks, pages
 from ...kernels.blocks import Block
 from ...kernels.vector import Vector, is_large
-from ..protocol.parcel import aligned_bytes, view
+from ..protocol.tensor_bytes import aligned_bytes, view
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"

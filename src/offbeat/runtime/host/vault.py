@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from ..protocol.parcel import view
+from ..protocol.tensor_bytes import view
 
 
 class FileVault:

@@ -20,8 +20,9 @@ from ..._base.formats import OtherVersion
 from ..protocol.events import Closed, Opened, PartReceived, Received
 from ..protocol.frames import Corrupt, FirstState, Frame, Model, Refused
 from ..protocol.handshake import ENCRYPTED, NONCE, STREAM_NAME, Handshake, Lane
-from ..protocol.parcel import Chunk, Parcel, Payload, max_whole, view
+from ..protocol.parcel import Chunk, Parcel, Payload, max_whole
 from ..protocol.progress import Transfer
+from ..protocol.tensor_bytes import view
 from ..protocol.wire import AT_ONCE, Data, Decoder, Place, Sink, checksum, encode, encode_chunk
 from .dialler import Dialler, Redial, round_trip
 from .reactor import SIGN_INTERVAL, Owner, Reactor

@@ -1,23 +1,18 @@
-"""The bytes of a tensor in parts, and the digests by which processes compare tensors without sending them."""
+"""The digests by which processes compare tensors without sending them."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
 from functools import cache
 
 import torch
 from torch import Tensor
 
-from ...kernels.blocks import paced
-from ...kernels.home import views
-from .parcel import view
-from .wire import WORD_MASK
+from ...kernels.blocks import CPU, paced
+from .tensor_bytes import aligned_bytes, parts, view
 
-PART = 1 << 20
-"""The most bytes of a frozen parameter or a buffer that are copied, hashed or sent at once."""
 WORDS = 1 << 16
-"""Words that a `WordSum` adds at once. `PART` is a multiple of their bytes."""
+"""Words that a `WordSum` adds at once. `tensor_bytes.PART` is a multiple of their bytes."""
 
 
 class Digest:
@@ -51,7 +46,7 @@ class WordSum:
             part = torch.cat([part, part.new_zeros(8 - rest)])
         factors = _factors()
         for words in torch.split(part.view(torch.int64) if len(part) else factors[:0], WORDS):
-            self.value = (self.value * 0x9E3779B97F4A7C15 + int(torch.sum(words * factors[: len(words)]))) & WORD_MASK
+            self.value = (self.value * 0x9E3779B97F4A7C15 + int(torch.sum(words * factors[: len(words)]))) % (1 << 64)
 
 
 @cache
@@ -77,31 +72,8 @@ def digest_and_sum(t: Tensor) -> tuple[int, int]:
     return total.value, words.value
 
 
-def offsets(size: int) -> range:
-    """Where the parts of a tensor of ``size`` bytes begin. An empty tensor has one part."""
-    return range(0, max(1, size), PART)
-
-
-def part_size(size: int, offset: int) -> int:
-    """The bytes of the part at ``offset`` of a tensor of ``size`` bytes."""
-    return min(PART, size - offset)
-
-
-def parts(t: Tensor) -> Iterator[tuple[int, Tensor]]:
-    """The offset and the bytes of each part of ``t``: ``uint8 Tensor[n]`` in main memory, aligned to 8 bytes.
-
-    They are views of ``t`` if that is possible. Else only one part at a time is copied.
-    """
-    t, size = t.detach(), t.element_size()
-    for offset in offsets(t.nbytes):
-        pieces = [as_bytes(piece) for piece in views(t, offset // size, min(t.numel(), (offset + PART) // size))]
-        part = (pieces[0] if len(pieces) == 1 else torch.cat(pieces)).cpu()
-        yield offset, part.clone() if part.storage_offset() % 8 else part
-
-
-def as_bytes(t: Tensor) -> Tensor:
-    """The elements of ``t`` as ``uint8 Tensor[bytes]``, on the same device."""
-    flat = t.detach().resolve_conj().resolve_neg().reshape(-1)
-    if flat.stride() != (1,):  # a single element counts as contiguous with any stride
-        flat = flat.clone(memory_format=torch.contiguous_format)
-    return flat.view(torch.uint8)
+def block_digest(values: Tensor) -> int:
+    """The `Digest` of a block of trainable parameters [n]. Half precision counts as float32, in which a host keeps it."""
+    total = Digest()
+    total.add(aligned_bytes(values.to(CPU, torch.promote_types(values.dtype, torch.float32))))
+    return total.value

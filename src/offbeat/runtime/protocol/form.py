@@ -17,7 +17,8 @@ from ...kernels import blocks
 from ...kernels.blocks import CPU, Block, Formula
 from ...kernels.vector import Vector, dense
 from .frames import Corrupt
-from .parcel import Chunk, Parcel, Payload, aligned_bytes, max_whole
+from .parcel import Chunk, Parcel, Payload, max_whole
+from .tensor_bytes import aligned_bytes
 
 _PADDING = [torch.zeros(size, dtype=torch.uint8, device=CPU) for size in range(8)]
 
@@ -86,8 +87,8 @@ class Form:
     def pack(self, message: Message, known: Sequence[int] = (), reusable: bool = False) -> Payload:
         """The payload of ``message``, in whose memory it may be. Raises `Corrupt` for a message of another form.
 
-        ``known`` are the `digests` of a model that the receiver has: equal blocks of the message's first vector are
-        left out. For ``reusable`` see `Parcel`.
+        ``known`` are the `block_digests` of a model that the receiver has: equal blocks of the message's first vector
+        are left out. For ``reusable`` see `Parcel`.
         """
         tensors = leaves(message)
         self.check(tensors)

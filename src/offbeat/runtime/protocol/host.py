@@ -48,7 +48,7 @@ from .form import Form
 from .leases import COUNTED, LeaseRequest, Leases
 from .model_state import ModelState
 from .needs import Needs
-from .parcel import Payload, digests
+from .parcel import Payload, block_digests
 from .records import Records
 from .sessions import DUE, S, State
 from .state_transfers import StateTransfers
@@ -419,7 +419,7 @@ class HostMachine(ABC, Generic[S]):
             return []
         x = self.weights(admission.layout, admission.dtype, admission.description)
         session.guess = admission.model_fragments().share(x, *self.config.shard) if admission.whole else x
-        blocks = digests(session.guess)
+        blocks = block_digests(session.guess)
         if hello.blocks:
             equal = sum(map(operator.eq, blocks, hello.blocks))
             text = f"{equal:,} of the {len(blocks):,} blocks of worker {session.worker}'s model are in --weights"

@@ -17,7 +17,8 @@ from torch import Tensor
 
 from ...kernels.vector import dense
 from .description import STATE_DTYPES, StateAccount, StateEntry, difference
-from .digests import as_bytes, digest
+from .digests import digest
+from .tensor_bytes import as_bytes
 
 
 class Vault(Protocol):

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import ctypes
-import hashlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 
-import torch
 from torch import Tensor
 
 from ...kernels import blocks
 from ...kernels.blocks import Block
 from ...kernels.cores import together
 from ...kernels.vector import Vector, peeked
+from .digests import block_digest
+from .tensor_bytes import aligned_bytes
 
 Chunk = Tensor | int
 """The bytes of one block, ``uint8 Tensor[n]``; or only their number, if the receiver has them already."""
@@ -23,7 +22,7 @@ class Parcel:
     """A payload of ``length`` bytes that consists of ``parts``: blocks that are yet to be sent, or received chunks.
 
     It can be taken once, unless it is ``reusable``. It then no longer refers to its parts, so that the memory of each
-    is free as soon as it is sent or used. ``known`` has the `digest` of parts that the receiver may have, by index.
+    is free as soon as it is sent or used. ``known`` has the digests of parts that the receiver may have, by index.
     """
 
     def __init__(
@@ -53,7 +52,7 @@ def _chunk(part: Block | Chunk, known: int | None) -> Chunk:
     if not isinstance(part, Block):
         return part
     values = part.export()
-    return values.nbytes if known is not None and known == digest(values) else aligned_bytes(values)
+    return values.nbytes if known is not None and known == block_digest(values) else aligned_bytes(values)
 
 
 def max_whole() -> int:
@@ -61,25 +60,6 @@ def max_whole() -> int:
     return 4 * blocks.LARGE
 
 
-def aligned_bytes(values: Tensor) -> Tensor:
-    """``values`` [n], in main memory, as ``uint8 Tensor[bytes]`` that can be read in words of 64 bits."""
-    aligned = values.stride() == (1,) and values.storage_offset() * values.element_size() % 8 == 0
-    return (values if aligned else blocks.copied(values)).view(torch.uint8)
-
-
-def view(data: Tensor) -> memoryview:
-    """The memory of ``data``, ``uint8 Tensor[n]``, for reading and writing. It keeps the tensor alive."""
-    array = (ctypes.c_ubyte * data.numel()).from_address(data.data_ptr())
-    array.owner = data  # type: ignore[attr-defined]
-    return memoryview(array).cast("B")
-
-
-def digest(values: Tensor) -> int:
-    """63 bits of the SHA-256 of ``values`` [n]. Half precision gives the same as float32 for the same numbers."""
-    wide = values.to(blocks.CPU, torch.promote_types(values.dtype, torch.float32))
-    return int.from_bytes(hashlib.sha256(view(aligned_bytes(wide))).digest()[:8]) >> 1
-
-
-def digests(x: Tensor, always: bool = False) -> list[int]:
-    """The `digest` of each block of a model ``x`` [d]; none for a model that is sent as a whole, unless ``always``."""
-    return list(peeked(digest, Vector.of(x))) if always or x.nbytes > max_whole() else []
+def block_digests(x: Tensor, always: bool = False) -> list[int]:
+    """The `block_digest` of each block of a model ``x`` [d]; none if it is sent as a whole, unless ``always``."""
+    return list(peeked(block_digest, Vector.of(x))) if always or x.nbytes > max_whole() else []

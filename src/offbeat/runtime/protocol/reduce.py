@@ -30,8 +30,9 @@ from . import frames as f
 from .delivery import Delivery
 from .events import INFO, GroupSum, GroupSummed, KeepGroups, Log, Steps
 from .form import Form
-from .parcel import Payload, aligned_bytes
+from .parcel import Payload
 from .progress import Transfer
+from .tensor_bytes import aligned_bytes
 
 WHOLE_VECTOR_BYTES = 1 << 16
 """Bytes up to which each member sums whole vectors. Longer ones are divided: each member sums one part for all."""

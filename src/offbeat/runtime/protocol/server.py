@@ -42,7 +42,7 @@ from .events import INFO, Link, Store
 from .form import Form
 from .host import HostMachine, NotFiniteRefusal
 from .leases import Grant
-from .parcel import Payload, digests
+from .parcel import Payload, block_digests
 from .sessions import Session, State
 
 GAP_SAMPLE = 1 << 16
@@ -172,7 +172,7 @@ class ServerMachine(HostMachine[WorkerSession]):
     def _begin_run(self, x: Tensor) -> None:
         self.server = ParameterServer.start(self._for_part(), self._placed(x), self.handler)
         self._history = self._history[0], self._history[1] + 1
-        self._first_blocks = digests(x, always=True) if self.server.method.differences else None
+        self._first_blocks = block_digests(x, always=True) if self.server.method.differences else None
 
     def _for_part(self) -> ServerMethod:
         """The method that serves this host's part of the model."""

@@ -19,13 +19,14 @@ from torch import Tensor
 from . import frames as f
 from .config import RunConfig
 from .description import StateAccount
-from .digests import Digest, offsets, part_size, parts
+from .digests import Digest
 from .events import INFO, Effect, Link, Save, Transmit
 from .model_state import Changed, ModelState, Vault
 from .parcel import Payload
 from .progress import Transfer
 from .records import Records
 from .sessions import Arrival, S, Session, State
+from .tensor_bytes import offsets, part_size, parts
 
 WINDOW = 8
 """The most parts that are sent to a newcomer and that it has not taken yet."""

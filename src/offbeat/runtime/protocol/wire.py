@@ -15,7 +15,8 @@ from torch import Tensor
 from ...kernels import blocks, pages
 from . import frames
 from .frames import Corrupt, Frame
-from .parcel import Chunk, Parcel, Payload, view
+from .parcel import Chunk, Parcel, Payload
+from .tensor_bytes import view
 
 NOTHING = torch.empty(0, dtype=torch.uint8)
 """An empty payload."""

@@ -26,7 +26,7 @@ from ..io.network import ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest
-from ..protocol.parcel import Payload, digests
+from ..protocol.parcel import Payload, block_digests
 from ..protocol.server import VisitForms, forms, vector_lengths
 from .driver import Terms
 from .host_link import HostLink
@@ -176,7 +176,9 @@ class RemoteServer(Exchange):
             place = (self.rank or (i, k)) if self.divided else (0, 1)
             is_known = i or self.rank  # else the run's method says how the model is cut
             share = x0 if not self.divided else self.fragments.share(x0, *place) if is_known else None
-            welcome, method = self._agree_on_terms(host, i, k, [] if share is None else digests(share, always=True))
+            welcome, method = self._agree_on_terms(
+                host, i, k, [] if share is None else block_digests(share, always=True)
+            )
             if i == 0:
                 terms, self.applicant.worker = welcome, welcome.worker  # the first server assigns the number
                 self.method, self.fragments = (

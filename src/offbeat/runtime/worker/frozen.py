@@ -20,9 +20,10 @@ from torch.nn.parameter import is_lazy
 
 from ...model.layout import local, unwrapped_name
 from ..protocol.description import STATE_DTYPES, Change, StateAccount, StateEntry
-from ..protocol.digests import as_bytes, digest, digest_and_sum, parts
+from ..protocol.digests import digest, digest_and_sum
 from ..protocol.frames import StateTensor
 from ..protocol.model_state import shaped
+from ..protocol.tensor_bytes import as_bytes, parts
 from .ranks import RankGroup
 
 SAMPLE = 1 << 16
@@ -123,7 +124,7 @@ class FrozenState:
         return k not in self.sealed and digest(self._tensor(k)) != self.digests[k]
 
     def parts(self, k: int) -> Iterator[tuple[int, Tensor]]:
-        """The `digests.parts` of entry ``k``. Raises ``ValueError`` if the script has changed its dtype or size."""
+        """The `tensor_bytes.parts` of entry ``k``. Raises ``ValueError`` if the script has changed its dtype or size."""
         t, entry = self._tensor(k), self.entries[k]
         if (str(t.dtype), t.nbytes) != (entry.dtype, entry.bytes):
             raise ValueError(

@@ -21,10 +21,10 @@ from ..io.network import ProcessNetwork
 from ..io.reactor import Owner
 from ..protocol import frames as f
 from ..protocol.description import StateAccount
-from ..protocol.digests import offsets, part_size
 from ..protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
 from ..protocol.parcel import Payload
 from ..protocol.progress import INTERVAL, Transfer
+from ..protocol.tensor_bytes import offsets, part_size
 from ..rendezvous import Address, Rendezvous, resolve
 from .frozen import FrozenState
 

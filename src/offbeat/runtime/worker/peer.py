@@ -23,7 +23,7 @@ from ..protocol import frames as f
 from ..protocol.events import Effect
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest, remedy
-from ..protocol.parcel import digests
+from ..protocol.parcel import block_digests
 from ..protocol.peer import PeerMachine, PeerState, spent
 from ..rendezvous import resolve
 from .driver import Driver, Terms
@@ -138,7 +138,7 @@ class Peer(Driver):
                 endpoint = self.actor.collectives.endpoint
             bracketed = f"[{address}]" if ":" in address else address
             shard, address = (self.ranks.rank, self.ranks.size), f"{self.scheme}{bracketed}:{self.listener.port}"
-            hello = applicant.hello(shard, address=address, endpoint=endpoint, blocks=digests(x0))
+            hello = applicant.hello(shard, address=address, endpoint=endpoint, blocks=block_digests(x0))
             host.max_payload = x0.nbytes + 8
             welcome = agree_on_terms(host, hello, applicant.parse, applicant.frozen)
             method = applicant.parse(welcome.method)
