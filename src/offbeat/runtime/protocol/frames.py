@@ -163,8 +163,8 @@ class Welcome(Frame, tag=3):
 
 class StateTensor(Frame, tag=4):
     """Worker to host or host to worker: a part of a frozen parameter or a buffer, after `Welcome`, `OfferState`,
-    `AskBuffers` or `BufferAnswer`, or before `Leaving`. Payload: `tensor_bytes.PART` of its bytes, or the rest. The parts of
-    a tensor follow each other in order. Answer, of a worker after `Welcome`: `StateTaken`."""
+    `AskBuffers` or `BufferAnswer`, or before `Leaving`. Payload: `tensor_bytes.PART` of its bytes, or the rest. The
+    parts of a tensor follow each other in order. Answer, of a worker after `Welcome`: `StateTaken`."""
 
     number: Count
     """Its index in `StateAccount.entries`."""
