@@ -65,6 +65,12 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("offbeat.kernels.devices.PIECE", 2)
 
 
+@pytest.fixture
+def without_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let torch compute all blocks, as it does if numba cannot be loaded."""
+    monkeypatch.setattr("offbeat.kernels.compiler._results", {"compiler": None})
+
+
 @pytest.fixture(params=["whole", "in blocks"])
 def each_size(request: pytest.FixtureRequest) -> None:
     """Run a test as it is, and with `small_blocks`."""

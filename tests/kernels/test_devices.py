@@ -9,6 +9,7 @@ import torch
 
 from offbeat.core.tree import finite
 from offbeat.kernels import devices
+from offbeat.kernels.batch import export
 from offbeat.kernels.home import Home
 from offbeat.kernels.vector import Vector, dense, sample
 from tests.kernels.test_vector import flat, home_of, odd_tensors, random
@@ -73,15 +74,15 @@ def test_the_next_piece_travels_while_the_blocks_of_this_one_are_used():
     blocks = home_of([random(0, D).to(DEVICE)]).lend().blocks
     before = fake_device.copies["numbers"]
     for block in blocks[:PIECE]:
-        block.export()
+        export(block)
     assert fake_device.copies["numbers"] - before == (1 + 2 * PIECE) * BLOCK
-    assert asked(blocks[PIECE].export) == {"waits": 1}
+    assert asked(lambda: export(blocks[PIECE])) == {"waits": 1}
 
 
 def test_two_passes_at_once_do_not_displace_each_others_pieces():
     blocks = home_of([random(0, D).to(DEVICE)]).lend().blocks
     before, half = fake_device.copies["numbers"], len(blocks) // 2
-    pairs = [(blocks[k].export(), blocks[half + k].export()) for k in range(half)]
+    pairs = [(export(blocks[k]), export(blocks[half + k])) for k in range(half)]
     assert torch.equal(torch.cat([torch.cat(column) for column in zip(*pairs, strict=True)]), random(0, D))
     assert fake_device.copies["numbers"] - before < 1.2 * D
 

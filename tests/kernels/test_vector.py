@@ -54,9 +54,17 @@ WITH_SUMS = [ob.DanaZero(correction=ob.methods.GlobalGapPenalty()), ob.HeLoCo()]
 
 
 @pytest.mark.parametrize("cls", [cls for cls in SERVER if cls() not in WITH_SUMS], ids=lambda cls: cls.name)
-def test_visits_in_blocks_give_the_bits_of_ordinary_tensors(cls, small_blocks):
+def test_visits_in_blocks_give_the_bits_of_ordinary_tensors(cls, small_blocks, without_compiler):
     for ours, plain in zip(served(cls(), Vector.of), served(cls(), lambda t: t), strict=True):
         assert torch.equal(ours, plain)
+
+
+@pytest.mark.parametrize("cls", SERVER, ids=lambda cls: cls.name)
+def test_compiled_visits_differ_only_by_rounding(cls, small_blocks):
+    """Encoded bytes are left out: they hold rounded numbers too."""
+    for ours, plain in zip(served(cls(), Vector.of), served(cls(), lambda t: t), strict=True):
+        if plain.is_floating_point():
+            torch.testing.assert_close(ours.to(plain.dtype), plain)
 
 
 @pytest.mark.parametrize("method", WITH_SUMS, ids=lambda method: method.name)
@@ -99,11 +107,13 @@ def test_a_handler_cannot_tell_a_vector_from_a_tensor(handler, small_blocks):
     assert torch.equal(x, random(0))
 
 
-def test_a_new_state_frees_the_old_one_block_by_block(small_blocks):
+def test_a_new_state_frees_the_old_one_batch_by_batch(small_blocks, monkeypatch):
+    monkeypatch.setattr("offbeat.kernels.batch.ROWS", 2)
+    monkeypatch.setattr("offbeat.kernels.cores.available", lambda: 1)
     x = Vector.stored([part.clone() for part in random(0).split(64)], torch.float32)
     old = [weakref.ref(block) for block in x.blocks]
     x = x * 2 + 1
-    assert [sum(ref() is None for ref in old) for _ in settling(x)] == [1, 2, 3, 4, 5]
+    assert [sum(ref() is None for ref in old) for _ in settling(x)] == [2, 2, 4, 4, 5]
 
 
 def test_a_refused_visit_changes_nothing_even_if_only_its_last_block_overflows(small_blocks):
@@ -203,6 +213,15 @@ def test_what_was_lent_keeps_its_value_when_the_home_is_written(move, small_bloc
     assert torch.equal(whole, random(0))
     assert torch.equal(derived, random(0)[100:] * 2)
     assert torch.equal(turned, torch.zeros(D) if move else random(0).roll(150))
+
+
+def test_what_was_made_of_the_resident_vector_keeps_its_value_when_a_block_is_replaced(small_blocks):
+    home = home_of([random(0)])
+    home.write(resident := home.lend(), move=True)
+    derived = resident * 2
+    home.replace(1, torch.zeros(64))
+    assert torch.equal(derived, random(0) * 2)
+    assert torch.equal(resident, random(0).index_fill(0, torch.arange(64, 128), 0))
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ tests/replica/test_devices.py`` runs them on a GPU, which rounds in other ways, 
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 from collections.abc import Callable
@@ -368,11 +369,10 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.parametrize(("has_optimizer", "is_apples"), [(True, False), (False, False), (True, True)])
-def test_sparse_messages_are_encoded_on_the_device_several_chunks_at_once(
-    has_optimizer: bool, is_apples: bool, small_blocks: None, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_optimizer", [True, False])
+def test_each_chunk_of_a_message_is_encoded_once_and_in_main_memory(
+    has_optimizer: bool, small_blocks: None, without_compiler: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The method's state is in main memory. Chunks of Apple's GPUs go there too."""
     encode, seen = ob.methods.SparseBins.encode, list[tuple[torch.device, int]]()
 
     def recorded(code: Any, x: Tensor, serial: Any) -> Tensor:
@@ -389,11 +389,10 @@ def test_sparse_messages_are_encoded_on_the_device_several_chunks_at_once(
                 x, y = data(device, step)
                 (model(x) - y[:, None]).square().mean().backward()
                 replica.step()
-            assert seen == ([(CPU, 32), (CPU, 31)] if is_apples or device == CPU else [(device, 63)]) * 3
+            assert seen == [(CPU, 32), (CPU, 31)] * 3
         return vector(model)
 
     monkeypatch.setattr("offbeat.core.compression.CHUNK", 32)
-    monkeypatch.setattr("offbeat.core.compression.ENCODED_ON_CPU", {DEVICE.type} if is_apples else set())
     monkeypatch.setattr(ob.methods.SparseBins, "encode", recorded)
     assert same(trained(DEVICE), trained(CPU))
 
@@ -520,22 +519,32 @@ def test_a_newcomer_on_the_cpu_gets_the_moments_of_a_fused_rule(start_on_device:
     assert close(*ends)
 
 
-def test_a_step_by_the_clock_has_ended_on_the_device_when_it_is_timed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A round of so many steps does not wait: the script may prepare its next minibatch meanwhile."""
+@fake
+@pytest.mark.parametrize("optimizer", ["torch's", "another library's", "the method's"])
+@pytest.mark.parametrize("method", [ob.AddedMoves(seconds=1e3), ob.DiLoCo(seconds=1e3)], ids=lambda method: method.name)
+def test_a_step_between_exchanges_waits_for_the_device_once(
+    method: ob.Method, optimizer: str, start_on_device: Callable[..., DeviceRun]
+) -> None:
+    """That is before the step is timed, and brings the loss and the watchdog's sample too."""
 
-    def events(method: ob.Method) -> list[str]:
-        model, seen = net(DEVICE), list[str]()
-        optimizer = OPTIMIZERS["SGD"](model.parameters())
-        optimizer.register_step_post_hook(lambda *_: seen.append("queued"))
-        monkeypatch.setattr("offbeat.replica.replica.finish", lambda device: seen.append(f"ended on {device}"))
-        with ob.Replica(model, method, optimizer=optimizer) as replica:
-            step = replica.worker.step
-            monkeypatch.setattr(replica.worker, "step", lambda *args: (seen.append("timed"), step(*args)))
-            stepped(model, replica, 1)
-        return seen
+    class Own(torch.optim.SGD):
+        pass
 
-    assert events(ob.DiLoCo(seconds=9.0)) == events(ob.AddedMoves()) == ["queued", f"ended on {DEVICE}", "timed"]
-    assert events(ob.DiLoCo(period=4)) == ["queued", "timed"]
+    run, model, waits = start_on_device(method, 1, None), net(DEVICE), list[int]()
+    kind = {"torch's": torch.optim.SGD, "another library's": Own}.get(optimizer)
+    given = kind and kind(model.parameters(), lr=0.01, foreach=False)
+    with ob.Replica(model, method, optimizer=given, rendezvous=replace(run.rendezvous, worker=0)) as replica:
+        now = replica.worker._now
+        replica.worker._now = lambda: (timed.append(fake_device.asked["waits"]), now())[1]
+        for step in range(31):
+            x, y = data(DEVICE, step)
+            (loss := nn.functional.cross_entropy(model(x), y)).backward()
+            before, timed = fake_device.asked["waits"], list[int]()
+            replica.step(loss)
+            waits.append(fake_device.asked["waits"] - before)
+            assert timed[0] > before
+    assert waits[12:] == [1] * 19
+    assert all(math.isfinite(event.loss) for event in run.wait()[1])
 
 
 @fake

@@ -149,7 +149,7 @@ class FakeNetwork:
         self.links: list[FakeLink] = []
         # frames to the host that it has not handled yet; None instead of a frame closes the connection
         self.sent: deque[tuple[FakeLink, f.Frame | None, Tensor | None]] = deque()
-        self.lock = contextlib.nullcontext()
+        self.lock = self.computing = contextlib.nullcontext()
         self.port = 1
 
     # the interface for drivers

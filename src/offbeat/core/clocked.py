@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+from torch import Tensor
+
 from .descent import Tempo
-from .method import ServerMethod
+from .method import Message, ServerMethod
 
 Action = Literal["step", "overlap", "push", "wait"]
 """What a worker does next: take a step; take a step and then look for its reply; send its message; wait for the reply."""
@@ -38,6 +41,21 @@ class ClockedMethod(ServerMethod):
     def admit_near(self, s: Any) -> tuple[Any, Any, Any]:
         """`admit` for a worker that shares memory with the server, so that the size of its messages hardly matters."""
         return self.admit(s)
+
+    def reply_unpacker(self, w: Any, msg: Message) -> Callable[[Message], Message]:
+        """A pure function that prepares the reply to ``msg``, which `push` has made from ``w``. `arrived` takes its
+        result in place of the reply, and then has less to do. An engine may call it while the worker trains, so it
+        must not refer to the worker's parameters."""
+        return lambda reply: reply
+
+    def message_unpacker(self, s: Any) -> Callable[[Message], Message]:
+        """Like `reply_unpacker`, for the next message to the server. `serve` and `measure` take the result, whatever the
+        state has become. An engine may call it while the message arrives."""
+        return lambda msg: msg
+
+    def behind(self, w: Any) -> list[Tensor]:
+        """The vectors of ``w`` that only exchanges use. An engine may compute them while the worker trains."""
+        return []
 
     @abstractmethod
     def action(self, w: Any) -> Action:

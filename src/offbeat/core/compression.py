@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial, singledispatch
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,8 +14,8 @@ from torch import Tensor
 CHUNK = 1 << 18
 """The number of elements that `encoded` and `decoded` handle at once. Each such chunk is encoded separately."""
 ENCODED_ON_CPU = {"mps"}
-"""Device types whose chunks are encoded on the CPU. Depending on the versions of torch and macOS, Apple's GPUs lack
-some integer operations, or compute them in 32 bits."""
+"""Device types whose ordinary tensors are encoded on the CPU. Depending on the versions of torch and macOS, Apple's GPUs
+lack some integer operations, or compute them in 32 bits."""
 
 
 class Malformed(ValueError):
@@ -29,9 +29,21 @@ class Entries(NamedTuple):
     values: Tensor  # [m, k]
 
 
+class Kernel(NamedTuple):
+    """A pair of functions of `kernels.codes`. Their decoded numbers are at most twice as large as the largest input."""
+
+    name: str
+    options: tuple[int, ...]
+
+
 @dataclass(frozen=True)
 class Code(ABC):
     """A lossy compression scheme for vectors. Its functions are pure, and they keep a non-finite vector non-finite."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        if "kernel" not in vars(cls) and vars(cls).keys() & {"size", "encode", "decode"}:
+            cls.kernel = Code.kernel  # type: ignore[method-assign]
 
     @abstractmethod
     def size(self, n: int) -> int:
@@ -47,9 +59,14 @@ class Code(ABC):
         """Decode ``data`` to a vector [n] of ``dtype``."""
 
     def joins(self, n: int) -> bool:
-        """Whether encoding several vectors [n] and concatenating the results equals encoding their concatenation. A GPU
-        can then encode many chunks at once."""
+        """Whether encoding several vectors [n] and concatenating the results equals encoding their concatenation."""
         return False
+
+    @property
+    def kernel(self) -> Kernel | None:
+        """The compiled kernels that do what `encode` and `decode` do, if the library has them. A subclass that
+        overrides one of these does not inherit them."""
+        return None
 
     def entries(self, data: Tensor, n: int, dtype: torch.dtype) -> Entries:
         """Decode each row of ``data`` [m, size(n)] to a sparse vector. A code may omit the elements that it drops."""
@@ -77,16 +94,6 @@ def chunk_of(x: Tensor, start: int, stop: int) -> Tensor:
     return x[start:stop]
 
 
-@singledispatch
-def each_chunk(x: Tensor, work: Callable[[Tensor], Tensor], joins: bool) -> Iterator[Tensor]:
-    """The result of ``work``, a pure function, for each of the `chunks` of ``x`` [n].
-
-    If ``joins`` is True (see `Code.joins`), an engine may pass several chunks as one, on the device of ``x``'s source.
-    """
-    for start, stop in chunks(len(x)):
-        yield work(x[start:stop].cpu() if x.device.type in ENCODED_ON_CPU else x[start:stop])
-
-
 def encoded_size(code: Code, n: int) -> int:
     """The number of bytes that `encoded` makes of ``n`` numbers."""
     whole, rest = divmod(n, CHUNK)
@@ -95,17 +102,30 @@ def encoded_size(code: Code, n: int) -> int:
 
 def encoded(code: Code, x: Tensor, serial: Tensor | int = 0) -> Tensor:
     """``x`` [n] as ``uint8 Tensor[encoded_size(code, n)]``, without a copy of ``x``. For ``serial`` see `Code.encode`."""
-    data, at = torch.empty(encoded_size(code, len(x)), dtype=torch.uint8, device=x.device), 0
-    for packed in each_chunk(x, lambda chunk: code.encode(chunk, serial), code.joins(CHUNK)):
-        data[at : at + len(packed)] = packed
-        at += len(packed)
-    return data
+    return encode_chunks(x, code, serial)
 
 
 def decoded(code: Code, data: Tensor, like: Tensor) -> Tensor:
     """The vector like ``like`` [n] that was `encoded` as ``data``: see `by_chunks`. It may raise `Malformed`."""
     if len(data) != (due := encoded_size(code, len(like))):
         raise Malformed(f"{len(data):,} bytes for {len(like):,} numbers, where {due:,} are due")
+    return decode_chunks(like, code, data)
+
+
+@singledispatch
+def encode_chunks(x: Tensor, code: Code, serial: Tensor | int) -> Tensor:
+    """`encoded`, in the form that an engine replaces for its own kind of vector."""
+    data, at = torch.empty(encoded_size(code, len(x)), dtype=torch.uint8, device=x.device), 0
+    for start, stop in chunks(len(x)):
+        packed = code.encode(x[start:stop].cpu() if x.device.type in ENCODED_ON_CPU else x[start:stop], serial)
+        data[at : at + len(packed)] = packed
+        at += len(packed)
+    return data
+
+
+@singledispatch
+def decode_chunks(like: Tensor, code: Code, data: Tensor) -> Tensor:
+    """`decoded`, in the form that an engine replaces for its own kind of vector."""
     return by_chunks(like, partial(_decoded_chunk, code, data, like.dtype))
 
 

@@ -37,3 +37,5 @@ to launch an operation on a block than to run it. A GPU only copies, checks and 
 several blocks at once (`cores`). They split the work by whole blocks, because torch's own threads would change the bits
 of sums.
 """
+
+from . import coded  # noqa: F401  (it registers the codes for vectors)

@@ -5,19 +5,19 @@ input blocks. Their memory is reused for the next block unless something else st
 therefore replaces the old one in place, while an old state that is still needed, by a checkpoint or by a reply in
 transit, stays intact.
 
-Blocks are in main memory, and are computed there. `devices` has what an accelerator does instead.
+Blocks are in main memory, and are computed there (`batch`). `devices` has what an accelerator does instead.
 """
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from . import pages
+from .fusion import VECTOR, Step
 
 BLOCK = 1 << 18
 """Elements in a block: few enough that several blocks fit into the CPU's cache, and enough to hide Python's
@@ -26,13 +26,11 @@ LARGE = 1 << 20
 """A model with more elements than this is kept in blocks. A smaller one uses ordinary tensors."""
 CPU = torch.device("cpu")
 
-T = TypeVar("T")
-
 
 class Formula(NamedTuple):
     """How the numbers of a block follow from those of ``inputs``."""
 
-    compute: Callable[..., Tensor]
+    compute: Callable[..., Tensor] | Call
     inputs: tuple[Block, ...]
 
 
@@ -40,39 +38,17 @@ class Block:
     """``size`` consecutive numbers of a vector. Threads may use a block at the same time."""
 
     __slots__ = ("__weakref__", "content", "size")
+    borrows = False
+    """Whether its formula returns a view of memory that will change, unless it is called with ``copy=True``."""
 
     def __init__(self, content: Tensor | Formula, size: int) -> None:
         self.content, self.size = content, size
 
-    def store(self) -> Tensor:
-        """Compute the numbers if necessary, keep them in the block, and return them. [size]"""
-        content = self.content
-        if isinstance(content, Formula):
-            content = self.content = content.compute(*[block.read() for block in content.inputs])
-        return content
-
-    def read(self) -> Tensor:
-        """The numbers, for immediate use: the caller must not keep them. [size]"""
-        return self.store()
-
-    def export(self) -> Tensor:
-        """The numbers in contiguous main memory that will not change. [size]"""
-        values = self.store()
-        return copied(values) if is_constant(values) else values
-
-    def peek(self, seen: dict[Block, Tensor]) -> Tensor:
-        """Compute the numbers without storing them in any block. ``seen`` caches the intermediate results. [size]"""
-        content = self.content
-        if not isinstance(content, Formula):
-            return content
-        if self not in seen:
-            seen[self] = content.compute(*[block.peek(seen) for block in content.inputs])
-        return seen[self]
-
     @property
-    def device(self) -> torch.device:
-        """The device from which it fetches its numbers."""
-        return CPU
+    def is_plain(self) -> bool:
+        """Whether it has its numbers, one after the other in memory."""
+        content = self.content
+        return isinstance(content, Tensor) and content.stride() == (1,)
 
     def same(self, other: Block) -> bool:
         """Whether two blocks are identical or have equal formulas. If not, their numbers may still be equal."""
@@ -82,17 +58,10 @@ class Block:
         return ours.compute == theirs.compute and all(map(Block.same, ours.inputs, theirs.inputs))
 
 
-def device_of(blocks: Iterable[Block]) -> torch.device:
-    """An accelerator that has one of ``blocks``, or a block that they are computed from; else the CPU."""
-    due, seen = list(blocks), set[Block]()
-    while due:
-        block = due.pop()
-        if (device := block.device) != CPU:
-            return device
-        if block not in seen and isinstance(content := block.content, Formula):
-            seen.add(block)
-            due += content.inputs
-    return CPU
+class KeptBlock(Block):
+    """A block that is small and hard to compute. It is stored whenever its numbers are needed."""
+
+    __slots__ = ()
 
 
 Span = tuple[Block, int, int]
@@ -111,12 +80,13 @@ def regrid(spans: Iterable[Span], dtype: torch.dtype) -> list[Block]:
             row.append((block, row.pop()[1] if continues else start, end))
             filled, start = filled + end - start, end
             if filled == BLOCK:
-                blocks.append(_joined(row, filled, dtype))
+                blocks.append(joined(row, filled, dtype))
                 row, filled = [], 0
-    return [*blocks, _joined(row, filled, dtype)] if row else blocks
+    return [*blocks, joined(row, filled, dtype)] if row else blocks
 
 
-def _joined(spans: list[Span], size: int, dtype: torch.dtype) -> Block:
+def joined(spans: list[Span], size: int, dtype: torch.dtype) -> Block:
+    """The block with the ``size`` numbers of ``spans``."""
     if len(spans) == 1 and spans[0][0].size == size:
         return spans[0][0]
     ranges = [span[1:] for span in spans]
@@ -158,22 +128,31 @@ def is_constant(values: Tensor) -> bool:
 class Operation:
     """An elementwise operation of torch, with its scalar arguments. It is called with one block of each vector.
 
-    ``args`` have `VECTOR` in the place of each vector. ``function`` accepts ``out`` if ``has_out``. ``dtype`` is that of
-    the result.
+    ``args`` have `fusion.VECTOR` in the place of each vector. ``function`` accepts ``out`` if ``has_out``. ``dtype`` is
+    that of the result. With a `step`, the operation is compiled instead of called.
     """
 
-    VECTOR: Any = object()
+    step: Step | None = None
+    scalars: tuple[int, ...] = ()
+    """The words that the step needs."""
+    result: Callable[[], object] = staticmethod(lambda: None)
+    """A weak reference to the vector that it computes. While that exists, its blocks are stored with any that need them."""
 
     def __init__(
         self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], dtype: torch.dtype, has_out: bool
     ) -> None:
         self.function, self.kwargs, self.dtype, self.has_out = function, kwargs, dtype, has_out
-        self.places = [k for k, arg in enumerate(args) if arg is self.VECTOR]
+        self.places = [k for k, arg in enumerate(args) if arg is VECTOR]
         self.args = list(args)
         self.key = function, kwargs, [(arg.dtype, arg.item()) if isinstance(arg, Tensor) else arg for arg in args]
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Operation) and self.key == other.key
+
+    @property
+    def is_sum(self) -> bool:
+        """Whether it only adds two vectors."""
+        return self.function is torch.add and len(self.places) == 2 and not self.kwargs
 
     def __call__(self, *vectors: Tensor) -> Tensor:
         size = vectors[0].numel()
@@ -189,19 +168,11 @@ class Operation:
         return result
 
 
-class _Pulse(threading.local):
-    """A callback that a thread runs between two blocks. The runtime uses it to send data and heartbeats."""
+class Call(NamedTuple):
+    """A kernel of `codes`, as the ``compute`` of a formula with one input."""
 
-    def __init__(self) -> None:
-        self.beat: Callable[[], None] = lambda: None
-
-
-pulse = _Pulse()
-
-
-def paced(items: Iterable[T]) -> Iterator[T]:
-    """Yield ``items``, each of which is the work on one block, and call the `pulse` callback after each."""
-    for item in items:
-        yield item
-        del item
-        pulse.beat()
+    address: int
+    offset: int  # of the first number that it reads
+    words: tuple[int, ...]  # after the addresses of its input and its output
+    dtype: torch.dtype  # of its output
+    needs: tuple[Tensor, ...] = ()  # whose addresses are among the words

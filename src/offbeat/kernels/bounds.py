@@ -33,12 +33,6 @@ class Unbounded(ArithmeticError):
     """A result may not be finite."""
 
 
-def measured(values: Tensor) -> tuple[float, float]:
-    """The least and the greatest of ``values`` [n > 0]. Both are NaN if one number is."""
-    low, high = torch.aminmax(values)
-    return float(low), float(high)
-
-
 def around(numbers: Iterable[float], dtype: torch.dtype) -> Bounds | None:
     """The bounds of a vector whose extremes are among ``numbers``."""
     try:

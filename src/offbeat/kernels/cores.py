@@ -20,8 +20,8 @@ from . import blocks
 
 MAX_THREADS = 16
 """More threads than this would only wait for the GIL."""
-BATCH = 4
-"""Blocks in a batch for each thread. More keep the threads busier, and take more memory."""
+BATCH = 2
+"""Pieces of work in a batch for each thread. More keep the threads busier, and take more memory."""
 MIN_BLOCK = 1 << 15
 """Elements of the smallest block that is worth another thread."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -51,23 +51,19 @@ def pinned(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     return torch.empty(size, dtype=dtype, device=b.CPU, pin_memory=module is not None and module.is_available())
 
 
-def finish(device: torch.device) -> None:
-    """Wait until ``device`` has done the work that this thread has given it."""
-    if (module := _streams(device)) is not None:
-        module.current_stream(device).synchronize()
-    elif device.type == "mps":
-        torch.mps.synchronize()
-
-
 class Transfer:
     """Starts an asynchronous copy from the `pinned` ``buffer`` [n] to ``parts``, or the reverse if ``down``.
-    The buffer must not be used before `wait` has returned."""
+    With ``adds``, the device adds the numbers to the parts. The buffer must not be used before `wait` has returned."""
 
-    def __init__(self, buffer: Tensor, parts: Iterable[Tensor], down: bool) -> None:
+    def __init__(self, buffer: Tensor, parts: Iterable[Tensor], down: bool, adds: bool = False) -> None:
         self.buffer, modules = buffer, {}
         for part, own in b.beside(parts, buffer):
             module = modules[part.device] = _streams(part.device)
-            (own if down else part).copy_(part if down else own, non_blocking=module is not None)
+            if adds:
+                there = torch.empty(own.shape, dtype=own.dtype, device=part.device)
+                part.add_(there.copy_(own, non_blocking=module is not None))
+            else:
+                (own if down else part).copy_(part if down else own, non_blocking=module is not None)
         self._events = []
         for device, module in modules.items():
             if module is not None:
@@ -81,6 +77,23 @@ class Transfer:
                 event.synchronize()
         self._events = []
         return self.buffer
+
+
+class Reading:
+    """The present numbers of a few small tensors, in ``dtype``. Their copy from a device begins now, so that it has
+    ended when anything else has waited for the device."""
+
+    def __init__(self, parts: Sequence[Tensor], dtype: torch.dtype = torch.float32) -> None:
+        device = next((part.device for part in parts if not part.is_cpu), b.CPU)
+        self._transfer = Transfer(pinned(sum(map(Tensor.numel, parts)), dtype, device), parts, down=True)
+
+    @property
+    def numbers(self) -> Tensor:
+        """All of them, in main memory. [n]"""
+        return self._transfer.wait()
+
+    def __float__(self) -> float:
+        return float(self.numbers)
 
 
 class Downloads:
@@ -129,10 +142,11 @@ class Uploads:
     """Writes into a vector [size] whose ``parts`` are on ``device``, and have numbers that fit into ``dtype``.
 
     Numbers are collected in one buffer while the previous buffer is being copied. `flush` waits for all copies.
+    For ``adds`` see `Transfer`.
     """
 
-    def __init__(self, parts: Parts, size: int, dtype: torch.dtype, device: torch.device) -> None:
-        self.parts, self.size, self.dtype, self.device = parts, size, dtype, device
+    def __init__(self, parts: Parts, size: int, dtype: torch.dtype, device: torch.device, adds: bool = False) -> None:
+        self.parts, self.size, self.dtype, self.device, self.adds = parts, size, dtype, device, adds
         self._buffer: Tensor | None = None
         self._filled = 0
         self._runs: list[tuple[int, int]] = []  # where in the vector the numbers of the buffer belong
@@ -154,7 +168,7 @@ class Uploads:
         buffer, runs, before = self._buffer, self._runs, self._last
         self._buffer, self._runs, self._filled = None, [], 0
         if buffer is not None:
-            self._last = Transfer(buffer, [part for run in runs for part in self.parts(*run)], down=False)
+            self._last = Transfer(buffer, [part for run in runs for part in self.parts(*run)], False, self.adds)
             if before is not None:
                 before.wait()  # else a busy device would let the whole vector pile up in pinned memory
 

@@ -12,40 +12,27 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial, reduce
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from . import blocks as b
-from .blocks import CPU, Block, Formula, paced
+from .batch import Row
+from .blocks import CPU, Block, Formula, Operation
 from .devices import Downloads, Lender, Uploads, ranges
 from .vector import Vector, lender, pieces, settle, settling
 
 
 class LentBlock(Block):
-    """Block ``index`` of a `Home`. It reads the home's tensors on every access, until `store` copies it."""
+    """Block ``index`` of a `Home`. It reads the home's tensors on every access, until it is stored."""
 
     __slots__ = ("home", "index")
+    borrows = True
 
     def __init__(self, home: Home, index: int) -> None:
         super().__init__(Formula(partial(home.read, index), ()), min(b.BLOCK, home.size - index * b.BLOCK))
         self.home, self.index = home, index
-
-    def store(self) -> Tensor:
-        self.content = values = self.export()
-        return values
-
-    def read(self) -> Tensor:
-        return self.peek({})
-
-    def export(self) -> Tensor:
-        content = self.content
-        return content if isinstance(content, Tensor) else self.home.read(self.index, copy=True)
-
-    @property
-    def device(self) -> torch.device:
-        return self.home.device
 
     def is_at(self, home: Home, index: int) -> bool:
         """Whether this block is still an uncopied view of block ``index`` of ``home``."""
@@ -80,8 +67,29 @@ class Loan(Lender):
         """Copy a block out of the home, if anything refers to it."""
         if self.is_unused() and (vector := self.vector()) is not None:
             vector.rebind(self())
-        if self.blocks and (block := self.blocks[index]()) is not None:
-            block.store()
+        if self.blocks:
+            self._copy_out(self.blocks[index])
+
+    def renew(self, index: int) -> None:
+        """Like `recall`, except that the vector itself goes on borrowing."""
+        if self.blocks:
+            old = self.blocks[index]
+            if (vector := self.vector()) is not None:
+                vector.blocks[index] = block = LentBlock(self.home, index)
+                self.blocks[index] = weakref.ref(block)
+            self._copy_out(old)
+
+    def _copy_out(self, reference: weakref.ref[LentBlock]) -> None:
+        if (block := reference()) is not None and isinstance(block.content, Formula):
+            block.content = self.home.read(block.index, copy=True)
+
+
+class _Ways(NamedTuple):
+    """The copies from and to the device of a `Home`."""
+
+    downloads: Downloads
+    uploads: Uploads
+    changes: Uploads  # which the device adds
 
 
 class Home:
@@ -97,7 +105,7 @@ class Home:
         self.loans: list[Loan] = []
         self.resident: Loan | None = None
         """The loan of the vector that aliases the tensors (see ``move`` of `write`). Writing them changes it."""
-        self._ways: tuple[Downloads, Uploads] | None = None  # the copies from and to a device since the last `sync`
+        self._ways: _Ways | None = None  # since the last `sync`
         self._written: set[int] = set()  # the blocks that were uploaded since then
 
     @cached_property
@@ -127,6 +135,10 @@ class Home:
         """Whether ``x`` was lent by this home, and nothing has asked for its blocks yet."""
         return isinstance(x, Vector) and any(x.source is loan for loan in self.loans)
 
+    def is_free(self, x: Tensor) -> bool:
+        """Whether `has_lent` holds for ``x``, and no other vector's blocks were ever borrowed from the tensors."""
+        return self.has_lent(x) and not any(loan.blocks for loan in self.loans)
+
     def holds(self, x: Tensor) -> bool:
         """Whether ``x`` is the `resident` vector, which aliases the tensors."""
         return self.resident is not None and self.resident.vector() is x
@@ -136,7 +148,7 @@ class Home:
         loans, self.loans, self.resident = self.loans, [], None
         for loan in loans:
             if loan.blocks or loan.is_unused():
-                for k in paced(range(self.block_count)):
+                for k in range(self.block_count):
                     loan.recall(k)
         self.sync()
 
@@ -169,25 +181,38 @@ class Home:
         if move:
             self.resident = self._lend_to(x)
 
-        def compute(k: int) -> Tensor | None:
+        changes: set[int] = set()  # the blocks of which only the change is computed
+
+        def row(k: int) -> Row:
             block, blocks[k] = blocks[k], None
             if isinstance(block, LentBlock) and block.home is self:  # its source may be overwritten before it is put
-                return None if block.is_at(self, k) else block.export()
-            values: Tensor = block.read() if move else block.peek({})
-            return values
+                return Row() if block.is_at(self, k) else Row([block], [block])
+            if move and (change := self._change_of(block, k)) is not None:
+                changes.add(k)
+                return Row(wanted=[change])
+            return Row([block] if move and not block.borrows else (), [block])
 
-        for k, values in paced(enumerate(settling(state, compute, len(blocks)))):
+        for k, values in enumerate(settling(state, row, len(blocks))):
             for loan in loans if k < len(blocks) else ():
                 loan.recall(k)
             if values is not None:
-                self.put(k, values)
+                self.put(k, values, k in changes)
         self.sync()
 
+    def _change_of(self, block: Block, index: int) -> Block | None:
+        """What ``block`` adds to block ``index`` of the tensors, if that is its formula. A device can add that itself."""
+        content = block.content
+        if isinstance(content, Formula) and isinstance(content.compute, Operation) and content.compute.is_sum:
+            own, change = content.inputs
+            if isinstance(own, LentBlock) and own.is_at(self, index) and not change.borrows:
+                return change
+        return None
+
     def replace(self, index: int, values: Tensor) -> None:
-        """Overwrite one block. The `resident` vector changes with it, while other loans keep their old numbers."""
+        """Overwrite one block. The `resident` vector changes with it, while all that was made of the tensors keeps its
+        old numbers."""
         for loan in self.loans:
-            if loan is not self.resident:
-                loan.recall(index)
+            loan.renew(index) if loan is self.resident else loan.recall(index)
         self.put(index, values)
 
     def read(self, index: int, copy: bool = False) -> Tensor:
@@ -197,36 +222,40 @@ class Home:
         else:
             if index in self._written:
                 self.sync()
-            parts = [self._way()[0].read(index)]
+            parts = [self._way().downloads.read(index)]
         if not copy and len(parts) == 1 and parts[0].dim() == 1 and parts[0].dtype == self.dtype:
             return parts[0]
         return b.concatenated(parts, self.dtype)
 
-    def put(self, index: int, values: Tensor) -> None:
-        """Overwrite one block, without regard to loans. A device has it after the next `sync`, at the latest."""
+    def put(self, index: int, values: Tensor, adds: bool = False) -> None:
+        """Overwrite one block, or add to it, without regard to loans. A device has it after the next `sync`, at the latest."""
         if self.device == CPU:
-            self.scatter(index * b.BLOCK, values)
+            self.scatter(index * b.BLOCK, values, adds)
         else:
             self._written.add(index)
-            self._way()[1].put(index * b.BLOCK, values)
+            (self._way().changes if adds else self._way().uploads).put(index * b.BLOCK, values)
 
-    def scatter(self, start: int, values: Tensor) -> None:
-        """Overwrite the elements from ``start`` on with ``values`` [n], from the tensors' own device."""
+    def scatter(self, start: int, values: Tensor, adds: bool = False) -> None:
+        """Overwrite the elements from ``start`` on with ``values`` [n], or add these, from the tensors' own device."""
         for part, source in b.beside(self.parts(start, start + len(values)), values):
-            part.copy_(source)
+            part.add_(source) if adds else part.copy_(source)
 
     def sync(self) -> None:
         """Finish pending uploads and drop cached downloads. Call it before and after the script uses the tensors."""
         ways, self._ways = self._ways, None
         if ways is not None:
             self._written.clear()
-            ways[1].flush()
+            ways.uploads.flush()
+            ways.changes.flush()
 
-    def _way(self) -> tuple[Downloads, Uploads]:
+    def _way(self) -> _Ways:
         if (ways := self._ways) is None:
             dtype = reduce(torch.promote_types, {t.dtype for t in self._tensors()})  # half precision travels as it is
-            where = partial(_parts, self.tensor, self.starts), self.size, dtype, self.device
-            ways = self._ways = Downloads(*where), Uploads(*where)
+            parts, size, device = partial(_parts, self.tensor, self.starts), self.size, self.device
+            changes = Uploads(parts, size, self.dtype, device, adds=True)
+            ways = self._ways = _Ways(
+                Downloads(parts, size, dtype, device), Uploads(parts, size, dtype, device), changes
+            )
         return ways
 
     def _tensors(self) -> Iterator[Tensor]:

@@ -2,8 +2,7 @@
 
 A handler cannot tell a vector from an ordinary tensor. Its elementwise operations, slices and concatenations are only
 recorded, and take no memory. The engine then computes all results together, block by block (`settle`). It runs the same
-operations that the handler called, so the results are bit-identical to those of ordinary tensors. Sums are taken block
-by block. For any other operation, a vector is first copied into an ordinary tensor.
+operations that the handler called, compiled if the vector is large. Sums are taken block by block. For any other operation, a vector is first copied into an ordinary tensor.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ from __future__ import annotations
 import math
 import operator
 import weakref
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, reduce
 from itertools import accumulate, pairwise
@@ -20,15 +20,15 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from ..core import compression
-from ..core.compression import by_chunks, chunk_of, chunks, each_chunk
 from ..core.tree import leaves, rebuild
 from . import blocks as b
 from . import bounds, devices
-from .blocks import CPU, Block, Formula, Operation, Span, is_constant, paced
+from .batch import Row, each_row, peek
+from .blocks import CPU, Block, Call, Formula, Operation, Span, is_constant
 from .bounds import Bounds
-from .cores import together
+from .compiler import code_kernels, compiler
 from .devices import DeviceTensor, Lender, Uploads
+from .fusion import COMPARISONS, TYPES, VECTOR, step_of
 
 T = TypeVar("T")
 aten: Any = torch.ops.aten
@@ -45,6 +45,12 @@ class Vector(Tensor):
     source: list[Block] | Callable[[], list[Block]]
     depth: int
     """The length of the longest chain of recorded operations behind a block; 0: all blocks are stored."""
+    is_deferred: bool
+    """Whether `background` is computing it, so that `settle` need not."""
+    chunks: list[Block]
+    """Of an encoded vector that is not computed yet: the bytes of each chunk, from which its blocks are gathered."""
+    decoded_limit = math.inf
+    """Of an encoded vector: a limit of the magnitudes that it stands for."""
     _bounds: Bounds | None
     _spans: list[Span] | None  # of a slice or a concatenation, until its blocks are needed
     _whole: tuple[weakref.ref[Vector], int] | None  # of a slice: the vector that it is a view of, and its start there
@@ -90,26 +96,41 @@ class Vector(Tensor):
         return cls(blocks, size, dtype, 0, bounds.around([value], dtype))
 
     @classmethod
-    def _of_spans(cls, spans: list[Span], sources: Sequence[Vector]) -> Vector:
-        dtype, size = sources[0].dtype, sum(stop - start for _, start, stop in spans)
-        depth, known = max(v.depth for v in sources), bounds.joined([v.bounds for v in sources], dtype)
-        vector = cls(lambda: b.regrid(spans, dtype), size, dtype, depth + 1, known)
+    def of_spans(cls, spans: list[Span], dtype: torch.dtype, depth: int, known: Bounds | None = None) -> Vector:
+        """The vector with the numbers of ``spans``."""
+        vector = cls(lambda: b.regrid(spans, dtype), sum(stop - start for _, start, stop in spans), dtype, depth, known)
         vector._spans = spans
         return vector
+
+    @classmethod
+    def _of_parts(cls, spans: list[Span], sources: Sequence[Vector]) -> Vector:
+        dtype, depth = sources[0].dtype, max(v.depth for v in sources)
+        return cls.of_spans(spans, dtype, depth + 1, bounds.joined([v.bounds for v in sources], dtype))
+
+    @property
+    def spans(self) -> list[Span]:
+        """Where the numbers of the vector's present value are, without new blocks for a slice or a concatenation."""
+        unaligned = self._spans if self._viewed() is None else None
+        return unaligned or [(block, 0, block.size) for block in self.chunks or self.blocks]
 
     @property
     def blocks(self) -> list[Block]:
         """The blocks of the vector's present value."""
         if (memory := self._viewed()) is not None:
             return _copy_of(memory).blocks
-        if callable(self.source):
-            self.source, self._spans = self.source(), None
-        return self.source
+        if callable(source := self.source):
+            source = self.source = source()
+            self._spans = None
+        return source
 
     @property
     def bounds(self) -> Bounds | None:
         """The bounds of its numbers, if they are known without computing the vector."""
         return self._bounds if self._viewed() is None else None
+
+    def know(self, bounds: Bounds | None) -> None:
+        """Set its `bounds`."""
+        self._bounds = bounds
 
     def rebind(
         self, source: list[Block] | Callable[[], list[Block]], depth: int = 1, bounds: Bounds | None = None
@@ -117,6 +138,7 @@ class Vector(Tensor):
         """Replace the blocks by others."""
         self.source, self.depth, self._bounds = source, depth, bounds
         self._spans = self._whole = self._memory = None
+        self.chunks, self.is_deferred = [], False
 
     def alias(self) -> Vector:
         """Another vector with the same blocks."""
@@ -127,14 +149,14 @@ class Vector(Tensor):
     def __getitem__(self, index: Any) -> Tensor:
         if isinstance(index, int) and -len(self) <= index < len(self) and self._viewed() is None:
             k, offset = divmod(index % len(self), b.BLOCK)
-            return self.blocks[k].peek({})[offset].clone()
+            return peek(self.blocks[k])[offset].clone()
         if not isinstance(index, slice) or index.step not in (None, 1) or self._viewed() is not None:
             return super().__getitem__(index)
         start, stop, _ = index.indices(len(self))
         blocks, size = self.blocks, b.BLOCK
         within = range(start // size, -(-stop // size)) if start < stop else ()
         spans = [(blocks[k], max(start - k * size, 0), min(stop - k * size, blocks[k].size)) for k in within]
-        part = Vector._of_spans(spans, [self])
+        part = Vector._of_parts(spans, [self])
         whole, offset = self._whole if self._whole and self._whole[0]() is not None else (weakref.ref(self), 0)
         part._whole = whole, offset + start
         return part
@@ -172,7 +194,7 @@ class Vector(Tensor):
             whole._pin()
         if (memory := self._viewed()) is None:
             memory = self._memory = dense(self)
-            self.source, self.depth = [], 1
+            self.source, self.depth, self.chunks = [], 1, []
         return memory
 
     @classmethod
@@ -189,37 +211,17 @@ class Vector(Tensor):
         return func(*ordinary[0], **ordinary[1])
 
 
-@by_chunks.register(Vector)
-def _by_chunks(like: Vector, chunk: Callable[[int, int], Tensor]) -> Vector:
-    parts = [Block(Formula(partial(chunk, start, stop), ()), stop - start) for start, stop in chunks(len(like))]
-    return Vector(b.regrid([(part, 0, part.size) for part in parts], like.dtype), len(like), like.dtype)
-
-
-@chunk_of.register(Vector)
-def _chunk_of(x: Vector, start: int, stop: int) -> Tensor:
-    if (memory := x._viewed()) is not None:
-        return memory[start:stop]
-    first, size = start // b.BLOCK, b.BLOCK
-    blocks = x.blocks[first : -(-stop // size)]
-    parts = [block.peek({})[max(start - k * size, 0) : stop - k * size] for k, block in paced(enumerate(blocks, first))]
-    return parts[0] if len(parts) == 1 else b.concatenated(parts, x.dtype)
-
-
-@each_chunk.register(Vector)
-def _each_chunk(x: Vector, work: Callable[[Tensor], Tensor], joins: bool) -> Iterator[Tensor]:
-    first, edges = x.blocks[:1], chunks(len(x))  # the blocks are made here, and not by several threads
-    device = b.device_of(first) if joins else CPU
-    if device == CPU or device.type in compression.ENCODED_ON_CPU:
-        return paced(together(lambda k: work(chunk_of(x, *edges[k])), len(edges)))
-    return map(work, pieces(x, device, max(1, devices.piece_size() // compression.CHUNK) * compression.CHUNK))
-
-
 # what an engine does with vectors
 
 
 def is_large(size: int) -> bool:
     """Whether vectors of ``size`` elements are to be kept in blocks."""
     return size > b.LARGE
+
+
+def kernels_for(x: Vector) -> dict[str, int] | None:
+    """The `code_kernels`, if they fit ``x`` and are worth loading for it."""
+    return code_kernels() if x.dtype is torch.float32 and is_large(len(x)) else None
 
 
 def vectors(tree: Any) -> list[Vector]:
@@ -246,9 +248,9 @@ def lender(x: Tensor) -> Lender | None:
     return source if isinstance(source, Lender) and source.device != CPU else None
 
 
-def pieces(x: Vector, device: torch.device, width: int = 0) -> Iterator[Tensor]:
+def pieces(x: Vector, device: torch.device) -> Iterator[Tensor]:
     """The numbers of ``x`` in each of its `devices.ranges`, on the accelerator ``device``. They must not be changed."""
-    for start, stop in paced(devices.ranges(len(x), width)):
+    for start, stop in devices.ranges(len(x)):
         if (source := lender(x)) is not None:
             yield devices.gathered(source.parts(start, stop), x.dtype, device)
         else:
@@ -257,52 +259,75 @@ def pieces(x: Vector, device: torch.device, width: int = 0) -> Iterator[Tensor]:
 
 def settle(tree: Any) -> None:
     """Compute and store the vectors of a tree, so that they no longer refer to their inputs."""
-    for _ in paced(settling(tree)):
+    for _ in settling(tree):
         pass
 
 
-def settling(tree: Any, also: Callable[[int], T] | None = None, count: int = 0) -> Iterator[T | None]:
-    """`settle` as a generator: step k stores block k of all vectors. Each of the first ``count`` steps then yields
-    ``also(k)``, which runs while these blocks are still in the cache."""
-    due = [vector for vector in vectors(tree) if vector.depth]
+def settling(tree: Any, also: Callable[[int], Row] = lambda k: Row(), count: int = 0) -> Iterator[Tensor | None]:
+    """`settle` in steps: step k stores block k of all vectors. Each of the first ``count`` steps computes the row
+    ``also(k)`` in the same pass, and yields the numbers of its wanted block if it has one."""
+    due = [vector for vector in vectors(tree) if vector.depth and not vector.is_deferred]
     for vector in due:
         if (memory := vector._viewed()) is not None:
             vector.rebind(Vector.of(memory).blocks)
-    columns = [vector.blocks for vector in due]
+    return _settling([(vector, vector.blocks) for vector in due], [_rows(vector) for vector in due], also, count)
 
-    def store(k: int) -> T | None:
-        for blocks in columns:
-            if k < len(blocks):
-                blocks[k].store()
-        return also(k) if also is not None and k < count else None
 
-    yield from together(store, max([count, *map(len, columns)]))
-    for vector, blocks in zip(due, columns, strict=True):
+def _settling(
+    due: list[tuple[Vector, list[Block]]], columns: list[list[list[Block]]], also: Callable[[int], Row], count: int
+) -> Iterator[Tensor | None]:
+    def row(k: int) -> Row:
+        more, blocks = also(k) if k < count else Row(), list[Block]()
+        for rows in columns:
+            if k < len(rows):
+                blocks += rows[k]
+                rows[k] = []
+        return Row([*blocks, *more.stored], more.wanted)
+
+    yield from each_row(row, max([count, *map(len, columns)]), lambda values=None: values)
+    for vector, blocks in due:
         vector.rebind(blocks, 0, vector.bounds)
+
+
+def _rows(vector: Vector) -> list[list[Block]]:
+    """The blocks of ``vector`` to store in each step. Those of an encoded one keep pace with the chunks it encodes."""
+    if not vector.chunks:
+        return [[block] for block in vector.blocks]
+    rows, ends = [[chunk] for chunk in vector.chunks], list(accumulate(chunk.size for chunk in vector.chunks))
+    for block, end in zip(vector.blocks, accumulate(block.size for block in vector.blocks), strict=True):
+        rows[bisect_left(ends, end)].append(block)
+    return rows
 
 
 def peeked(work: Callable[..., T], *parts: Vector) -> Iterator[T]:
     """For each k, yield ``work`` of the numbers of block k of all ``parts`` that have one. No block is stored."""
-    columns = [part.blocks for part in parts]
+    return _peeked(work, [part.blocks for part in parts])
 
-    def of_row(k: int) -> T:
-        seen: dict[Block, Tensor] = {}
-        return work(*[blocks[k].peek(seen) for blocks in columns if k < len(blocks)])
 
-    return paced(together(of_row, max(map(len, columns), default=0)))
+def _peeked(work: Callable[..., T], columns: list[list[Block]]) -> Iterator[T]:
+    count = max(map(len, columns), default=0)
+    return each_row(lambda k: Row(wanted=[blocks[k] for blocks in columns if k < len(blocks)]), count, work)
 
 
 def measure(parts: Sequence[Vector]) -> bool:
     """Whether all numbers of ``parts`` are finite. It computes them without storing them, and sets `Vector.bounds`."""
-    parts = [part for part in parts if len(part)]
+    parts = [part for part in parts if len(part) and part.is_floating_point()]
+    columns = [[Block(Formula(_extremes(part, block), (block,)), 2) for block in part.blocks] for part in parts]
     extremes: list[list[float]] = [[] for _ in parts]
-    for k, row in enumerate(peeked(lambda *values: list(map(bounds.measured, values)), *parts)):
-        reached = (found for part, found in zip(parts, extremes, strict=True) if k * b.BLOCK < len(part))
+    for k, row in enumerate(_peeked(lambda *ends: [t.tolist() for t in ends], columns)):
+        reached = (found for blocks, found in zip(columns, extremes, strict=True) if k < len(blocks))
         for found, ends in zip(reached, row, strict=True):
             found += ends
     for part, found in zip(parts, extremes, strict=True):
-        part._bounds = bounds.around(found, part.dtype)
+        part.know(bounds.around(found, part.dtype))
     return all(math.isfinite(number) for found in extremes for number in found)
+
+
+def _extremes(x: Vector, block: Block) -> Call | Callable[[Tensor], Tensor]:
+    """What computes the least and the greatest number [2] in a ``block`` of ``x``."""
+    if kernels := kernels_for(x):
+        return Call(kernels["extremes"], 0, (block.size,), x.dtype)
+    return lambda values: torch.stack(torch.aminmax(values))
 
 
 def sample(t: Tensor, count: int) -> Tensor:
@@ -312,7 +337,7 @@ def sample(t: Tensor, count: int) -> Tensor:
     blocks = Vector.of(t).blocks
     chosen = blocks[:: math.ceil(len(blocks) / 16)]  # each has to be computed as a whole
     stride = math.ceil(sum(block.size for block in chosen) / count)
-    return torch.cat([block.peek({})[::stride].clone() for block in chosen])
+    return torch.cat([peek(block)[::stride].clone() for block in chosen])
 
 
 # operations by blocks; each returns NotImplemented for arguments that it does not handle
@@ -328,7 +353,7 @@ def _elementwise(func: Any, *args: Any, **kwargs: Any) -> Any:
         return NotImplemented
     scalars = [_scalar(arg) for arg in args]
     nothing = [
-        torch.empty(0, dtype=arg.dtype, device=CPU) if scalar is Operation.VECTOR else scalar
+        torch.empty(0, dtype=arg.dtype, device=CPU) if scalar is VECTOR else scalar
         for arg, scalar in zip(args, scalars, strict=True)
     ]
     like = func(*nothing, **kwargs)
@@ -340,8 +365,18 @@ def _elementwise(func: Any, *args: Any, **kwargs: Any) -> Any:
         except (AttributeError, TypeError):
             _functions[func] = func, False
     function, has_out = _functions[func]
-    known = bounds.of_result(func.overloadpacket.__name__, [_known(arg) for arg in args], kwargs, like.dtype)
-    return _recorded(Operation(function, scalars, kwargs, like.dtype, has_out), operands, known)
+    name, operation = func.overloadpacket.__name__, Operation(function, scalars, kwargs, like.dtype, has_out)
+    common = torch.result_type(*nothing[:2]) if name in COMPARISONS else like.dtype
+    _compile(operation, name, scalars, common, operands)
+    return _recorded(operation, operands, bounds.of_result(name, [_known(arg) for arg in args], kwargs, like.dtype))
+
+
+def _compile(operation: Operation, name: str, args: list[Any], common: torch.dtype, operands: Sequence[Tensor]) -> None:
+    """Give ``operation`` its `Operation.step`, if it has one and its ``operands`` are worth a compiler."""
+    if is_large(len(operands[0])) and all(t.dtype in TYPES for t in operands):
+        found = step_of(name, args, operation.kwargs, common, operation.dtype)
+        if found is not None and compiler() is not None:
+            operation.step, operation.scalars = found
 
 
 def _known(arg: Any) -> Any:
@@ -355,13 +390,14 @@ def _scalar(arg: Any) -> Any:
     """An argument as an `Operation` keeps it. A tensor is copied, because the handler may still change it."""
     if not isinstance(arg, Tensor):
         return arg
-    return Operation.VECTOR if arg.dim() else arg.to(CPU, copy=True)
+    return VECTOR if arg.dim() else arg.to(CPU, copy=True)
 
 
 def _recorded(operation: Operation, operands: Sequence[Tensor], known: Bounds | None) -> Vector:
     inputs = [_operand(t) for t in operands]
     blocks = [Block(Formula(operation, row), row[0].size) for row in zip(*(v.blocks for v in inputs), strict=True)]
     vector = Vector(blocks, len(inputs[0]), operation.dtype, 1 + max(v.depth for v in inputs), known)
+    operation.result = weakref.ref(vector)
     if vector.depth > MAX_DEPTH:
         settle(vector)
     return vector
@@ -379,7 +415,7 @@ def _copy_of(t: Tensor) -> Vector:
     """A vector with the present numbers of an ordinary tensor, which its owner may still change."""
     if not len(t) or is_constant(t):
         return Vector.full(len(t), t[0].item() if len(t) else 0, t.dtype)
-    return Vector.stored(map(b.copied, paced(torch.split(t.detach(), b.BLOCK))), t.dtype)
+    return Vector.stored(map(b.copied, torch.split(t.detach(), b.BLOCK)), t.dtype)
 
 
 def _to(func: Any, vector: Vector, dtype: Any = None, device: Any = None, **options: Any) -> Any:
@@ -388,7 +424,8 @@ def _to(func: Any, vector: Vector, dtype: Any = None, device: Any = None, **opti
         return dense(_to(func, vector, dtype), device)
     if dtype == vector.dtype:
         return vector.alias()
-    cast = Operation(_cast, (Operation.VECTOR, dtype), {}, dtype, True)
+    cast = Operation(_cast, (VECTOR, dtype), {}, dtype, True)
+    _compile(cast, "cast", [VECTOR], dtype, [vector])
     return _recorded(cast, [vector], bounds.joined([vector.bounds], dtype) if dtype.is_floating_point else None)
 
 
@@ -409,11 +446,8 @@ def _new(func: Any, vector: Vector, *args: Any, **options: Any) -> Any:
 def _cat(func: Any, parts: Sequence[Tensor], dim: int = 0) -> Any:
     if any(part.dim() != 1 or part.dtype != parts[0].dtype for part in parts):
         return NotImplemented
-    inputs, spans = [_operand(part) for part in parts], list[Span]()
-    for part in inputs:
-        unaligned = part._spans if part._viewed() is None else None
-        spans += unaligned or [(block, 0, block.size) for block in part.blocks]
-    return Vector._of_spans(spans, inputs)
+    inputs = [_operand(part) for part in parts]
+    return Vector._of_parts([span for part in inputs for span in part.spans], inputs)
 
 
 def _copy(func: Any, target: Tensor, source: Tensor, non_blocking: bool = False) -> Any:
@@ -436,8 +470,8 @@ def _copy(func: Any, target: Tensor, source: Tensor, non_blocking: bool = False)
 def _equal(func: Any, first: Tensor, second: Tensor) -> Any:
     if first.shape != second.shape:
         return False
-    for ours, theirs in paced(zip(Vector.of(first).blocks, Vector.of(second).blocks, strict=True)):
-        if not ours.same(theirs) and not torch.equal(ours.peek({}), theirs.peek({})):
+    for ours, theirs in zip(Vector.of(first).blocks, Vector.of(second).blocks, strict=True):
+        if not ours.same(theirs) and not torch.equal(peek(ours), peek(theirs)):
             return False
     return True
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
 
 from ..core import server as core
+from ..core.clocked import ClockedMethod
 from ..core.method import Message, ServerMethod
 from ..core.server import Handler, NotFinite, made
 from ..core.tree import finite, leaves
-from .vector import Vector, measure, vectors
+from .vector import Vector, measure, settle, vectors
 
 
 def transaction(method: ServerMethod) -> Handler:
@@ -26,7 +28,7 @@ def transaction(method: ServerMethod) -> Handler:
     def serve(s: Any, own: Any, msg: Message, *sums: Tensor) -> tuple[Any, Any, Message]:
         if not any(isinstance(t, Vector) for t in leaves((s, msg))):
             return whole(s, own, msg, *sums)
-        if not measure(vectors(msg)):
+        if not measure([v for v in vectors(msg) if v.bounds is None]):
             raise NotFinite.of(msg)
         measure([v for v in vectors((s, own)) if v.bounds is None])
         new = method.serve(s, own, msg, *sums)
@@ -37,3 +39,18 @@ def transaction(method: ServerMethod) -> Handler:
         return new
 
     return serve
+
+
+def unpacker(server: core.ParameterServer) -> Callable[[Message], Message]:
+    """A function that does the part of the next visit to ``server`` which needs only the message, and returns what to
+    serve in its place. It changes no state, so it may run in any thread while the message arrives."""
+    method = server.method
+    unpack = method.message_unpacker(server.state) if isinstance(method, ClockedMethod) else lambda msg: msg
+
+    def unpacked(msg: Message) -> Message:
+        result = unpack(msg)
+        measure([v for v in vectors(result) if v.bounds is None])
+        settle(msg)  # its blocks take over the chunks
+        return result
+
+    return unpacked

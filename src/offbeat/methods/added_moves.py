@@ -12,18 +12,19 @@ server:                 Delta = sum_i Delta_i / n;   mu = 1 - r / G;   v <- mu v
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from ..core.clocked import Action, Ahead, ClockedMethod
-from ..core.compression import CHUNK, Code, Malformed, chunk_of, chunks, decoded, encoded, encoded_size
+from ..core.compression import CHUNK, Code, Malformed, decoded, encoded, encoded_size
 from ..core.descent import SGD, Rule, Tempo, axpy, count
 from ..core.pacing import Fixed, Rung
+from ..core.sketch import SKETCH, sketch
 from ..core.timetable import Arrival, Row, Timetable
 from ..core.values import require, require_kind
 from .compressed import Levels
@@ -52,8 +53,6 @@ for two workers, and of less than 4.6 for any number."""
 JUMP, SAFE_MOMENTUM = 5.0, 0.5
 """A move that is `JUMP` times as long as usual is not added to a momentum above `SAFE_MOMENTUM`. If the script edits
 its weights, such a move is treated as an edit."""
-SKETCH = 4093
-"""The length of a sketch, a short summary for comparing moves. It is prime, so that no matrix's rows line up."""
 LOG = 16
 """The maximum number of updates that the server keeps for workers that have not received them."""
 
@@ -85,11 +84,23 @@ class Effort(NamedTuple):
     is_hurried: Tensor  # see `ClockedMethod.hurried`
 
 
+class Packed(NamedTuple):
+    """A vector in a code, or nothing."""
+
+    data: Tensor  # uint8
+    rung: Tensor  # 0: nothing; 0-dim
+
+    def taken_from(self, x: Tensor) -> Tensor:
+        """``x`` [d] minus this vector."""
+        return x - decoded(_code(int(self.rung)), self.data, x) if self.rung else x
+
+
 class Mover(NamedTuple):
     x: Tensor  # local parameters (theta_i) [d]
     rule: Any  # the inner rule's own state
     base: Tensor  # the server's model as last received (theta); after a dense message `mark` [d]
-    mark: Tensor  # the parameters up to which its moves have been sent [d]
+    mark: Tensor  # the parameters up to which its moves have been sent, but for `sent` [d]
+    sent: Packed  # its last message while the reply is due; in a code it is far smaller than another `mark`
     has_base: Tensor  # whether `base` is the server's model, 0-dim
     awaits: Tensor  # whether a reply is due, 0-dim
     orders: Orders
@@ -105,6 +116,27 @@ class Move(NamedTuple):
     is_model: Tensor  # whether ``dense`` is theta_i, 0-dim
     effort: Effort
 
+    def unpacked(self, x: Tensor) -> UnpackedMove:
+        """The message for a server at ``x`` [d]. Raises `Malformed`."""
+        if self.rung:
+            move = decoded(_code(int(self.rung.nan_to_num())), self.packed, x)
+        else:
+            move = x - _dense(x, self) if self.is_model else _dense(x, self)
+        return UnpackedMove(move, sketch(move), self.rung, count(x), self.effort)
+
+
+class UnpackedMove(NamedTuple):
+    """A `Move` that is decoded, and has its sketch."""
+
+    dense: Tensor  # Delta_i [d]
+    sketch: Tensor  # [1, SKETCH]
+    rung: Tensor
+    is_model: Tensor  # 0
+    effort: Effort
+
+    def unpacked(self, x: Tensor) -> UnpackedMove:
+        return self
+
 
 class Update(NamedTuple):
     """A reply. It has the model, or the n updates that lead to it from the version that the worker holds."""
@@ -114,6 +146,21 @@ class Update(NamedTuple):
     rungs: Tensor  # the code of each [n]
     is_own: Tensor  # whether all that is new is the worker's own message, 0-dim
     orders: Orders
+
+    @property
+    def unpacked(self) -> UnpackedUpdate:
+        return UnpackedUpdate(self, None)
+
+
+class UnpackedUpdate(NamedTuple):
+    """A reply, and what it adds to the parameters of its worker."""
+
+    update: Update
+    change: Tensor | None  # [d]; None: not computed in advance
+
+    @property
+    def unpacked(self) -> UnpackedUpdate:
+        return self
 
 
 class Member(NamedTuple):
@@ -233,7 +280,8 @@ class AddedMoves(ClockedMethod):
 
     def init(self, start: Update) -> Mover:
         x, zero = start.x, count(start.x)
-        return Mover(x, self.rule.init(x), x, x, zero + 1, zero, start.orders, Effort(*[zero] * len(Effort._fields)))
+        effort = Effort(*[zero] * len(Effort._fields))
+        return Mover(x, self.rule.init(x), x, x, _nothing(x), zero + 1, zero, start.orders, effort)
 
     def params(self, w: Mover) -> Tensor:
         return w.x
@@ -281,12 +329,11 @@ class AddedMoves(ClockedMethod):
         return Ahead(rest, math.ceil(1.5 * overlap), steps + overlap, 1 / float(w.orders.stride))
 
     def push(self, w: Mover) -> Move:
-        rung, none = w.orders.rung, _no_bytes(w.x)
+        rung, none, mark = w.orders.rung, _no_bytes(w.x), w.sent.taken_from(w.mark)
         if rung:
-            packed = encoded(_code(int(rung)), w.mark - w.x)
-            return Move(w.x.new_zeros(0), packed, rung, count(w.x), w.effort)
+            return Move(w.x.new_zeros(0), encoded(_code(int(rung)), mark - w.x), rung, count(w.x), w.effort)
         is_model = w.orders.is_alone * (1 - w.awaits)
-        return Move(w.x if is_model else w.mark - w.x, none, rung, is_model, w.effort)
+        return Move(w.x if is_model else mark - w.x, none, rung, is_model, w.effort)
 
     def pull(self, w: Mover, reply: Update | None) -> Mover:
         return self.pull_after(w, self.push(w), reply)
@@ -295,23 +342,32 @@ class AddedMoves(ClockedMethod):
         zero = count(w.x)
         effort = w.effort._replace(steps=zero, computed=zero, waited=zero, edits=zero)
         if msg.rung:
-            w = w._replace(mark=w.mark - decoded(_code(int(msg.rung)), msg.packed, w.x))
+            w = w._replace(mark=w.sent.taken_from(w.mark), sent=Packed(msg.packed, msg.rung))
         else:
-            w = w._replace(base=w.x, mark=w.x, has_base=zero)
+            w = w._replace(base=w.x, mark=w.x, sent=_nothing(w.x), has_base=zero)
         w = w._replace(awaits=zero + 1, effort=effort)
         return w if reply is None else self.arrived(w, reply)
 
-    def arrived(self, w: Mover, reply: Update) -> Mover:
+    def reply_unpacker(self, w: Mover, msg: Move) -> Callable[[Update], Update | UnpackedUpdate]:
+        if not msg.rung:
+            return super().reply_unpacker(w, msg)
+        return partial(_unpacked_reply, w.base, w.sent.taken_from(w.mark), Packed(msg.packed, msg.rung))
+
+    def behind(self, w: Mover) -> list[Tensor]:
+        return [w.base, w.mark, w.sent.data]
+
+    def arrived(self, w: Mover, reply: Update | UnpackedUpdate) -> Mover:
+        reply, change = reply.unpacked
         base, zero = _caught_up(w.base, reply), count(w.x)
         if reply.is_own:
             x = w.x
         elif self.is_sent(w) and not w.has_base:
             x = base
         else:  # what is not sent yet stays in the model
-            x = base + (w.x - w.mark)
+            x = w.x + (base - w.sent.taken_from(w.mark) if change is None else change)
         effort = w.effort._replace(fresh_steps=zero, fresh_seconds=zero)
         orders = reply.orders._replace(position=reply.orders.position + reply.orders.stride * effort.steps)
-        return Mover(x, w.rule, base, base, zero + 1, zero, orders, effort)
+        return Mover(x, w.rule, base, base, _nothing(x), zero + 1, zero, orders, effort)
 
     def held(self, w: Mover) -> tuple[int, Tensor] | None:
         return (int(w.orders.version), w.base) if w.has_base else None
@@ -347,8 +403,8 @@ class AddedMoves(ClockedMethod):
         elif timetable.far == 1 and not is_near and not timetable.best_rung:  # nothing is known about its link
             timetable = timetable.with_rung(self._first_rung(s.x))
         s, zero = s._replace(timetable=timetable), count(s.x)
-        orders, sketch = self._orders(s, Row()), torch.zeros_like(s.changes.new)
-        own = Member(zero + place, orders, zero, zero, timetable.now, zero, zero - 1, zero, zero, sketch, *[zero] * 3)
+        orders, blank = self._orders(s, Row()), torch.zeros_like(s.changes.new)
+        own = Member(zero + place, orders, zero, zero, timetable.now, zero, zero - 1, zero, zero, blank, *[zero] * 3)
         return s, own, _whole(s.x, orders)
 
     def shortened(self, s: Hub, reply: Update, version: int) -> Update:
@@ -357,14 +413,18 @@ class AddedMoves(ClockedMethod):
     def leave(self, s: Hub, own: Member) -> Hub:
         return s._replace(timetable=s.timetable.left(int(own.row)))
 
-    def serve(self, s: Hub, own: Member, msg: Move) -> tuple[Hub, Member, Update]:
-        move, arrival, version = _unpacked(s.x, msg), _arrival(s, own, msg), s.timetable.version
-        if msg.is_model and arrival.is_late:
-            move = torch.zeros_like(s.x)  # the point at which it began is gone
-        elif msg.is_model and s.timetable.is_alone:
-            s, move = s._replace(x=msg.dense, owed=torch.zeros_like(s.x)), torch.zeros_like(s.x)
+    def message_unpacker(self, s: Hub) -> Callable[[Move], Move | UnpackedMove]:
+        like = torch.zeros_like(s.x)
+        return lambda msg: msg if msg.is_model else msg.unpacked(like)
+
+    def serve(self, s: Hub, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, Member, Update]:
+        arrival, version = _arrival(s, own, msg), s.timetable.version
+        if msg.is_model and (arrival.is_late or s.timetable.is_alone):
+            x, zeros = _dense(s.x, msg), torch.zeros_like(s.x)
+            s = s if arrival.is_late else s._replace(x=x, owed=zeros)  # if late, the point at which it began is gone
+            msg = UnpackedMove(zeros, torch.zeros_like(own.sketch), msg.rung, count(x), msg.effort)
         own = own._replace(edits=own.edits + (msg.effort.edits > 0))
-        s, own = _added(s, own, move, arrival.steps, arrival.is_late)
+        s, own = _added(s, own, msg.unpacked(s.x), arrival.steps, arrival.is_late)
         timetable, waits = s.timetable.arrived(int(own.row), arrival)
         s = s._replace(timetable=timetable, position=s.position + arrival.steps)
         own = own._replace(round=version, release=version + waits, has_base=count(s.x) + bool(msg.rung))
@@ -466,14 +526,14 @@ def _arrival(s: Hub, own: Member, msg: Move) -> Arrival:
 # moves
 
 
-def _added(s: Hub, own: Member, move: Tensor, steps: float, is_late: bool) -> tuple[Hub, Member]:
-    """The states after adding a worker's ``move`` [d] of ``steps`` steps. Edits and first moves are averaged.
+def _added(s: Hub, own: Member, msg: UnpackedMove, steps: float, is_late: bool) -> tuple[Hub, Member]:
+    """The states after adding a worker's move of ``steps`` steps. Edits and first moves are averaged.
 
     A move that ``is_late`` started from other parameters than the rest of this round, so it says nothing about
     oscillation.
     """
-    sketch = _sketch(move) / own.orders.rate
-    length, usual = float(sketch.norm()), float(own.length) * max(1.0, steps / max(1.0, float(own.steps)))
+    move, summary = msg.dense, msg.sketch / own.orders.rate
+    length, usual = float(summary.norm()), float(own.length) * max(1.0, steps / max(1.0, float(own.steps)))
     is_jump = 0 < JUMP * usual < length
     is_edit = not steps or (is_jump and bool(own.edits))  # a warm-up makes moves jump too
     if is_edit or not own.weight:
@@ -484,30 +544,15 @@ def _added(s: Hub, own: Member, move: Tensor, steps: float, is_late: bool) -> tu
         velocity = axpy(weight, move, s.velocity) if momentum else s.velocity
         s = s._replace(owed=axpy(weight * (1 + momentum), move, s.owed), velocity=velocity)
     if not is_edit:
-        s = s if is_late else s._replace(changes=s.changes.add(sketch, steps * own.sketch))
-        own = own._replace(sketch=sketch / steps)
+        s = s if is_late else s._replace(changes=s.changes.add(summary, steps * own.sketch))
+        own = own._replace(sketch=summary / steps)
     zero = count(s.x)  # the usual length follows slowly, because a code sends an edit over several rounds
     return s, own._replace(length=zero + (min(length, 2 * usual) or length), steps=zero + steps)
 
 
-def _sketch(move: Tensor) -> Tensor:
-    """A float64 [1, SKETCH] summary of ``move`` [d], by signed sums. It roughly preserves lengths and angles."""
-    total = torch.zeros(1, SKETCH, dtype=torch.float64, device=move.device)
-    for start, stop in chunks(len(move)):
-        rows = pad(chunk_of(move, start, stop), (0, (start - stop) % SKETCH)).view(-1, SKETCH)
-        total += (_signs(start, len(rows)).to(rows) @ rows).to(total)
-    return total
-
-
-@lru_cache(maxsize=1024)
-def _signs(start: int, n: int) -> Tensor:
-    """n signs without a pattern, for the rows of the chunk at ``start``. [n]"""
-    return torch.tensor([1.0 - 2 * (pow(start + k + 2, 65537, 2**31 - 1) & 1) for k in range(n)])
-
-
 def _no_changes(zero: Tensor) -> Changes:
-    sketch = zero.new_zeros(1, SKETCH)
-    return Changes(sketch, sketch, zero, zero, zero)
+    zeros = zero.new_zeros(1, SKETCH)
+    return Changes(zeros, zeros, zero, zero, zero)
 
 
 # codes
@@ -534,13 +579,23 @@ def _no_bytes(x: Tensor) -> Tensor:
     return torch.empty(0, dtype=torch.uint8, device=x.device)
 
 
-def _unpacked(x: Tensor, msg: Move) -> Tensor:
-    """The move [d] of a message, for a server at ``x`` [d]. Raises `Malformed`."""
-    if msg.rung:
-        return decoded(_code(int(msg.rung.nan_to_num())), msg.packed, x)
+def _nothing(x: Tensor) -> Packed:
+    return Packed(_no_bytes(x), count(x))
+
+
+def _unpacked_reply(base: Tensor, mark: Tensor, sent: Packed, reply: Update) -> Update | UnpackedUpdate:
+    """`AddedMoves.reply_unpacker` for a worker with these fields of `Mover`. A whole model is left as it is, since its change
+    would be one more copy."""
+    if reply.is_own or len(reply.x):
+        return reply
+    return UnpackedUpdate(reply, _caught_up(base, reply) - sent.taken_from(mark))
+
+
+def _dense(x: Tensor, msg: Move | UnpackedMove) -> Tensor:
+    """`Move.dense` for a server at ``x`` [d]. Raises `Malformed`."""
     if len(msg.dense) != len(x):
         raise Malformed(f"a move of {len(msg.dense):,} parameters, where {len(x):,} are due")
-    return x - msg.dense if msg.is_model else msg.dense
+    return msg.dense
 
 
 def _published(s: Hub, rung: int) -> Hub:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ..core.compression import Code, decoded, encoded
+from ..core.compression import Code, Kernel, decoded, encoded
 from ..core.descent import SGD, count
 from ..core.fragments import Fragments
 from ..core.method import Message, ServerMethod
@@ -49,6 +49,10 @@ class Levels(Code):
 
     def size(self, n: int) -> int:
         return -(-n * self.bits // 8) + 2 * -(-n // self.block)
+
+    @property
+    def kernel(self) -> Kernel | None:
+        return None if self.stochastic else Kernel("levels", (self.block, self.bits))
 
     def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
         n, most = len(x), 2 ** (self.bits - 1) - 1

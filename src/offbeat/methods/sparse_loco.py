@@ -18,7 +18,17 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ..core.compression import Code, Entries, Malformed, by_chunks, chunk_entries, decoded, encoded, encoded_size
+from ..core.compression import (
+    Code,
+    Entries,
+    Kernel,
+    Malformed,
+    by_chunks,
+    chunk_entries,
+    decoded,
+    encoded,
+    encoded_size,
+)
 from ..core.descent import AdamW, Rule, count
 from ..core.merge import Merge, Offers
 from ..core.method import ServerMethod
@@ -169,6 +179,10 @@ class SparseBins(Code):
 
     def joins(self, n: int) -> bool:
         return not n % self.block
+
+    @property
+    def kernel(self) -> Kernel | None:
+        return Kernel("sparse", (self.block, self.keep))
 
     def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
         kinds = self._groups(len(x))

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ..core.compression import Code
+from ..core.compression import Code, Kernel
 from ..core.values import require, require_count
 
 DIGITS = 5
@@ -35,6 +35,10 @@ class Ternary(Code):
 
     def size(self, n: int) -> int:
         return -(-n // DIGITS) + 2 * -(-n // self.block)
+
+    @property
+    def kernel(self) -> Kernel | None:
+        return Kernel("ternary", (self.block,))
 
     def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
         groups = pad(x.float(), (0, -len(x) % self.block)).view(-1, self.block)

@@ -9,8 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..kernels import heap
-from ..kernels.blocks import CPU, paced
+from ..kernels.blocks import CPU
 from ..kernels.home import Home
 from ..kernels.vector import Vector, is_large
 from .layout import local
@@ -40,8 +39,6 @@ class BlockParameters(Parameters):
         self.held = self.home.lend()
         self._masters: Home | None = None  # see `exact_home`
         self._gradients: Home | None = None  # of the last `gradient`, until they are dropped
-        self._heap_top: Tensor | None = None  # keeps the memory of dropped gradients for the next ones
-        self._heap_end = 0  # when it was last trimmed
         self._fingerprints: Tensor | None = None  # at the last write; None: changes are not tracked
 
     @property
@@ -145,12 +142,7 @@ class BlockParameters(Parameters):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self._recall_gradients()
-        if set_to_none:
-            self._heap_top = heap.top([p.grad for p in self.tensors if p.grad is not None], self._heap_top)
         super().zero_grad(set_to_none)
-        if set_to_none and (end := heap.end()) > self._heap_end + heap.LARGEST:  # an exchange has split their holes
-            self._heap_end = end
-            heap.trim()
 
     def _recall_gradients(self) -> None:
         gradients, self._gradients = self._gradients, None
@@ -163,7 +155,7 @@ class BlockParameters(Parameters):
     def _take_fingerprints(self) -> Tensor:
         """int64 [parameters, COLUMNS]. Many small tensors that outlive a step would fragment the gradients' heap."""
         rows = torch.zeros(len(self.tensors), COLUMNS, dtype=torch.int64, device=self._tensor(0).device)
-        for k in paced(range(len(rows))):
+        for k in range(len(rows)):
             rows[k] = _fingerprint(self._tensor(k))
         return rows
 

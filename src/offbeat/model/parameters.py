@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import reduce
 from itertools import starmap
+from operator import attrgetter
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +17,10 @@ from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 
 from ..kernels.home import Home
 from .layout import local, trainable
+
+SHORT = 1 << 14
+"""Elements of a gradient on the CPU below which making a tensor for its norm takes longer than reading it twice."""
+_KIND = attrgetter("__class__", "layout", "requires_grad", "dtype", "device")
 
 if os.name == "posix":
     _memcmp = ctypes.CDLL(None).memcmp
@@ -205,20 +210,30 @@ class Parameters:
 
 
 def has_finite_gradients(parameters: Iterable[Tensor]) -> bool:
-    """Whether the gradients of ``parameters`` are finite. It takes one pass over them, and no copy."""
-    gradients = [local(p.grad.detach()) for p in parameters if p.grad is not None]
-    parts = [g if g.layout is torch.strided else g._values() for g in gradients]
-    if math.isfinite(sum(float(torch.stack(norms).sum()) for norms in _norms_by_place(parts))):
+    """Whether the gradients of ``parameters`` are finite. It takes one pass over them, and one wait for each device."""
+    gradients = [g for p in parameters if (g := p.grad) is not None]
+    kinds = set(map(_KIND, gradients))
+    if any(kind[:3] != (Tensor, torch.strided, False) for kind in kinds):
+        gradients = [g if (g := local(each.detach())).layout is torch.strided else g._values() for each in gradients]
+        kinds = set(map(_KIND, gradients))
+    groups = [gradients] if len(kinds) == 1 else [[g for g in gradients if _KIND(g) == kind] for kind in kinds]
+    signs: defaultdict[torch.device, list[Tensor]] = defaultdict(list)
+    for group in groups:
+        signs[group[0].device].append(_overflow_sign(group))
+    if all(math.isfinite(float(reduce(torch.add, each))) for each in signs.values()):
         return True
-    return all(bool(torch.isfinite(part).all()) for part in parts)  # a norm may overflow
+    return all(bool(torch.isfinite(g).all()) for g in gradients)  # a norm may overflow
 
 
-def _norms_by_place(parts: list[Tensor]) -> list[list[Tensor]]:
-    """The norms of ``parts``, 0-dim each, in groups that have one device and dtype."""
-    groups = defaultdict(list)
-    for part in parts:
-        groups[part.device, part.dtype].append(part)
-    return [list(torch._foreach_norm(group)) for group in groups.values()]
+def _overflow_sign(gradients: list[Tensor]) -> Tensor:
+    """A number that is not finite if one of ``gradients``, which have one device and dtype, is not. 0-dim"""
+    first = gradients[0]
+    is_brisk = first.is_cuda or (first.is_cpu and sum(map(Tensor.numel, gradients)) < SHORT * len(gradients))
+    if is_brisk and first.dtype in (torch.float32, torch.float16) and all(map(Tensor.is_contiguous, gradients)):
+        found, one = (torch.full((), number, dtype=torch.float32, device=first.device) for number in (0, 1))
+        torch._amp_foreach_non_finite_check_and_unscale_(gradients, found, one)  # what GradScaler uses
+        return found / (one - found)
+    return torch.stack(torch._foreach_norm(gradients)).sum()
 
 
 def _flat(parts: list[Tensor]) -> Tensor:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from ..kernels.devices import Reading
 from ..kernels.vector import Vector, sample
 from .layout import local
 
@@ -31,25 +32,29 @@ class VitalsGauge:
         self._steps += 1
         return not self._steps % EVERY
 
-    def weights(self) -> float:
+    def weights(self) -> Size:
         """The root mean square of the sample."""
-        return _size(self.sample)
+        return Size(self.sample)
 
-    def gradient(self) -> float:
-        """The root mean square of the sample's gradients; nan if it has none."""
-        return _size([p.grad for p in self.sample if p.grad is not None and p.grad.layout is torch.strided])
+    def gradient(self, scale: float = 1.0) -> Size:
+        """The root mean square of the sample's gradients, divided by ``scale``; nan if it has none."""
+        return Size([p.grad for p in self.sample if p.grad is not None and p.grad.layout is torch.strided], scale)
 
 
-def _size(tensors: Sequence[Tensor]) -> float:
-    if not tensors:
-        return math.nan
-    parts = []
-    for t in tensors:
-        t = local(t.detach())
-        rows = t if not t.dim() else t[: max(1, ELEMENTS * len(t) // t.numel())]
-        parts.append(rows.reshape(-1)[:ELEMENTS].to("cpu", torch.float32))
-    numbers = torch.cat(parts)
-    return float(numbers.norm()) / math.sqrt(len(numbers))
+class Size:
+    """The root mean square of the first elements of ``tensors``, divided by ``scale``. Only ``float`` waits for it."""
+
+    def __init__(self, tensors: Sequence[Tensor], scale: float = 1.0) -> None:
+        parts = []
+        for t in tensors:
+            t = local(t.detach())
+            rows = t if not t.dim() else t[: max(1, ELEMENTS * len(t) // t.numel())]
+            parts.append(rows.reshape(-1)[:ELEMENTS])
+        self._reading, self._scale = Reading(parts), scale
+
+    def __float__(self) -> float:
+        numbers = self._reading.numbers
+        return float(numbers.norm()) / math.sqrt(len(numbers)) / self._scale if len(numbers) else math.nan
 
 
 def size_of(x: Tensor) -> float:

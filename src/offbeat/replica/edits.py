@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import operator
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -109,18 +110,19 @@ class ParameterGuard:
         self._record()
 
     def _record(self) -> None:
-        tables: list[dict[str, Any]] = [t for m in self._module.modules() for t in (m._parameters, m._modules)]
-        self._lengths = [(table, len(table)) for table in tables]
-        self._entries = [(table, name, value) for table in tables for name, value in table.items()]
+        self._tables: list[dict[str, Any]] = [t for m in self._module.modules() for t in (m._parameters, m._modules)]
+        self._entries = self._present()
         self._frozen = [p for p in self._module.parameters() if id(p) not in self._chosen]
+
+    def _present(self) -> list[Any]:
+        """The parameters and submodules in the tables now."""
+        return [value for table in self._tables if table for value in table.values()]
 
     def check(self) -> None:
         """Raise ``RuntimeError`` if a trainable parameter was not chosen, or a chosen one is gone."""
-        if not (
-            any(p.requires_grad for p in self._frozen)
-            or any(len(table) != length for table, length in self._lengths)
-            or any(table.get(name) is not value for table, name, value in self._entries)
-        ):
+        present = self._present()
+        is_same = len(present) == len(self._entries) and all(map(operator.is_, present, self._entries))
+        if is_same and not any(p.requires_grad for p in self._frozen):
             return  # fast, because this runs at each step: no walk over the module
         named = dict(self._module.named_parameters())
         kind = type(self._module).__name__

@@ -14,11 +14,12 @@ import torch
 from torch import Tensor
 
 from .._base.log import WORKER
+from ..core.clocked import ClockedMethod
 from ..core.gossip import PairGossipMethod, PushGossipMethod
 from ..core.method import only_sends_gradients
 from ..core.periodic import PeriodicMethod
-from ..core.tree import leaves
-from ..kernels import pages
+from ..kernels import background, pages
+from ..kernels.vector import vectors
 from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
 from ..runtime.worker.driver import Driver
@@ -50,6 +51,7 @@ class ModelSync:
         self.steps_itself = binding.custom
         """Whether the script may step the model while that holds the shipped parameters."""
         self._joins = 0  # the worker's `joins` when its parameters were last written into the model
+        self._stepped_at: int | None = None  # its `exchanges` when the present step began
         self.load()
         pages.trim()
 
@@ -57,7 +59,9 @@ class ModelSync:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
         worker, flat = self.worker, self.flat
         is_new = worker.x is not flat.held or self.shipped or not self.stepped
-        if isinstance(flat, BlockParameters):
+        if isinstance(flat, BlockParameters) and self._has_only_stepped(flat):
+            flat.move_in(worker.x, watch=False)
+        elif isinstance(flat, BlockParameters):
             with worker.exclusive():
                 self._load_blocks(flat)
                 if not keep_gradients:
@@ -70,22 +74,34 @@ class ModelSync:
             self.binding.rule.follow(worker.node.state)
             if is_new:
                 self.move_masters()
-        self.shipped, self._joins = False, worker.joins
+        self.shipped, self._joins, self._stepped_at = False, worker.joins, None
 
     def move_masters(self) -> None:
         """Give the model's weights to the optimizers that keep master weights."""
         for masters in self.binding.masters:
             masters.follow()
 
+    def _has_only_stepped(self, flat: BlockParameters) -> bool:
+        """Whether the script's optimizer has just taken a step of a timed round, and no exchange has followed. Then
+        nothing is to be computed, and no other thread reads the model."""
+        worker, rule = self.worker, self.binding.direct
+        is_timed = isinstance(worker.terms.method, ClockedMethod) and rule is not None and rule.in_place
+        return is_timed and self._stepped_at == worker.exchanges and flat.home.is_free(worker.x)
+
     def _load_blocks(self, flat: BlockParameters) -> None:
         """Write the parameters and compute the rest of the state, both block by block."""
         worker = self.worker
-        if self._may_move_in(flat) and worker.replace_point(flat.alias(worker.x)):
-            rest = [t for t in leaves(worker.node.state) if t is not worker.x]
+        is_moved = self._may_move_in(flat) and worker.replace_point(flat.alias(worker.x))
+        later = [t for t in vectors(worker.deferred()) if t.depth and not t.is_deferred and t is not worker.x]
+        rest = [t for t in vectors(worker.node.state) if not any(t is other for other in later)]
+        if is_moved:
             # an edit is a part of the optimizer's next step, but that step may never come
-            flat.move_in(worker.x, rest, watch=self.binding.direct is None or worker.needs_step_for_edit)
+            watch = self.binding.direct is None or worker.needs_step_for_edit
+            flat.move_in(worker.x, [t for t in rest if t is not worker.x], watch)
         else:
-            flat.write(worker.x, worker.node.state)
+            flat.write(worker.x, rest)
+        if later:
+            background.settle(later)
 
     def _may_move_in(self, flat: BlockParameters) -> bool:
         """Whether the worker needs no parameters but those in the model, until its next step."""
@@ -104,7 +120,8 @@ class ModelSync:
         for masters in self.binding.masters if self.binding.direct is not None or self.stepped else ():
             masters.after_step()
         if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
-            self.flat.spend_gradients()  # blocks that are made while they exist fragment their heap
+            self.flat.spend_gradients()  # an exchange needs their memory
+            self._stepped_at = self.worker.exchanges
         if not self.stepped:
             self.stepped = True
             if isinstance(self.flat, BlockParameters) and self.binding.direct is None:

@@ -19,8 +19,7 @@ from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
-from ..core.periodic import is_timed
-from ..kernels.devices import finish
+from ..kernels.devices import Reading
 from ..launcher.hosting import host
 from ..model.block_parameters import parameters_of
 from ..model.layout import unwrapped_name
@@ -355,19 +354,20 @@ class Replica(Optimizer):
                 self._sync.show_own()
             elif self.worker.request.free and not binding.custom:
                 self._sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
+            number = _number(loss)  # the check of the gradients is the only wait for the device
             try:
                 result = None if skip else self._step_optimizer(rule, closure, scale)
                 gradient = None
             except _NotFinite as failure:
                 result, gradient = failure.loss, lambda: NOT_FINITE
             loss = loss if closure is None else result
-            self._advance(gradient, loss)
+            self._advance(gradient, number if closure is None else _number(loss))
         else:
             if closure is not None:
                 with torch.enable_grad():
                     loss = closure()
             self._sync.pass_edits()
-            self._advance(partial(self._gradient, skip, scale), loss)
+            self._advance(partial(self._gradient, skip, scale), _number(loss))
         return None if closure is None else loss
 
     def _finds_gradients(self) -> bool:
@@ -454,7 +454,7 @@ class Replica(Optimizer):
         self._sync.steps_itself = True
         self._report_vitals(False, None, own_steps=True)
         has_dropped, self._monitor.has_dropped = self._monitor.has_dropped, False
-        self._advance((lambda: NOT_FINITE) if self.ranks.any(has_dropped) else None, loss)
+        self._advance((lambda: NOT_FINITE) if self.ranks.any(has_dropped) else None, _number(loss))
 
     def _report_vitals(self, with_gradient: bool, scale: float | None, own_steps: bool) -> None:
         """Give the worker what the watchdog needs to know of this step."""
@@ -464,19 +464,14 @@ class Replica(Optimizer):
             "unknown" if gauge is None or has_rivals else "fixed" if self.passes.has_fixed_data else "moving"
         )
         if gauge is not None and gauge.is_due():
-            gradient = gauge.gradient() / (scale or 1.0) if with_gradient else math.nan
-            worker.vitals = gauge.weights(), gradient
+            worker.vitals = gauge.weights(), gauge.gradient(scale or 1.0) if with_gradient else math.nan
 
-    def _advance(self, gradient: Callable[[], Tensor] | None, loss: Loss | None) -> None:
+    def _advance(self, gradient: Callable[[], Tensor] | None, loss: SupportsFloat) -> None:
         """Give the worker the result [d] of ``gradient``, and load its next parameters. None: the model has stepped."""
-        number = float("nan") if loss is None else float(torch.as_tensor(loss).detach())
-        sync, passes, method = self._sync, self.passes, self.worker.terms.method
-        if isinstance(method, ClockedMethod) or is_timed(method):  # a device may only have queued the step
-            for device in {p.device for p in self.flat.tensors}:
-                finish(device)
+        sync, passes = self._sync, self.passes
         with self._guard.driving():
             sync.begin_step()
-            self.worker.step(IN_MODEL if gradient is None else gradient(), number)
+            self.worker.step(IN_MODEL if gradient is None else gradient(), loss)
             self._guard.stepped()
             ended, passes.ended, passes.has_stepped = passes.ended, False, True
             sync.load(keep_gradients=self._keeps_gradients and gradient is None)
@@ -705,6 +700,13 @@ class Replica(Optimizer):
         if self._parameter_guard is not None:
             self._parameter_guard.check()
         return self._monitor.take()
+
+
+def _number(loss: Loss | None) -> SupportsFloat:
+    """The value of a ``loss``, for which nothing waits until it is needed; nan for None."""
+    if isinstance(loss, Tensor) and not loss.is_cpu and type(loss) is Tensor and loss.numel() == 1:
+        return Reading([loss.detach()], torch.promote_types(loss.dtype, torch.float32))
+    return math.nan if loss is None else float(torch.as_tensor(loss).detach())
 
 
 def _groups(optimizer: Any, replica: Callable[[], Replica | None]) -> list[dict[str, Any]]:

@@ -65,19 +65,6 @@ def test_tensors_are_found_without_their_prefixes_and_in_other_dtypes(tmp_path: 
     assert torch.equal(Weights(tmp_path / "model.pt").vector(layout_of(model), torch.float32), x)
 
 
-@pytest.mark.usefixtures("small_blocks")
-def test_the_connections_may_send_after_each_block_that_is_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Else a slow disk would make the host silent. Filling in the zeros of a missing tensor takes time too."""
-    model, beats = nn.ModuleDict({"a": nn.Linear(300, 1, bias=False), "b": nn.Linear(3, 200, bias=False)}), list[None]()
-    write_tensors(tmp_path, "model", {"a.weight": model["a"].weight.detach()})
-    monkeypatch.setattr(blocks.pulse, "beat", lambda: beats.append(None))
-    x = Weights(tmp_path).vector(layout_of(model), torch.float32)
-    assert torch.equal(x, torch.cat([vector(model["a"]), torch.zeros(600)]))
-    assert len(beats) >= len(x) / blocks.BLOCK
-
-
 def test_weights_that_cannot_be_read_are_refused(tmp_path: Path) -> None:
     assert f"{tmp_path} have no tensors: give a folder" in error_message(lambda: Weights(tmp_path))
     assert "No such file" in error_message(lambda: Weights(tmp_path / "missing"))

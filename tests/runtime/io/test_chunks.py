@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 import offbeat as ob
-from offbeat.kernels.vector import Vector, settle
+from offbeat.kernels.vector import Vector
 from offbeat.runtime.io import connection
 from offbeat.runtime.io.staging import Staging
 from offbeat.runtime.protocol import frames as f
@@ -146,12 +146,11 @@ def test_both_ends_of_a_payload_that_waits_get_signs_of_life(why, make_endpoint)
     assert torch.equal(FORM.unpack(b.frames[0][1]), X)
 
 
-def test_a_process_shows_life_between_the_blocks_of_long_work(make_endpoint, monkeypatch):
+def test_a_process_shows_life_while_it_computes_under_its_lock(make_endpoint, monkeypatch):
     monkeypatch.setattr(connection, "SIGN_INTERVAL", 0.0)
     a, b = connected_pair(make_endpoint, False)
     b.events.clear()
-    with a.network.locked():
-        settle(Vector.of(X) * 2)
+    with a.network.locked(), a.network.computing:
         serve_until(b, condition=lambda: b.events)
     assert isinstance(b.events[0], PartReceived)
 

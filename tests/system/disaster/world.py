@@ -297,7 +297,7 @@ class Process:
         self.error: BaseException | None = None  # raised by an owner; `wait` raises it again
         self.result: Any = None  # what ``run`` has returned or raised
         self.ended = run is None
-        self.lock = contextlib.nullcontext()
+        self.lock = self.computing = contextlib.nullcontext()
         self.timeout = 12.0
         self.links: list[Link] = []
         self.splices: dict[tuple[int, int], tuple[Link, Link]] = {}
@@ -396,6 +396,9 @@ class Process:
             process.postponed.append((self._report_opened, (link,)))
         elif not link.closed:
             process.handle(link.owner, Opened(link, link.key, link.is_local))
+
+    def hurry(self) -> None:
+        pass
 
     def background(self) -> None:
         pass

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...kernels.devices import Reading
 from ...model.layout import local
 
 Place = tuple[object, ...]
@@ -42,9 +43,11 @@ class MasterWeights:
         self._places = {place for place, is_equal in self._compare().items() if is_equal}
         self._refuted = set[Place]()
         self._steps = self._trials = self._undone = 0
-        self._stepped: Tensor | None = self._sample()  # the sample after the last step; None once the trials are over
-        self._length = 0.0  # of that step, in the sample
-        self._written: Tensor | None = None  # the sample after the method has changed the model since
+        parameters = self._groups()[0]
+        self._watched = parameters[:: max(1, len(parameters) // TENSORS)][:TENSORS]
+        self._stepped: Reading | None = self._sample()  # the sample after the last step; None once the trials are over
+        self._plain = self._stepped, self._stepped  # before and after the last step that no change had preceded
+        self._written: Reading | None = None  # the sample after the method has changed the model since
 
     @torch.no_grad()
     def follow(self) -> None:
@@ -71,13 +74,12 @@ class MasterWeights:
             self._stepped = None
             return
         self._stepped = self._sample()
-        back = float((self._stepped - before).norm())
-        change = 0.0 if written is None else float((written - before).norm())
-        if not change:
-            self._length = back
+        if written is None or not (change := _distance(written, before)):
+            self._plain = before, self._stepped
             return
+        back = _distance(self._stepped, before)
         self._trials += 1
-        if 0 < 2 * self._length < change:  # else a step of its own may go so far
+        if 0 < 2 * _distance(*self._plain) < change:  # else a step of its own may go so far
             self._undone = self._undone + 1 if 2 * back < change else 0
         if self._undone >= EVIDENCE or (self._steps == 1 and 10 * back < change):  # it has left the model of the run
             raise RuntimeError(
@@ -94,11 +96,8 @@ class MasterWeights:
                 equal[place] = torch.equal(other.reshape(p.shape).to(p.device, p.dtype), p)
         return equal
 
-    def _sample(self) -> Tensor:
-        parameters = self._groups()[0]
-        chosen = parameters[:: max(1, len(parameters) // TENSORS)][:TENSORS]
-        parts = [_beginning(local(p.detach())) for p in chosen]
-        return torch.cat([part.to("cpu", torch.float32) for part in parts])
+    def _sample(self) -> Reading:
+        return Reading([_beginning(local(p.detach())) for p in self._watched])
 
     def _groups(self) -> list[list[Tensor]]:
         """The lists of parameters that a list of masters may belong to; the first has all."""
@@ -143,6 +142,10 @@ def _paired(value: Any, place: Place, groups: list[list[Tensor]]) -> Iterator[tu
                 yield from _paired(item, (*place, key), groups)
     elif hasattr(value, "param_groups"):  # an inner optimizer, which steps the masters
         yield from _paired(value.param_groups, place, groups)
+
+
+def _distance(first: Reading, second: Reading) -> float:
+    return float((first.numbers - second.numbers).norm())
 
 
 def _beginning(t: Tensor) -> Tensor:

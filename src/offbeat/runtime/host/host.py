@@ -39,12 +39,13 @@ from ..protocol.admission import Parse
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
 from ..protocol.events import Effect, Event, Link, Received, Record, Save, Transmit
-from ..protocol.frames import Guest, Hello, Model
+from ..protocol.frames import Frame, Guest, Hello, Model, Push
 from ..protocol.needs import MIN_STAGING
 from ..protocol.server import ServerMachine
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
+from .computations import Computations
 from .model_file import BEST_MODEL, files_of, model_content, write_model
 from .reception import Reception
 from .snapshot_format_1 import is_format_1, migrated
@@ -107,6 +108,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.ending = ""  # what the host does after the end of the run, as text for users
         self.verdict = ""  # why the run has failed although it is complete: see `Trace.verdict`
         self._abandoned: Tensor | None = None  # the model [d] before the run went back, while that may be undone
+        self.computations = Computations(self.network.wake)
+        self.network.staging.is_computing = self.computations.delay
         self.threads: list[threading.Thread] = []
         self.reception: Reception | None = None  # see `invite`
         self.is_final = False  # whether the run counts as over for its guests: see `finish`
@@ -226,6 +229,12 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             watch()
             time.sleep(0.02)
 
+    def admit(self, link: Link, frame: Frame, length: int) -> None:
+        super().admit(link, frame, length)
+        if isinstance(frame, Push) and isinstance(self.machine, ServerMachine):  # noqa: SIM102
+            if (unpacking := self.machine.unpacking(link, frame)) is not None:
+                self.computations.unpack(link, *unpacking)
+
     def handle(self, event: Event) -> None:
         frame = event.frame if isinstance(event, Received) else None
         if isinstance(event, Received) and isinstance(frame, Hello) and self.stop_requested and self._is_relaying:
@@ -234,6 +243,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self._handle_payload(event)
         else:
             super().handle(event)
+        self.computations.drop_closed()
         staging = self.network.staging
         if not self.machine.holds_payload:
             staging.entrance.open()
@@ -268,7 +278,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 self.config, old.now = replace(self.config, method=old.running_method(old.change)), self.network.now()
                 self.perform(old.hand_over())
                 self.machine = self._new_machine(self.config)
-                self.perform(self.machine.take_over(old, x))
+                self.act(lambda now: self.machine.take_over(old, x))
 
     def _best_model(self) -> tuple[Tensor, int] | None:
         """The model [d] of the best snapshot, and the gradients until then. None if there is none, or it is damaged."""
@@ -284,19 +294,20 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         """Handle a frame, and count its payload unless it has become a part of a gradient's event."""
         steps, worker, size = self.machine.records.steps, self._worker_at(event.link), carried(event.payload)
         before = steps.get(worker)
+        self.computations.finish(event.link, event.payload)
         super().handle(event)
         if steps.get(worker) == before:
             self.traffic.received(worker, event.frame, size)
 
     def perform(self, effects: Iterable[Effect]) -> None:
-        super().perform(map(self._counted, effects))
+        effects = list(effects)
+        for effect in effects:
+            if isinstance(effect, Transmit) and effect.payload is not None:
+                self.traffic.sending(self._worker_at(effect.link), effect.frame, effect.payload)
+        super().perform(effects)
 
-    def _counted(self, effect: Effect) -> Effect:
-        """``effect``, with a payload whose bytes are counted for the trace."""
-        if not isinstance(effect, Transmit) or effect.payload is None:
-            return effect
-        link, frame = effect.link, effect.frame
-        return Transmit(link, frame, self.traffic.sending(self._worker_at(link), frame, effect.payload))
+    def store(self, states: Any) -> None:
+        self.computations.store(states)
 
     def _worker_at(self, link: Link) -> int:
         """The number of the worker at the other end of a connection; -1 if there is none."""
@@ -433,6 +444,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         for thread in self.threads:
             thread.join(max(0.0, until - time.monotonic()))
         self.network.close()
+        self.computations.drop_closed()
         self.is_written = complete
         return complete
 

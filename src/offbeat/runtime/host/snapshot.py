@@ -26,6 +26,7 @@ from torch.utils._pytree import tree_map_only
 from ..._base import formats
 from ..._base.files import whole_file
 from ...kernels import blocks, pages
+from ...kernels.batch import export
 from ...kernels.blocks import Block
 from ...kernels.vector import Vector, is_large
 from ..protocol.tensor_bytes import aligned_bytes, view
@@ -94,7 +95,7 @@ def write(
         file.write(description.getbuffer())
         for rest in large:
             while rest:
-                file.write(view(aligned_bytes(rest.pop().export())))
+                file.write(view(aligned_bytes(export(rest.pop()))))
         written()
         file.seek(HEAD)
         digest = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
 from functools import partial
 
 from ...trace import Traffic
@@ -21,36 +20,21 @@ class TrafficCounter:
         """Count a payload of ``size`` bytes from ``worker``."""
         self._up[worker, _subject(frame)] += size
 
-    def sending(self, worker: int, frame: f.Frame, payload: Payload) -> Payload:
-        """Count a payload for ``worker``. Returns what to send instead: chunks count when they are sent."""
+    def sending(self, worker: int, frame: f.Frame, payload: Payload) -> None:
+        """Count a payload that is about to be sent to ``worker``. Chunks count when they are sent."""
         count = partial(self._add_sent, (worker, _subject(frame)))
         if isinstance(payload, Parcel):
-            return _CountedParcel(payload, count)
-        count(payload.numel())
-        return payload
+            payload.on_taken = count
+        else:
+            count(payload)
 
-    def _add_sent(self, key: tuple[int, str], size: int) -> None:
-        self._down[key] += size
+    def _add_sent(self, key: tuple[int, str], chunk: Chunk) -> None:
+        self._down[key] += 0 if isinstance(chunk, int) else chunk.numel()
 
     def take(self, seconds: float) -> list[Traffic]:
         """The notes for the trace, at ``seconds`` of the run."""
         up, down, self._up, self._down = self._up, self._down, Counter(), Counter()
         return [Traffic(seconds, *key, up[key], down[key]) for key in sorted(up + down)]
-
-
-class _CountedParcel(Parcel):
-    """A ``parcel`` that passes the size of each chunk to ``count``."""
-
-    def __init__(self, parcel: Parcel, count: Callable[[int], None]) -> None:
-        super().__init__((), parcel.length)
-        self._parcel, self._count = parcel, count
-
-    def take(self) -> Iterator[Chunk]:
-        return map(self._counted, self._parcel.take())
-
-    def _counted(self, chunk: Chunk) -> Chunk:
-        self._count(0 if isinstance(chunk, int) else chunk.numel())
-        return chunk
 
 
 def carried(payload: Payload) -> int:

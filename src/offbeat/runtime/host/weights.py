@@ -10,7 +10,6 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from ...kernels import blocks
 from ...model.layout import Layout
 from ..protocol.conversions import Conversion
 from ..protocol.description import ModelDescription
@@ -48,7 +47,7 @@ class Weights:
         origins = {key: name for name, key in description.origins}
         for key, target in targets.items():
             found = self._fitting(target.shape, origins.get(key, ""), key)
-            _copy(target, torch.zeros(()).expand(target.shape) if found is None else found)
+            target.zero_() if found is None else target.copy_(found)
         self._convert_back(description.conversions, origins, targets, dtype)
         return x
 
@@ -67,7 +66,7 @@ class Weights:
                     between[view.source] = torch.zeros(shapes[view.source], dtype=dtype)
                 target = between.get(view.source, targets.get(view.source))
                 if target is not None and view.fits(target.numel()):
-                    _copy(view.of(target), part)
+                    view.of(target).copy_(part)
 
     def _fitting(self, shape: Sequence[int], *names: str) -> Tensor | None:
         """The tensor with the first of the ``names`` that has this ``shape``."""
@@ -80,17 +79,6 @@ class Weights:
         while name and name not in self.tensors and name not in self._inner:
             name = name.partition(".")[2]
         return self.tensors.get(name, self._inner.get(name))
-
-
-def _copy(target: Tensor, source: Tensor) -> None:
-    """Copy between tensors of one shape, in pieces of at most a block."""
-    if target.numel() <= blocks.BLOCK:
-        target.copy_(source)
-        blocks.pulse.beat()
-        return
-    dim = next(k for k, size in enumerate(target.shape) if size > 1)
-    for halves in zip(target.chunk(2, dim), source.chunk(2, dim), strict=True):
-        _copy(*halves)
 
 
 def _tensors(file: Path) -> dict[str, Tensor]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from typing import Generic, Protocol, TypeVar
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Generic, Protocol, TypeVar
 
+from ...kernels import background
 from ...kernels.vector import settle
 from ..protocol.events import (
     Close,
@@ -62,7 +64,13 @@ class Actor(Generic[M]):
             if isinstance(event, Opened | Received):
                 event.link.close()
             return
-        self.perform(self.machine.handle(event, self.network.now()))
+        self.act(partial(self.machine.handle, event))
+
+    def act(self, decide: Callable[[float], list[Effect]]) -> None:
+        """Carry out the effects that ``decide``, a method of the machine, returns for the present time."""
+        with self.network.computing:
+            effects = decide(self.network.now())
+        self.perform(effects)
 
     def admit(self, link: Link, frame: Frame, length: int) -> None:
         """Raise `Corrupt` unless ``frame`` is due with a payload of ``length`` bytes."""
@@ -77,7 +85,7 @@ class Actor(Generic[M]):
                 case Transmit(link, frame, payload):
                     link.send(frame, payload)
                 case Store(states):
-                    settle(states)
+                    self.store(states)
                 case Close(link):
                     link.close()
                 case Splice(links, workers):
@@ -92,6 +100,11 @@ class Actor(Generic[M]):
                     self.collectives.keep(groups)
                 case _:
                     self.perform_other(effect)
+
+    def store(self, states: Any) -> None:
+        """Carry out a `Store`."""
+        with self.network.computing, background.paused():
+            settle(states)
 
     def perform_other(self, effect: Effect) -> None:
         """Carry out an effect that only some machines have."""

@@ -12,7 +12,7 @@ import selectors
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
@@ -20,11 +20,12 @@ from ..._base.formats import OtherVersion
 from ..protocol.events import Closed, Opened, PartReceived, Received
 from ..protocol.frames import Corrupt, FirstState, Frame, Model, Refused
 from ..protocol.handshake import ENCRYPTED, NONCE, STREAM_NAME, Handshake, Lane
-from ..protocol.parcel import Chunk, Parcel, Payload, max_whole
+from ..protocol.parcel import Parcel, Payload, max_whole
 from ..protocol.progress import Transfer
 from ..protocol.tensor_bytes import view
 from ..protocol.wire import AT_ONCE, Data, Decoder, Place, Sink, checksum, encode, encode_chunk
 from .dialler import Dialler, Redial, round_trip
+from .feed import Feed
 from .reactor import SIGN_INTERVAL, Owner, Reactor
 from .stream import BULK, Stream
 from .tls import NoAgreement, TlsSocket
@@ -99,12 +100,16 @@ class Connection:
         self._cancel_wait: Callable[[], None] = lambda: None  # of the wait for new ones
         self._tls_pending = encrypted  # whether the TLS key exchange is not complete
         self._handshake_data = b""  # the received part of the next handshake message
-        self._outgoing: deque[Data | Iterator[Chunk]] = deque([self._handshake.first] if dials else [])
+        self._outgoing: deque[Data | Feed] = deque([self._handshake.first] if dials else [])
         self._began = self._last_sent = self._last_sign = time.monotonic()
         self._connected_after = 0.0  # seconds
         self._receiving = Transfer("", 0, math.inf)  # of the last large payload
+        self._wire, self._last_read = 0.0, 0.0  # `Received.wire` so far, and when bytes last arrived
+        self._cancel_retry: Callable[[], None] = lambda: None  # of a blocked decoder
+        self._cancel_sign: Callable[[], None] = lambda: None  # of a starved connection
         self._busy_since: float | None = None  # since when the other end says that it does not read
         self._flush_scheduled = self._closing = False
+        self._is_starved = False  # whether the next chunk to send is not computed yet
         sock.setblocking(False)
         prepare(sock, timeout)
         self._events = READ | WRITE if dials else READ  # a dialled socket is connected once it is writable
@@ -140,7 +145,7 @@ class Connection:
         elif isinstance(payload, Parcel):
             self.reactor.staging.send(self, length)
             self._outgoing.append(encode(frame, Place.CHUNKS, length))
-            self._outgoing.append(self._tracked(frame, length, payload.take()))
+            self._outgoing.append(self._feed(frame, payload))
         else:
             self._outgoing.append(encode(frame, Place.INLINE, length, checksum(payload)))
             self._outgoing.append(view(payload))
@@ -239,6 +244,13 @@ class Connection:
         if events & READ and not self.closed and not self._decoder.blocked:
             self._refusing(self._read)
 
+    def look_again(self) -> None:
+        """Go on with a payload that has waited for a computation."""
+        if self._is_starved:
+            self._flush()
+        if self._decoder.blocked:
+            self._try_again()
+
     def _refusing(self, read: Callable[[], object]) -> None:
         """Call ``read``, and end the connection if the other end has broken the protocol."""
         try:
@@ -279,9 +291,12 @@ class Connection:
     def _decode(self, count: int) -> bool:
         """Decode ``count`` more bytes, and pass complete frames on. Returns whether more may be read."""
         decoder, now = self._decoder, time.monotonic()
+        if decoder.reading is not None:  # what this process was too busy to read has taken no time
+            self._wire += now - max(self._last_read, self.reactor.computing.ended)
+        self._last_read = now
         for frame, payload in decoder.received(count):
-            self.last_event = now
-            self.owner.handle(Received(self, frame, payload))
+            self.last_event, wire, self._wire = now, self._wire, 0.0
+            self.owner.handle(Received(self, frame, payload, wire))
             if self.closed or self._closing:
                 return False
         if decoder.sender_is_busy or self._busy_since is not None:
@@ -292,7 +307,8 @@ class Connection:
                 self._show_progress(self._receiving, decoder.header.length - decoder.due)
         if decoder.blocked and not self.closed:
             self._watch(self._events)
-            self.reactor.call_later(RETRY_PAUSE, self._try_again)
+            self._cancel_retry()
+            self._cancel_retry = self.reactor.call_later(RETRY_PAUSE, self._try_again)
         return not (decoder.blocked or self.closed or self._closing)
 
     def _try_again(self) -> None:
@@ -330,7 +346,10 @@ class Connection:
             self._on_break(f"{self.name} is disconnected ({error.strerror or error})")
             return
         if self._outgoing:
-            self._watch(READ | WRITE)
+            self._watch(READ if self._is_starved else READ | WRITE)
+            self._cancel_sign()
+            if self._is_starved:
+                self._cancel_sign = self.reactor.call_later(SIGN_INTERVAL, self._flush)
             if self._closing:
                 self._restart_close_timer()
         elif self._closing:
@@ -339,15 +358,18 @@ class Connection:
             self._watch(READ)
 
     def _send_some(self) -> None:
-        """Send queued data until the socket takes no more, or `BUDGET` is used up. Raises ``OSError``."""
-        outgoing, budget = self._outgoing, BUDGET
+        """Send queued data until the socket takes no more, a chunk is not ready, or `BUDGET` is used up. Raises
+        ``OSError``."""
+        outgoing, budget, self._is_starved = self._outgoing, BUDGET, False
         while outgoing and budget > 0:
-            if isinstance(outgoing[0], Iterator):
-                budget -= self._queue_chunk(outgoing[0])
+            if isinstance(outgoing[0], Feed):
+                if not self._queue_chunk(outgoing[0]):
+                    break
+                budget -= MIN_CHARGE
                 continue
             pieces: list[Data] = []
             for piece in outgoing:
-                if len(pieces) == 16 or isinstance(piece, Iterator):
+                if len(pieces) == 16 or isinstance(piece, Feed):
                     break
                 pieces.append(piece)
             try:
@@ -361,31 +383,34 @@ class Connection:
                     break
                 outgoing.popleft()
                 sent -= len(piece)
-        if self.stream is not None and not outgoing:
+        if self.stream is not None and (not outgoing or self._is_starved):
             self.stream.flush()
 
-    def _queue_chunk(self, chunks: Iterator[Chunk]) -> int:
-        """Put the next of ``chunks``, which are first in the queue, before them. Returns the bytes that it leaves
-        out."""
-        chunk = next(chunks, None)
-        if chunk is None:
+    def _queue_chunk(self, feed: Feed) -> bool:
+        """Put the next chunk of ``feed``, which is first in the queue, before it. False if there is nothing to send."""
+        if (chunk := feed.next()) is not None:
+            self._outgoing.extendleft(reversed(encode_chunk(chunk)))
+            self.sent_bytes -= chunk if isinstance(chunk, int) else 0
+        elif feed.is_empty:
             self._outgoing.popleft()
-            return 0
-        self._outgoing.extendleft(reversed(encode_chunk(chunk)))
-        left_out = chunk if isinstance(chunk, int) else 0
-        self.sent_bytes -= left_out
-        return left_out
+        elif time.monotonic() - self._last_sent >= SIGN_INTERVAL:
+            self._outgoing.appendleft(encode(None, Place.BUSY))
+        else:
+            self._is_starved = True
+        return not self._is_starved
 
-    def _tracked(self, frame: Frame, length: int, chunks: Iterator[Chunk]) -> Iterator[Chunk]:
-        """``chunks``, while the staging and the log learn how far they are sent."""
-        done = 0
-        transfer = Transfer(f"sending {_subject(frame)} to {self.name}", length, time.monotonic())
-        for chunk in chunks:
-            self._show_progress(transfer, done)
-            yield chunk
-            size = chunk if isinstance(chunk, int) else chunk.numel()
+    def _feed(self, frame: Frame, parcel: Parcel) -> Feed:
+        """The chunks of ``parcel``, while the staging and the log learn how far they are sent."""
+        done, transfer = 0, Transfer(f"sending {_subject(frame)} to {self.name}", parcel.numel(), time.monotonic())
+
+        def on_sent(size: int) -> None:
+            nonlocal done
             done += size
             self.reactor.staging.sent(self, size)
+            if done < parcel.numel():
+                self._show_progress(transfer, done)
+
+        return Feed(parcel, self.reactor.wake, on_sent)
 
     def _show_progress(self, transfer: Transfer, done: int) -> None:
         if line := transfer.line(done, time.monotonic()):
@@ -601,6 +626,7 @@ class Connection:
             self._decided(self, self._mistake)
         self.reactor.closing.discard(self)
         self.reactor.links.discard(self)
+        self._cancel_sign()
         self.reactor.staging.forget(self)
         self._cancel_timer()
         self._cancel_wait()

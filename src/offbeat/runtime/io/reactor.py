@@ -2,8 +2,10 @@
 
 A thread that waits for an answer runs the loop itself (`Reactor.wait`), so no answer is handed over between threads.
 While no thread waits, for example while the user's script computes a gradient, a background thread runs the loop.
-`Reactor.lock` is the only lock. It is held while an event is handled, and never during a wait. Long work
-under the lock proceeds block by block. Between two blocks the connections send, but no event is handled.
+`Reactor.lock` is held while an event is handled, and never during a wait.
+
+No thread computes while it serves connections. Large payloads are computed by `kernels.background`, and sent as they
+become ready (`feed`). A thread that must compute under the lock first hands the connections over (`Reactor.computing`).
 """
 
 from __future__ import annotations
@@ -13,9 +15,9 @@ import heapq
 import math
 import os
 import selectors
+import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -24,10 +26,10 @@ from typing import Any, Protocol
 
 from ..._base.cpus import IdleCpus
 from ...kernels import cores
-from ...kernels.blocks import pulse
 from ..protocol.events import DeadlinePassed, Event, Link
 from ..protocol.frames import Frame
 from .staging import Staging
+from .stand_in import StandIn
 
 SPIN = 3e-4
 """Seconds of busy-waiting before a thread blocks. For imminent answers this is faster than being woken."""
@@ -38,6 +40,9 @@ GRACE = 2e-3
 After a short gradient it checks again, and two threads that compete for the interpreter's lock would take longer."""
 SIGN_INTERVAL = 0.2
 """Seconds between two signs of life, to the other end and to the owner of a connection, while frames cannot pass."""
+SWITCH = 1e-4
+"""Python's thread switch interval, in seconds, after `Reactor.hurry`. While the script runs Python code, our threads wait
+that long whenever they need the GIL, which TLS does for each 16 KiB. The default is 5 ms."""
 SUSPENDED = 1.0
 """Seconds by which a deadline is missed without any work in the meantime, if this process was suspended."""
 
@@ -81,11 +86,13 @@ class Reactor:
         self._last_check = -math.inf  # when a thread in `wait` last checked for events
         self._last_select = time.monotonic()  # when any thread last did
         self._timers_ran = time.monotonic(), time.process_time()
-        self._beat = partial(_beat, weakref.ref(self))
+        self._switch_interval: float | None = None  # before `hurry`
+        self.computing = StandIn(self.links, SIGN_INTERVAL / 2, self.fail)
+        """A context manager for long work under the lock, which touches no connection."""
         self._thread: threading.Thread | None = None
         self._locked = _Locked(self)
         self._idle = _Idle(self.selector)
-        self._wake_pipe = _WakePipe(self.selector)
+        self._wake_pipe = _WakePipe(self.selector, self._on_wake)
 
     # called by drivers
 
@@ -95,7 +102,6 @@ class Reactor:
         ``spin``: it will probably be true soon, so busy-wait for `SPIN` seconds first. Raises exceptions of event
         handlers, also those that the background thread has caught. Only one thread at a time may wait.
         """
-        pulse.beat = self._beat
         with self.lock:
             self._waiting += 1
             self._idle.arm(False)
@@ -136,9 +142,16 @@ class Reactor:
         together at the end."""
         return self._locked
 
+    def hurry(self) -> None:
+        """Become `urgent`, and get the GIL quickly from a script that computes, until this reactor is closed."""
+        self.urgent = True
+        if self._switch_interval is None and sys.getswitchinterval() > SWITCH:
+            self._switch_interval = sys.getswitchinterval()
+            sys.setswitchinterval(SWITCH)
+
     def poll(self, seconds: float) -> None:
         """Wait at most ``seconds`` for events, and handle them."""
-        ready, pulse.beat = self._select(seconds), self._beat
+        ready = self._select(seconds)
         with self.lock:
             self._on_ready(ready)
             self._run_timers(time.monotonic())
@@ -189,8 +202,13 @@ class Reactor:
         return now - max(then, self._next_deadline()) - (self._timers_ran[1] - worked) > SUSPENDED
 
     def wake(self) -> None:
-        """Have the waiting thread check its condition again. A signal handler may call this."""
+        """Have the waiting thread check its condition again, and connections what they wait for. Any thread or signal
+        handler may call this."""
         self._wake_pipe.wake()
+
+    def _on_wake(self) -> None:
+        for link in list(self.links):
+            link.look_again()
 
     def fail(self, error: BaseException) -> None:
         """Store ``error`` for `wait` to raise, unless an earlier one is stored."""
@@ -215,6 +233,9 @@ class Reactor:
             self._wake_pipe.wake()
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join()
+        self.computing.close()
+        if self._switch_interval is not None:
+            sys.setswitchinterval(self._switch_interval)
         for source in [*self.links, *(key.data for key in self.selector.get_map().values())]:
             source.release()
         self.selector.close()
@@ -286,18 +307,6 @@ class Reactor:
             time.sleep(seconds)
 
 
-def _beat(reference: weakref.ref[Reactor]) -> None:
-    """Between two blocks of long work, let the connections of a reactor send. If another thread has its lock, that one
-    does so."""
-    reactor = reference()
-    if reactor is not None and reactor.lock.acquire(blocking=False):
-        try:
-            for link in list(reactor.links):
-                link.keep_alive()
-        finally:
-            reactor.lock.release()
-
-
 class _Locked:
     """The context manager of `Reactor.locked`."""
 
@@ -305,7 +314,6 @@ class _Locked:
         self.reactor = reactor
 
     def __enter__(self) -> None:
-        pulse.beat = self.reactor._beat
         self.reactor.lock.acquire()
 
     def __exit__(self, *error: object) -> None:
@@ -318,29 +326,32 @@ class _Locked:
 
 
 class _WakePipe:
-    """A pipe whose data ends a wait for events, from any thread."""
+    """A pipe whose data ends a wait for events, from any thread. The reactor then calls ``woken``."""
 
     closed = False
 
-    def __init__(self, selector: selectors.BaseSelector) -> None:
+    def __init__(self, selector: selectors.BaseSelector, woken: Callable[[], None]) -> None:
         self.read_end, self.write_end = os.pipe()
+        self._woken, self._lock = woken, threading.RLock()  # the descriptor must not be closed during a write
         os.set_blocking(self.read_end, False)
         os.set_blocking(self.write_end, False)
         selector.register(self.read_end, selectors.EVENT_READ, self)
 
     def wake(self) -> None:
-        if not self.closed:
-            with contextlib.suppress(BlockingIOError):  # full: a wake-up is already pending
+        with self._lock, contextlib.suppress(BlockingIOError):  # full: a wake-up is already pending
+            if not self.closed:
                 os.write(self.write_end, b"!")
 
     def ready(self, events: int) -> None:
         with contextlib.suppress(BlockingIOError):
             os.read(self.read_end, 4096)
+        self._woken()
 
     def release(self) -> None:
-        self.closed = True
-        os.close(self.read_end)
-        os.close(self.write_end)
+        with self._lock:
+            self.closed = True
+            os.close(self.read_end)
+            os.close(self.write_end)
 
 
 class _Idle:

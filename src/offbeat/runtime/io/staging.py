@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable
 
 SLOW = 0.5
 """Seconds for which a payload from or to another machine is under way before its connection counts as slow."""
@@ -38,6 +39,8 @@ class Staging:
         self.spare = 0.0
         """Further bytes for the payloads of slow connections."""
         self.entrance, self.exit = Gate(), Gate()  # before a payload is received, and before its owner gets it
+        self.is_computing: Callable[[object], bool] = lambda link: False
+        """Whether the complete payload of a connection must wait for a computation of its owner."""
         self.receiving: dict[object, int] = {}  # bytes, by connection
         self.sending: dict[object, int] = {}  # bytes that are not sent yet, by connection
         self.waiting: dict[object, None] = {}  # connections that were not admitted, the first one first
@@ -74,7 +77,7 @@ class Staging:
 
     def hand_over(self, link: object) -> bool:
         """Whether ``link`` may hand a complete payload to its owner now."""
-        if not self.exit.is_open:
+        if not self.exit.is_open or self.is_computing(link):
             return False
         self.receiving.pop(link, None)
         return True

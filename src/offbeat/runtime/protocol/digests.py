@@ -8,7 +8,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from ...kernels.blocks import CPU, paced
+from ...kernels.blocks import CPU
 from .tensor_bytes import aligned_bytes, parts, view
 
 WORDS = 1 << 16
@@ -58,7 +58,7 @@ def _factors() -> Tensor:
 def digest(t: Tensor) -> int:
     """The `Digest` of the elements of ``t``, on any device and in any memory format."""
     total = Digest()
-    for _, part in paced(parts(t)):
+    for _, part in parts(t):
         total.add(part)
     return total.value
 

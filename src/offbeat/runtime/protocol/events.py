@@ -45,6 +45,8 @@ class Received(Struct, frozen=True):
     link: Link
     frame: Frame
     payload: Payload
+    wire: float = 0.0
+    """Seconds for which the payload's bytes were crossing the link, without the pauses between its chunks."""
 
 
 class PartReceived(Struct, frozen=True):

@@ -14,6 +14,7 @@ from torch import Tensor
 from ...core.method import Message
 from ...core.tree import leaves, rebuild
 from ...kernels import blocks
+from ...kernels.batch import export
 from ...kernels.blocks import CPU, Block, Formula
 from ...kernels.vector import Vector, dense
 from .frames import Corrupt
@@ -36,6 +37,11 @@ class Part(NamedTuple):
     def is_vector(self) -> bool:
         return len(self.shape) == 1
 
+    @property
+    def is_long(self) -> bool:
+        """Whether it is a vector of several chunks."""
+        return self.is_vector and self.shape.numel() > blocks.BLOCK
+
     def chunk_sizes(self) -> Iterator[int]:
         """The number of elements in each of its chunks."""
         size = self.shape.numel()
@@ -49,6 +55,8 @@ class Form:
     like: Message  # with tensors on the meta device
     narrow: bool = False
     """Whether vectors of float32 travel as bfloat16."""
+    in_chunks: bool = False
+    """Whether messages are sent in chunks even if they are short, because computing them takes long."""
 
     @classmethod
     def of(cls, message: Message) -> Form:
@@ -61,7 +69,7 @@ class Form:
         if len(lengths) != (due := sum(t.dim() for t in tensors)):
             raise Corrupt(f"the lengths of {len(lengths)} vectors where {due} are due")
         tensors = [torch.empty(next(rest), dtype=t.dtype, device="meta") if t.dim() else t for t in tensors]
-        return Form(rebuild(self.like, tensors), self.narrow)
+        return Form(rebuild(self.like, tensors), self.narrow, self.is_large)
 
     @cached_property
     def parts(self) -> list[Part]:
@@ -75,7 +83,22 @@ class Form:
     @cached_property
     def is_large(self) -> bool:
         """Whether messages are sent in chunks."""
-        return sum(t.nbytes for t in leaves(self.like)) > max_whole()
+        return self.in_chunks or sum(t.nbytes for t in leaves(self.like)) > max_whole()
+
+    @cached_property
+    def _order(self) -> list[int]:
+        """The indices of the parts as their chunks are sent: the short ones first, since they say what the others mean."""
+        return sorted(range(len(self.parts)), key=lambda k: self.parts[k].is_long)
+
+    @cached_property
+    def _first_vector(self) -> int | None:
+        return next((k for k, part in enumerate(self.parts) if part.is_vector), None)
+
+    @cached_property
+    def _first_chunks(self) -> dict[int, int]:
+        """For each part, by index, the number of chunks before it."""
+        counts = (len(list(self.parts[k].chunk_sizes())) for k in self._order)
+        return dict(zip(self._order, accumulate(counts, initial=0), strict=False))
 
     @cached_property
     def bytes(self) -> int:
@@ -94,9 +117,10 @@ class Form:
         self.check(tensors)
         if self.is_large:
             chunks, offered = list[Block](), dict[int, int]()
-            for t, part in zip(tensors, self.parts, strict=True):
-                if part.is_vector and known:
-                    offered, known = dict(enumerate(known[: len(list(part.chunk_sizes()))], len(chunks))), ()
+            for k in self._order:
+                t, part = tensors[k], self.parts[k]
+                if k == self._first_vector:
+                    offered = dict(enumerate(known[: len(list(part.chunk_sizes()))], len(chunks)))
                 chunks += Vector.of(Vector.of(t if part.is_vector else t.reshape(-1)).to(part.sent_as)).blocks
             return Parcel(chunks, self.bytes, offered, reusable)
         pieces, end = [], 0
@@ -115,12 +139,11 @@ class Form:
         if isinstance(data, Parcel) != self.is_large:
             raise Corrupt(f"a payload of {data.numel():,} bytes that {'is not' if self.is_large else 'is'} in chunks")
         if isinstance(data, Parcel):
-            chunks, tensors = data.take(), []
-            for part in self.parts:
-                vector = _vector(part, chunks, own)
-                own = None if part.is_vector else own
-                in_blocks = device is None and part.is_vector and len(vector) > blocks.BLOCK
-                tensors.append(vector if in_blocks else dense(vector, device or CPU).view(part.shape))
+            chunks, tensors = data.take(), [_PADDING[0]] * len(self.parts)
+            for k in self._order:
+                part = self.parts[k]
+                vector = _vector(part, chunks, own if k == self._first_vector else None)
+                tensors[k] = vector if device is None and part.is_long else _ordinary(vector, part, device or CPU)
             if next(chunks, None) is not None:
                 raise Corrupt("a payload with more chunks than are due")
         else:
@@ -129,13 +152,29 @@ class Form:
                 tensors = [t.to(part.dtype) for t, part in zip(tensors, self.parts, strict=True)]
         return tensors[0] if isinstance(self.like, Tensor) else rebuild(self.like, tensors)
 
+    def unpack_arriving(self, fetch: Callable[[int], Tensor]) -> Message:
+        """`unpack` into blocks, while the chunks arrive. ``fetch`` waits for the chunk with an index, and returns it.
+
+        It is called for the chunks of long vectors only when their numbers are needed.
+        """
+
+        def arriving(part: Part, index: int, size: int) -> Block:
+            return Block(Formula(lambda: _numbers(fetch(index), size, part), ()), size)
+
+        tensors: list[Tensor] = []
+        for k, part in enumerate(self.parts):
+            sizes = enumerate(part.chunk_sizes(), self._first_chunks[k])
+            vector = Vector([arriving(part, index, size) for index, size in sizes], part.shape.numel(), part.dtype)
+            tensors.append(vector if part.is_long else _ordinary(vector, part, CPU))
+        return rebuild(self.like, tensors)
+
     def sink(self, put: Callable[[int, Tensor], None]) -> Callable[[int, Tensor], bool]:
         """A `wire.Sink` that checks each chunk of the first tensor, a vector, and passes its numbers on to ``put``."""
-        part = self.parts[0]
+        part, first = self.parts[0], self._first_chunks[0]
         sizes = list(part.chunk_sizes())
 
         def receive(index: int, chunk: Tensor) -> bool:
-            if index >= len(sizes):
+            if not 0 <= (index := index - first) < len(sizes):
                 return False
             _require_size(chunk, sizes[index], part)
             put(index, chunk.view(part.sent_as))
@@ -185,6 +224,19 @@ def _vector(part: Part, chunks: Iterator[Chunk], own: Tensor | None) -> Vector:
             own_blocks = own_blocks or Vector.of(own.to(part.dtype)).blocks
             result.append(own_blocks[k])
     return Vector(result, part.shape.numel(), part.dtype)
+
+
+def _numbers(chunk: Tensor, size: int, part: Part) -> Tensor:
+    """The ``size`` numbers of ``part`` in one of its chunks."""
+    _require_size(chunk, size, part)
+    values = chunk.view(part.sent_as)
+    return values if part.sent_as is part.dtype else _widened(values, part.dtype)
+
+
+def _ordinary(vector: Vector, part: Part, device: torch.device) -> Tensor:
+    """``vector`` as an ordinary tensor in the shape of ``part``."""
+    is_there = device == CPU and len(vector.blocks) == 1 and not vector.blocks[0].borrows and not part.is_vector
+    return (export(vector.blocks[0]) if is_there else dense(vector, device)).view(part.shape)
 
 
 def _widened(values: Tensor, dtype: torch.dtype) -> Tensor:

@@ -254,6 +254,10 @@ class Progress(Frame, tag=10):
     """The gradients, by index, after which the worker continued without a reply that was due."""
     load: Load | None = None
     """Processor times of the worker's process and machine; None: not measured."""
+    wire: float = 0.0
+    """`Received.wire` of the worker's last reply."""
+    coding: float = 0.0
+    """Seconds for which the worker was encoding its last message, and decoding the reply."""
     operations: list[list[Any]] = []
     """What a peer has done and received, in order, for a replay: see `simulator.replay`."""
     handed_in: bool = False

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from torch import Tensor
 
+from ...core.method import Message
 from ...kernels import blocks
+from ...kernels.batch import export
 from ...kernels.blocks import Block
 from ...kernels.cores import together
 from ...kernels.vector import Vector, peeked
@@ -21,38 +22,97 @@ Chunk = Tensor | int
 class Parcel:
     """A payload of ``length`` bytes that consists of ``parts``: blocks that are yet to be sent, or received chunks.
 
-    It can be taken once, unless it is ``reusable``. It then no longer refers to its parts, so that the memory of each
+    It can be opened once, unless it is ``reusable``. It then no longer refers to its parts, so that the memory of each
     is free as soon as it is sent or used. ``known`` has the digests of parts that the receiver may have, by index.
     """
 
     def __init__(
         self, parts: Iterable[Block | Chunk], length: int, known: Mapping[int, int] = {}, reusable: bool = False
     ) -> None:
-        self.parts, self.length, self.known, self.reusable = deque(parts), length, known, reusable
+        self.parts, self.length, self.known, self.reusable = list(parts), length, known, reusable
+        self.on_taken: Callable[[Chunk], None] = lambda chunk: None
+        """Is called with each chunk that is taken."""
+        self.unpacked: Message = None
+        """Of a worker's message: the result of `ServerMachine.unpacking`, if the driver has computed it."""
+        self.seconds = 0.0
+        """For how long a thread has computed its chunks or unpacked them, if the driver measures that."""
 
     def numel(self) -> int:
         """The number of bytes, as for a payload that is a tensor."""
         return self.length
 
+    def open(self) -> Chunks:
+        chunks = Chunks(self.parts, self.known, self.on_taken)
+        self.parts = self.parts if self.reusable else []
+        return chunks
+
     def take(self) -> Iterator[Chunk]:
-        """The chunks. Each is computed when it is asked for, or with a few before it."""
-        parts, known = dict(enumerate(self.parts)), self.known
-        if not self.reusable:
-            self.parts = deque()
-        if not any(isinstance(part, Block) for part in parts.values()):  # it was received
-            return (_chunk(parts.pop(k), None) for k in range(len(parts)))
-        return together(lambda k: _chunk(parts.pop(k), known.get(k)), len(parts))
+        """The chunks, each of which is computed when it is asked for."""
+        return _computed(self.open())
+
+
+class Chunks:
+    """What is left of an open `Parcel`. One thread may `pop` chunks while another is `computing` them."""
+
+    def __init__(
+        self, parts: Iterable[Block | Chunk], known: Mapping[int, int], on_taken: Callable[[Chunk], None]
+    ) -> None:
+        self._parts: list[Block | Chunk] = list(parts)
+        self._known, self._on_taken, self._next = known, on_taken, 0
+
+    @property
+    def left(self) -> int:
+        return len(self._parts) - self._next
+
+    def has(self, count: int) -> bool:
+        """Whether the next ``count`` chunks, or all that are left, need no computation."""
+        return not self._lacking(count)
+
+    def pop(self) -> Chunk | None:
+        """The next chunk; None if it is not computed yet, or if none is left."""
+        if not self.left or not self.has(1):
+            return None
+        index, self._next = self._next, self._next + 1
+        part, self._parts[index] = self._parts[index], 0
+        chunk = aligned_bytes(export(part)) if isinstance(part, Block) else part
+        self._on_taken(chunk)
+        return chunk
+
+    def computing(self, count: int) -> Iterator[None]:
+        """Compute chunks, a few in each step, until it `has` the next ``count``."""
+        while lacking := self._lacking(count):
+            yield from together(lambda k: self._compute(*lacking.pop(k)), len(lacking))
+
+    def _lacking(self, count: int) -> dict[int, tuple[int, Block]]:
+        """The blocks among the next ``count`` parts that need computation, with their indices, numbered from 0."""
+        first = self._next
+        parts = enumerate(self._parts[first : first + count], first)
+        blocks = ((k, part) for k, part in parts if isinstance(part, Block) and (k in self._known or not part.is_plain))
+        return dict(enumerate(blocks))
+
+    def _compute(self, index: int, block: Block) -> None:
+        values = export(block)
+        chunk = (
+            values.nbytes
+            if index in self._known and self._known[index] == block_digest(values)
+            else aligned_bytes(values)
+        )
+        if index >= self._next:  # else another job has stored the block, and it is sent
+            self._parts[index] = chunk
 
 
 Payload = Tensor | Parcel
 """What follows a frame: ``uint8 Tensor[n]``, or a parcel. It belongs to its receiver."""
 
 
-def _chunk(part: Block | Chunk, known: int | None) -> Chunk:
-    if not isinstance(part, Block):
-        return part
-    values = part.export()
-    return values.nbytes if known is not None and known == block_digest(values) else aligned_bytes(values)
+def _computed(chunks: Chunks) -> Iterator[Chunk]:
+    while chunks.left:
+        for _ in chunks.computing(1):
+            pass
+        chunk = chunks.pop()
+        assert chunk is not None
+        yield chunk
+        del chunk
 
 
 def max_whole() -> int:

@@ -25,6 +25,7 @@ from torch import Tensor
 from ...core.method import Message
 from ...core.tree import leaves, rebuild
 from ...kernels import blocks, pages
+from ...kernels.batch import exported
 from ...kernels.vector import Vector, dense, is_large
 from . import frames as f
 from .delivery import Delivery
@@ -231,7 +232,7 @@ class Reducer:
         transfer, nothing = Transfer("averaging", data.nbytes, self.delivery.now), torch.empty(0, dtype=data.dtype)
         for row in range(rows + 2 * ahead):
             if row < rows:
-                parts = [block.export() for block in source[row * width : (row + 1) * width]]
+                parts = exported(source[row * width : (row + 1) * width])
                 parts = parts * 2 if size == 2 else parts + [nothing] * (size - len(parts))
                 owned = dict(zip(workers, parts, strict=True))
                 summing.append((self._post(group, {w: narrowed(owned[w]) for w in others}), owned[self.worker]))

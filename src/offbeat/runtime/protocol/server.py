@@ -17,7 +17,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -32,8 +32,9 @@ from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...core.server import Handler, NotFinite, ParameterServer
 from ...core.tree import finite, leaves, rebuild, require_tensors
 from ...core.values import replaced
+from ...kernels import compiler
 from ...kernels.vector import Vector, in_blocks, is_large, sample, vectors
-from ...kernels.visits import transaction
+from ...kernels.visits import transaction, unpacker
 from ...trace import Operations
 from . import frames as f
 from .admission import Parse, Refusal
@@ -42,7 +43,7 @@ from .events import INFO, Link, Store
 from .form import Form
 from .host import HostMachine, NotFiniteRefusal
 from .leases import Grant
-from .parcel import Payload, block_digests
+from .parcel import Parcel, Payload, block_digests
 from .sessions import Session, State
 
 GAP_SAMPLE = 1 << 16
@@ -109,15 +110,19 @@ def forms(method: ServerMethod, fragments: Fragments, dtype: torch.dtype, weight
     push = method.push(method.local(w, torch.zeros_like(method.params(w))))
     require_tensors(push, f"{type(method).__name__}: msg")
 
-    def scaled(message: Message, size: int) -> Form:
+    def scaled(message: Message, size: int, in_chunks: bool = False) -> Form:
         """The form of ``message`` if its vectors had ``size`` elements."""
         sizes = [torch.empty(size if t.dim() else (), dtype=t.dtype, device="meta") for t in leaves(message)]
-        return Form(rebuild(message, sizes), narrow=set(weights) == {str(torch.bfloat16)})
+        return Form(rebuild(message, sizes), set(weights) == {str(torch.bfloat16)}, in_chunks)
 
     sizes = fragments.sizes
-    pushes = [scaled(push, size if isinstance(method, ClockedMethod) else method.packed(size)) for size in sizes]
+    pushes = [
+        scaled(push, size if isinstance(method, ClockedMethod) else method.packed(size), is_large(size))
+        for size in sizes
+    ]
     if method.differences:
-        whole = Form.of(reply).with_lengths([sum(sizes) if len(t) else 0 for t in leaves(reply) if t.dim()])
+        lengths = [sum(sizes) if len(t) else 0 for t in leaves(reply) if t.dim()]
+        whole = replace(Form.of(reply).with_lengths(lengths), in_chunks=False)
         return VisitForms(pushes, [whole] * len(sizes), whole)
     return VisitForms(pushes, [scaled(reply, size) for size in sizes], scaled(reply, sum(sizes)))
 
@@ -134,6 +139,9 @@ class ServerMachine(HostMachine[WorkerSession]):
         self.handler: Callable[[ServerMethod], Handler] = transaction
         """Makes the function that serves messages, from the run's method: see `ParameterServer.handler`."""
         self._replies: list[Message] = []  # that follow from the visit of this event
+        self._kept = 0.0
+        """Bytes of the messages since the last `Store`; infinite after a reply. While workers wait for the end of a round,
+        short messages are kept, and then merged in one pass."""
         self._askers: deque[WorkerSession] = deque()  # those whose `AskSums` is not answered
         self._summing: tuple[WorkerSession, float] | None = None  # the one that was answered last, and when
         self._history = epoch, 0  # see `Reply.history`
@@ -172,6 +180,7 @@ class ServerMachine(HostMachine[WorkerSession]):
     def _begin_run(self, x: Tensor) -> None:
         self.server = ParameterServer.start(self._for_part(), self._placed(x), self.handler)
         self._history = self._history[0], self._history[1] + 1
+        self._prepare_kernels()
         self._first_blocks = block_digests(x, always=True) if self.server.method.differences else None
 
     def _for_part(self) -> ServerMethod:
@@ -229,6 +238,15 @@ class ServerMachine(HostMachine[WorkerSession]):
         session.require(form.bytes <= largest.bytes, f"announces a message of {form.bytes:,} bytes")
         return form
 
+    def unpacking(self, link: Link, push: f.Push) -> tuple[Form, Callable[[Message], Message]] | None:
+        """The form of the message that follows ``push``, which is admitted, and its `visits.unpacker`. None if it is not
+        worth a thread."""
+        session = self.links.get(link)
+        if session is None or self.server is None or self._vector_device or not is_large(self.admission.parameters):
+            return None
+        form = self._push_form(session, push)
+        return (form, unpacker(self.server)) if form.is_large else None
+
     def _on_ask_model(self, session: WorkerSession, ask: f.AskModel) -> None:
         server = self.server
         assert server is not None
@@ -238,11 +256,9 @@ class ServerMachine(HostMachine[WorkerSession]):
         reply, (history, version) = server.method.admit(server.state)[2], ask.held
         if history == self._history:
             reply = server.method.shortened(server.state, reply, version)
-        self._send(
-            session,
-            f.Reply(0, server.version, Grant(), vector_lengths(reply), self._history),
-            Form.of(reply).pack(reply),
-        )
+        lengths, admission = vector_lengths(reply), self.admission
+        form = forms(server.method, admission.fragments(), admission.dtype).first_reply.with_lengths(lengths)
+        self._send(session, f.Reply(0, server.version, Grant(), lengths, self._history), form.pack(reply))
 
     def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Payload) -> None:
         match frame:
@@ -304,7 +320,8 @@ class ServerMachine(HostMachine[WorkerSession]):
                 f"worker {worker} sends {push.gradients} gradients from its step {push.step} on; expected: "
                 f"{length or 'some'} from step {step} on"
             )
-        message = self._push_form(session, push).unpack(payload, self._vector_device)
+        if (message := payload.unpacked if isinstance(payload, Parcel) else None) is None:
+            message = self._push_form(session, push).unpack(payload, self._vector_device)
         if (fragment := server.method.fragment(message)) != push.fragment:
             raise f.Corrupt(f"worker {worker} announces fragment {push.fragment}, and sends fragment {fragment}")
         session.reply_form = session.forms.reply[fragment]
@@ -365,6 +382,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         except Malformed as error:
             raise f.Corrupt(f"worker {worker} sends {error}") from None
         session.visits += 1
+        self._kept += size
         session.lag, session.gap, session.stamp, session.last_length = lag, gap, push.stamp, push.gradients
         first = next(iter(leaves(message)), None)
         first = sample(first, 64) if isinstance(first, Vector) else first
@@ -400,9 +418,11 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._answer_askers()
         if self.config.shard[1] > 1 and server.waiting:
             self._send_replies(server.unblock({worker: session.stamp for worker, session in self.sessions.items()}))
-        if is_large(self.admission.parameters):
-            waiting = [reply for _, reply in server.waiting.values()]
-            if due := [v for v in vectors((server.state, server.own, waiting, replies)) if v.depth]:
+        is_collecting = server.waiting and self._kept < self.model_form.bytes / 2 and server.method.compressed
+        if is_large(self.admission.parameters) and not is_collecting:
+            waiting, self._kept = [reply for _, reply in server.waiting.values()], 0.0
+            states = vectors((server.state, server.own, waiting, replies))
+            if due := [v for v in states if v.depth and not v.is_deferred]:
                 self._emit(Store(due))
 
     def _send_replies(self, replies: dict[int, Message]) -> None:
@@ -447,6 +467,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         session.state = State.COMPUTING
         grant, session.grant = session.grant, None
         step = self.records.steps.get(session.worker, 0)
+        self._kept = math.inf
         self._send(session, f.Reply(step, server.version, grant or Grant(), lengths, self._history), payload)
 
     def content(self) -> Callable[[], dict[str, Any]]:
@@ -470,7 +491,12 @@ class ServerMachine(HostMachine[WorkerSession]):
         tensors = [t.to(like.dtype) for t, like in zip(content["state"], leaves(structure), strict=True)]
         state = self._placed(rebuild(structure, tensors))
         self.server = ParameterServer(method, state, content["version"], self.handler)
+        self._prepare_kernels()
         return list(content["members"])
+
+    def _prepare_kernels(self) -> None:
+        if is_large(self.admission.parameters) and self._vector_device is None:
+            compiler.prepare(with_codes=True)
 
 
 def set_numbers(server: ParameterServer, report: f.Progress) -> None:

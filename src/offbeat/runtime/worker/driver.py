@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, SupportsFloat, TypeVar
 
 import torch
 from torch import Tensor
@@ -17,7 +17,7 @@ from torch import Tensor
 from ...auto.watchdog import Objective
 from ...core.loops import Begin, Gradient, Node
 from ...core.method import Message, Method
-from ...core.tree import finite, leaves, rebuild
+from ...core.tree import leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected
 from ...trace import Trace
 from ..meter import Meter
@@ -84,13 +84,14 @@ class Driver(ABC):
         self.scheduled = False  # see `Progress.scheduled`
         self.settings: list[list[float]] = []  # see `Progress.settings`
         self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
-        self.vitals: tuple[float, float] | None = None  # of the next gradient, if measured: see `Progress.vitals`
+        self.vitals: tuple[SupportsFloat, SupportsFloat] | None = None  # of the next gradient: see `Progress.vitals`
         self.objective: Objective = "fixed"
         self.is_schedule_unfinished = False  # see `Progress.is_schedule_unfinished`
         self.max_nonfinite = 0  # how many gradients in a row may be skipped because they are not finite
         self.hands_in = False  # see `ServerMethod.hands_in`; the run of a task ends as its simulation does
         self.nonfinite = 0  # how many gradients in a row were not finite
         self.joins = 0  # how often the worker has joined, each time as a new incarnation
+        self.exchanges = 0  # a number that grows whenever a server's worker has sent a message or used a reply
         self.failures = 0  # incarnations in a row that ended before a message was accepted
         # when the current gradient or exchange began, and how many seconds the exchange before the gradient took
         self._phase_start, self._waited = time.perf_counter(), 0.0
@@ -104,6 +105,10 @@ class Driver(ABC):
     def exclusive(self) -> AbstractContextManager[None]:
         """Inside of ``with``, no other thread reads or changes the worker's state and messages."""
         return nullcontext()
+
+    def deferred(self) -> list[Tensor]:
+        """The vectors of the worker's state that its next step does not need, and that can be computed meanwhile."""
+        return []
 
     def replace_point(self, x: Tensor) -> bool:
         """Put ``x`` [d], which equals the point of the next gradient, in its place in the worker's state.
@@ -236,9 +241,8 @@ class Driver(ABC):
             raise Diverged(problem + several, Trace(), self.terms.worker, step)
         self.log.warning(f"{problem}; this gradient is skipped")
 
-    def _finite_or_zero(self, g: Tensor) -> Tensor:
-        """``g`` [d] if it is finite, else 0. The step is taken anyway, because others may wait for its exchange."""
-        is_finite = finite(g)
+    def _finite_or_zero(self, g: Tensor, is_finite: bool) -> Tensor:
+        """``g`` [d] if it ``is_finite``, else 0. The step is taken anyway, because others may wait for its exchange."""
         self._record_leases(self.step_leases, is_finite)
         if is_finite:
             self.nonfinite = 0
@@ -296,9 +300,10 @@ class Driver(ABC):
             except LinkLost as lost:
                 self._rejoin(lost)
 
-    def _end_gradient(self, loss: float) -> None:
-        """Report the gradient that was just computed. Its exchange begins."""
-        now = self._now()
+    def _end_gradient(self, loss: SupportsFloat) -> None:
+        """Report the gradient that was just computed. Its exchange begins. A device has finished the gradient if that
+        was checked."""
+        loss, now = float(loss), self._now()
         self.meter.begin_exchange()
         self.history.stepped = self.current_pass
         report = self.report
@@ -309,7 +314,7 @@ class Driver(ABC):
         report.scheduled, report.settings, report.shared_rates = self.scheduled, self.settings, self.shared_rates
         report.objective, report.is_schedule_unfinished = self.objective, self.is_schedule_unfinished
         if self.vitals is not None:
-            report.vitals[len(report.losses) - 1], self.vitals = self.vitals, None
+            report.vitals[len(report.losses) - 1], self.vitals = (float(self.vitals[0]), float(self.vitals[1])), None
         self._waited, self._phase_start = 0.0, now
 
     def _begin_gradient(self) -> None:
@@ -319,7 +324,7 @@ class Driver(ABC):
         self._waited, self._phase_start = now - self._phase_start, now
 
     @abstractmethod
-    def step(self, g: Tensor, loss: float) -> None:
+    def step(self, g: Tensor, loss: SupportsFloat) -> None:
         """Continue the method with the gradient ``g`` [d], taken at `x`. Exchange messages if they are due."""
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:

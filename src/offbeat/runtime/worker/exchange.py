@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import torch
@@ -19,17 +20,18 @@ from ...core.method import Message, ServerMethod
 from ...core.shares import slice_of
 from ...core.tree import leaves, rebuild
 from ...errors import LinkLost, MessageRejected
-from ...kernels import blocks
+from ...kernels import blocks, compiler
 from ...kernels.home import Home
-from ...kernels.vector import Vector, dense
+from ...kernels.vector import Vector, dense, is_large, settle
+from ..io.incoming import Incoming
 from ..io.network import ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest
-from ..protocol.parcel import Payload, block_digests
+from ..protocol.parcel import Parcel, Payload, block_digests
 from ..protocol.server import VisitForms, forms, vector_lengths
 from .driver import Terms
-from .host_link import HostLink
+from .host_link import HostLink, exclusive
 from .joining import Applicant, agree_on_terms
 from .ranks import RankGroup
 
@@ -47,6 +49,11 @@ class Exchange(Protocol):
 
     def note_step(self) -> None:
         """Let the server know that the script does not hang, although its next message may be far off."""
+        return
+
+    def unpack_next(self, unpack: Callable[[Message], Message]) -> None:
+        """Let `reply` return the result of ``unpack`` for the reply to the next message, if another thread can compute
+        that: see `ClockedMethod.reply_unpacker`."""
         return
 
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
@@ -150,6 +157,9 @@ class RemoteServer(Exchange):
         self.pushed, self.fragment = 0, 0  # the number of gradients in the last message, and its fragment
         self.history: f.History = 0, 0  # of the last first reply
         self.held: tuple[int, Tensor] | None = None  # see `hold`
+        self._incoming: Incoming | None = None  # see `unpack_next`
+        self._sent: Parcel | None = None  # the last message, if it was a parcel
+        self._coding = 0.0  # see `Progress.coding`
         self.network.show_progress = applicant.log.info
 
     def join(self) -> Terms:
@@ -176,9 +186,9 @@ class RemoteServer(Exchange):
             place = (self.rank or (i, k)) if self.divided else (0, 1)
             is_known = i or self.rank  # else the run's method says how the model is cut
             share = x0 if not self.divided else self.fragments.share(x0, *place) if is_known else None
-            welcome, method = self._agree_on_terms(
-                host, i, k, [] if share is None else block_digests(share, always=True)
-            )
+            with exclusive(self.network):
+                known = [] if share is None else block_digests(share, always=True)
+            welcome, method = self._agree_on_terms(host, i, k, known)
             if i == 0:
                 terms, self.applicant.worker = welcome, welcome.worker  # the first server assigns the number
                 self.method, self.fragments = (
@@ -186,7 +196,7 @@ class RemoteServer(Exchange):
                     method.divide(len(x0), dict(self.applicant.introduction.get("layout", ()))),
                 )
                 self.needs_sums = (k > 1 or self.rank is not None) and method.has_sums
-                self.network.urgent = method.late > 0  # replies arrive during the script's own computation
+                self._prepare_for(method, x0)
             share = self.fragments.share(x0, *place) if share is None else share
             weights = (
                 self.applicant.introduction["description"].dtypes
@@ -206,6 +216,14 @@ class RemoteServer(Exchange):
         self.history = frame.history
         first = self._combined(replies, self._united)
         return Terms(terms.worker, method, terms.seed, terms.workers, self.servers[0].step, first, terms.has_invitation)
+
+    def _prepare_for(self, method: ServerMethod, x0: Tensor) -> None:
+        self.network.urgent = method.late > 0  # replies arrive during the script's own computation
+        if isinstance(x0, Vector) and is_large(len(x0)):
+            if method.late:
+                self.network.hurry()
+            with exclusive(self.network):
+                compiler.prepare(method.compressed)
 
     def _receive_reply(self, host: HostLink, what: str, form: Form) -> tuple[f.Reply, Payload, Form]:
         """`HostLink.receive` for a reply of this ``form``. Also returns the form with the reply's own lengths."""
@@ -243,8 +261,16 @@ class RemoteServer(Exchange):
             raise
         return welcome, method
 
+    def unpack_next(self, unpack: Callable[[Message], Message]) -> None:
+        host, form = self.servers[0].host, self.servers[0].forms.reply[0]
+        if form.is_large and self.model.state_device is None:
+            work, wake = partial(_settled, unpack), lambda: self.network.wake()
+            self._incoming = Incoming(lambda: form.with_lengths(host.lengths), work, wake)
+            host.link.sinks[f.Reply] = self._incoming.receive
+
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
         self.pushed, self.fragment = len(report.losses), self.method.fragment(msg)
+        report.wire, report.coding = self.servers[0].host.wire, self._coding
         for k, server in enumerate(self.servers):
             part, form, link = msg, server.forms.push[self.fragment], server.host.link
             if self.divided and not self.method.compressed:  # a compressed message is that of the share already
@@ -257,7 +283,8 @@ class RemoteServer(Exchange):
                 form = form.with_lengths(push.lengths)
             with self._translated_errors(), self.network.locked():
                 link.send(report)
-                link.send(push, form.pack(part))
+                link.send(push, payload := form.pack(part))
+                self._sent = payload if isinstance(payload, Parcel) else None
                 if request is not None and (home := self._reply_home()) is not None:
                     link.sinks[f.Reply] = server.forms.reply[0].sink(home.replace)
         if self.needs_sums and request is not None and self.rank is None:
@@ -291,13 +318,34 @@ class RemoteServer(Exchange):
             for server in self.servers:
                 frame, payload, form = self._receive_reply(server.host, "its reply", server.forms.reply[self.fragment])
                 server.step += self.pushed
-                own = self.model.read() if server.host.link.sinks.pop(f.Reply, None) else None
-                replies.append(form.unpack(payload, self.model.state_device, own))
+                has_sink = server.host.link.sinks.pop(f.Reply, None) is not None
+                if (reply := self._unpacked()) is None:
+                    own = self.model.read() if has_sink and self._reply_home() is not None else None
+                    reply = form.unpack(payload, self.model.state_device, own)
+                replies.append(reply)
                 frames.append(frame)
             self.stamp = frames[0].version
             return self._combined(replies), frames[0].leases
 
+    def _unpacked(self) -> Message:
+        """The result of `unpack_next` for a reply that has arrived; None if there is none."""
+        self._coding = 0.0 if self._sent is None else self._sent.seconds
+        if (incoming := self._incoming) is None:
+            return None
+        incoming.expect_no_more()
+        if incoming.is_busy:
+            self.network.wait(lambda: not incoming.is_busy)
+        self._incoming, self._coding = None, self._coding + incoming.seconds
+        try:
+            return incoming.result()
+        except Malformed as error:
+            raise f.Corrupt(f"{self.servers[0].host.name} sends {error}") from None
+        finally:
+            incoming.close()
+
     def would_wait(self) -> bool:
+        if self._incoming is not None and self._incoming.is_busy and self.servers[0].host.lost is None:
+            return True
         return not all(server.host.readable() for server in self.servers)  # the background thread receives replies
 
     def request_leases(self, request: LeaseRequest) -> Grant:
@@ -338,7 +386,7 @@ class RemoteServer(Exchange):
             return form.unpack(payload, self.model.state_device)
 
     def exclusive(self) -> AbstractContextManager[None]:
-        return self.network.locked()
+        return exclusive(self.network)
 
     def leave(self, done: bool, report: f.Progress) -> None:
         for k, server in enumerate(self.servers):
@@ -385,7 +433,14 @@ class RemoteServer(Exchange):
     def _disconnect(self) -> None:
         for server in self.servers:
             server.host.close()
-        self.servers = []
+        if self._incoming is not None:
+            self._incoming.close()
+        self.servers, self._incoming = [], None
+
+
+def _settled(unpack: Callable[[Message], Message], reply: Message) -> Message:
+    settle(result := unpack(reply))
+    return result
 
 
 class RankExchange(Exchange):

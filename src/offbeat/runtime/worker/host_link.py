@@ -17,6 +17,7 @@ from torch import Tensor
 from ..._base.formats import OtherVersion
 from ..._base.log import WORKER
 from ...errors import LinkLost, MessageRejected, NumberTaken
+from ...kernels import background
 from ..io.network import ProcessNetwork
 from ..io.reactor import Owner
 from ..protocol import frames as f
@@ -58,6 +59,8 @@ class HostLink:
         self.beat, self.timeout = math.inf, network.timeout
         self.deadline, self.last_received = math.inf, network.now()
         self.has_stepped = False  # since the last heartbeat
+        self.lengths: list[int] = []  # `Reply.lengths` of the last reply that has begun to arrive
+        self.wire = 0.0  # `Received.wire` of the last reply
         self.max_payload = 0  # bytes of the largest payload that is accepted in a `Reply` or `Model`
         self.entry_sizes: list[int] = []  # bytes of each frozen parameter and buffer of the model
         self.frozen: FrozenState | None = None  # the entries that the host may ask for
@@ -75,8 +78,10 @@ class HostLink:
                 self.link = link
                 self.last_received, self.deadline = now, now + self.timeout / 4
                 self.network.owners.append(self)
-            case Received(_, frame, payload):
+            case Received(_, frame, payload, wire):
                 self.last_received = now
+                if isinstance(frame, f.Reply):
+                    self.wire = wire
                 if isinstance(frame, f.Welcome):  # an `AskState` may follow before `receive` takes this frame
                     self.incarnation = frame.incarnation
                 if isinstance(frame, f.AskState):
@@ -103,6 +108,8 @@ class HostLink:
             allowed = part_size(size, frame.offset) if frame.offset in offsets(size) else -1
         elif isinstance(frame, f.AskState):
             self._admit_request(frame)
+        elif isinstance(frame, f.Reply):
+            self.lengths = frame.lengths
         beyond = len(self.frames) - MAX_QUEUED
         if beyond > len(self.entry_sizes) and beyond > sum(len(offsets(size)) for size in self.entry_sizes):
             raise f.Corrupt(f"{self.name} sends more frames than are due")
@@ -232,6 +239,13 @@ class _HandedOver:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._owner, name)
+
+
+@contextlib.contextmanager
+def exclusive(network: ProcessNetwork) -> Iterator[None]:
+    """Inside of ``with``, this thread alone computes and handles no event, while the connections go on sending."""
+    with network.locked(), network.computing, background.paused():
+        yield
 
 
 def connected(run: Rendezvous, name: str, timeout: float) -> contextlib.AbstractContextManager[HostLink]:

@@ -24,7 +24,7 @@ from ..protocol.wire import DTYPES
 from ..rendezvous import Rendezvous
 from .describe import Introduction
 from .frozen import FrozenState
-from .host_link import HostLink, receive_entries, send_entries
+from .host_link import HostLink, exclusive, receive_entries, send_entries
 from .own_model import OwnModel
 
 T = TypeVar("T")
@@ -129,7 +129,8 @@ def agree_on_terms(host: HostLink, hello: f.Hello, parse: Parse, frozen: FrozenS
     method is of another kind than the worker supports.
     """
     if frozen is not None:
-        hello.state, hello.loopback = frozen.account(), _is_loopback(host.address)
+        with exclusive(host.network):
+            hello.state, hello.loopback = frozen.account(), _is_loopback(host.address)
         host.frozen, host.entry_sizes = frozen, [entry.bytes for entry in frozen.entries]
     host.send(hello)
     host.network.wait(lambda: bool(host.frames) or host.lost is not None)
@@ -145,7 +146,8 @@ def agree_on_terms(host: HostLink, hello: f.Hello, parse: Parse, frozen: FrozenS
         try:
             receive_entries(host, frozen, welcome.provided, confirm=True)
         finally:  # so that the next attempt gets only what is still missing
-            frozen.note_received(welcome.provided)
+            with exclusive(host.network):
+                frozen.note_received(welcome.provided)
     return welcome
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
+from typing import SupportsFloat
 
 import torch
 from torch import Tensor
@@ -15,6 +15,7 @@ from ..._base.token import require_secret
 from ...core.gossip import PairGossipMethod
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
+from ...core.tree import finite
 from ...errors import Diverged, LinkLost
 from ...kernels.vector import Vector, sample
 from ...trace import Trace
@@ -27,14 +28,11 @@ from ..protocol.parcel import block_digests
 from ..protocol.peer import PeerMachine, PeerState, spent
 from ..rendezvous import resolve
 from .driver import Driver, Terms
-from .host_link import HostLink
+from .host_link import HostLink, exclusive
 from .joining import Applicant, agree_on_terms
 from .ranks import RankGroup
 from .routes import Router
 
-SWITCH = 3e-4
-"""Python's thread switch interval, in seconds, while other peers visit this one. A thread answers them during the
-script's own computation, and the default of 5 ms takes as long as a gradient."""
 MARK_EVERY, MARK_SIZE = 16, 64
 """The rounds between two `Progress.marks`, and the parameters in one."""
 
@@ -57,7 +55,6 @@ class Peer(Driver):
         self.rounds_ahead = 1  # how far ahead several ranks ask to enter, because other peers continue meanwhile
         self.span_minibatches = 0  # minibatches that were used in the current span of rounds
         self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that span began
-        self.switch_interval = sys.getswitchinterval()
         self.scheme = TLS if resolve(run.servers[0]).startswith(TLS) else ""  # of the addresses of all peers
         self.network = network or ProcessNetwork(run.token, run.timeout, encrypted=bool(self.scheme))
         self.actor = Router(self.network, log, applicant.process)
@@ -101,8 +98,7 @@ class Peer(Driver):
             self._wait(lambda: machine.state == PeerState.COMPUTING)
         self._follow_node()
         if isinstance(machine.method, PairGossipMethod):  # other peers visit this one, and wait for its answer
-            self.network.urgent = True
-            sys.setswitchinterval(min(SWITCH, sys.getswitchinterval()))
+            self.network.hurry()
         self._drop_leases()
         self.span_minibatches, self.begin_round_count = 0, machine.begin_round_count
         step = self.ranks.broadcast(self.node.gradient) if must_align else self.node.gradient
@@ -138,7 +134,8 @@ class Peer(Driver):
                 endpoint = self.actor.collectives.endpoint
             bracketed = f"[{address}]" if ":" in address else address
             shard, address = (self.ranks.rank, self.ranks.size), f"{self.scheme}{bracketed}:{self.listener.port}"
-            hello = applicant.hello(shard, address=address, endpoint=endpoint, blocks=block_digests(x0))
+            with exclusive(self.network):
+                hello = applicant.hello(shard, address=address, endpoint=endpoint, blocks=block_digests(x0))
             host.max_payload = x0.nbytes + 8
             welcome = agree_on_terms(host, hello, applicant.parse, applicant.frozen)
             method = applicant.parse(welcome.method)
@@ -168,7 +165,7 @@ class Peer(Driver):
     def _perform(self, act: Callable[[float], list[Effect]]) -> None:
         """Carry out the effects that ``act`` returns for the present time."""
         with self.network.locked():
-            self.actor.perform(act(self.network.now()))
+            self.actor.act(act)
 
     def _wait(self, condition: Callable[[], bool]) -> None:
         """Wait until ``condition()`` is true, or this incarnation has ended cleanly.
@@ -224,13 +221,14 @@ class Peer(Driver):
 
     # the methods of a driver
 
-    def step(self, g: Tensor, loss: float) -> None:
+    def step(self, g: Tensor, loss: SupportsFloat) -> None:
+        is_finite = finite(g)
         self._end_gradient(loss)
         if self.machine.method.has_one_model and not self.node.step % MARK_EVERY:
             self.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
         self.span_minibatches += len(self.begun_leases)
         self.step_leases, self.begun_leases = self.begun_leases, []
-        g = self._finite_or_zero(g)
+        g = self._finite_or_zero(g, is_finite)
         machine, self.request = self.machine, spent(self.request)
         try:
             with self.ranks:
@@ -238,7 +236,7 @@ class Peer(Driver):
                     self._send_requested_model()
                 with self.network.locked():
                     self._submit_report()
-                    self.actor.perform(machine.step(g, self.network.now()))
+                    self.actor.act(partial(machine.step, g))
                 self._await_machine()
             self._finish_exchange()
             self.failures = 0
@@ -279,14 +277,14 @@ class Peer(Driver):
         self._add_grant(self.ranks.broadcast(grant))
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
-        with self.network.locked():
+        with self.exclusive():
             accepted = super().accept_edit(x, before)
             if accepted:
                 self.machine.replace_request(self.request)
             return accepted
 
     def exclusive(self) -> AbstractContextManager[None]:
-        return self.network.locked()
+        return exclusive(self.network)
 
     def replace_point(self, x: Tensor) -> bool:
         replaced = super().replace_point(x)
@@ -356,7 +354,6 @@ class Peer(Driver):
                 self.log.warning(f"{lost}, while this worker was leaving")
             self._disconnect()
         self.network.close()
-        sys.setswitchinterval(self.switch_interval)
 
     def _submit_last_report(self, done: bool) -> None:
         """Give the machine the last report, and send the tensors that the script has changed."""

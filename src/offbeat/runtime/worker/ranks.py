@@ -22,6 +22,7 @@ from ...core.method import Message
 from ...core.tree import leaves, rebuild
 from ...errors import LinkLost, MessageRejected
 from ...kernels import blocks, pages
+from ...kernels.batch import peek
 from ...kernels.vector import Vector
 from ..protocol.frames import Corrupt
 
@@ -99,11 +100,11 @@ class RankGroup:
     def _gathered(self, t: Tensor, lengths: Sequence[int]) -> list[Tensor]:
         """The vector ``t`` of each rank, in blocks if this one is. One block of each is under way at a time."""
         own, received = Vector.of(t).blocks, [list[Tensor]() for _ in lengths]
-        for k, start in blocks.paced(enumerate(range(0, max(lengths), blocks.BLOCK))):
+        for k, start in enumerate(range(0, max(lengths), blocks.BLOCK)):
             size = min(max(lengths) - start, blocks.BLOCK)  # gloo gathers tensors of equal length only
             sent, *row = (self._empty(size, t.dtype) for _ in range(self.size + 1))
             if k < len(own):
-                sent[: own[k].size].copy_(own[k].peek({}))
+                sent[: own[k].size].copy_(peek(own[k]))
             dist.all_gather(row, sent, group=self.group)
             for parts, values, length in zip(received, row, lengths, strict=True):
                 if start < length:

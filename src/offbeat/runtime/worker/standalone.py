@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from typing import SupportsFloat
 
 from torch import Tensor
 
@@ -103,9 +104,9 @@ class StandalonePeer(Driver):
         self._start_loop(x)  # before the first step, the script sets the initial weights
         return True
 
-    def step(self, g: Tensor, loss: float) -> None:
+    def step(self, g: Tensor, loss: SupportsFloat) -> None:
         self.step_leases, self.begun_leases = self.begun_leases, []
-        g = self._finite_or_zero(g)
+        g = self._finite_or_zero(g, finite(g))
         if isinstance(self.request, Begin):
             self._run_to_gradient(self.loop.send(None))
         self._run_to_gradient(self.loop.send(g))

@@ -7,6 +7,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from typing import SupportsFloat
 
 from torch import Tensor
 
@@ -14,6 +15,7 @@ from ...core.clocked import ClockedMethod
 from ...core.compression import Malformed
 from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, hurried_loop, last_messages, loop
 from ...core.method import GradientServer, Message, Method, ServerMethod
+from ...core.tree import finite
 from ...errors import LinkLost
 from ..protocol.frames import Progress
 from ..protocol.leases import Grant, LeaseRequest
@@ -142,7 +144,8 @@ class Worker(Driver):
         self._add_grant(grant)
         return reply
 
-    def step(self, g: Tensor, loss: float) -> None:
+    def step(self, g: Tensor, loss: SupportsFloat) -> None:
+        is_finite = isinstance(self.method, GradientServer) or finite(g)
         self._end_gradient(loss)
         self.exchange.note_step()
         self._is_edited = False
@@ -150,7 +153,7 @@ class Worker(Driver):
         if isinstance(self.method, GradientServer):  # the message is the gradient itself, which the server checks
             self._record_leases(self.step_leases, True)
         else:
-            g = self._finite_or_zero(g)
+            g = self._finite_or_zero(g, is_finite)
         self._per_step = max(1, len(self.step_leases))
         self.node.clock(self.report.compute[-1], self.report.waited[-1])
         self._run_to_gradient(self.loop.send(g))
@@ -168,6 +171,9 @@ class Worker(Driver):
         else:
             self.request = request
 
+    def deferred(self) -> list[Tensor]:
+        return self.method.behind(self.node.state) if isinstance(self.method, ClockedMethod) else []
+
     def _answer(self, request: Request) -> Message:
         """The answer to a request of the loop other than `Gradient`."""
         if isinstance(request, Collect):
@@ -175,9 +181,10 @@ class Worker(Driver):
                 self.report.overdue.append(len(self.report.losses) - 1)
                 return None
             self._await_reply()
-            reply, self._early_reply = self._early_reply, None
+            reply, self._early_reply, self.exchanges = self._early_reply, None, self.exchanges + 1
             return reply
         assert isinstance(request, Ask | Post)
+        self.exchanges += 1
         self._push(request.msg)
         return None if isinstance(request, Post) else self._take_reply()
 
@@ -191,6 +198,8 @@ class Worker(Driver):
         report, self.report = self.report, Progress()
         report.load = self.meter.read(self.node.step)
         self._unanswered = len(report.losses)
+        if isinstance(self.method, ClockedMethod):
+            self.exchange.unpack_next(self.method.reply_unpacker(self.node.state, msg))
         self.exchange.push(msg, report, request._replace(returned=self._pop_unused()))
 
     def _clocked_reserve(self, method: ClockedMethod, pushes: bool = False) -> LeaseRequest:

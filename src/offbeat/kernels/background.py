@@ -1,0 +1,130 @@
+"""The thread that computes while a script trains, or while connections are served.
+
+It does one `Job` after the other, each in short steps. Between two steps it can be `paused`: a script's tensors must not
+change while a step reads them.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from .vector import settling, vectors
+
+LINGER = 0.02
+"""Seconds without a job after which the thread ends."""
+
+
+class Job:
+    """Work that is done by taking all of ``steps``. ``notify`` is called from another thread when the job has ended, and
+    while it is queued after each step of any job. It must not block."""
+
+    def __init__(self, steps: Iterator[object], notify: Callable[[], None] = lambda: None) -> None:
+        self._steps, self.notify = steps, notify
+        self.is_done = False
+        self.error: BaseException | None = None
+        self.seconds = 0.0
+        """Of its steps so far."""
+
+    def step(self) -> None:
+        began = time.perf_counter()
+        try:
+            is_last = next(self._steps, self) is self
+        except BaseException as error:  # it belongs to whoever waits for the job
+            self.error, is_last = error, True
+        self.seconds += time.perf_counter() - began
+        if is_last:
+            self._steps, self.is_done = iter(()), True
+
+    def run(self) -> None:
+        """Do all of the job in this thread."""
+        while not self.is_done:
+            self.step()
+        self.notify()
+
+
+class _Queue:
+    """The jobs of this process, and their thread."""
+
+    def __init__(self) -> None:
+        self.changed = threading.Condition()
+        self.jobs: deque[Job] = deque()
+        self.pauses, self.is_stepping = 0, False
+        self.has_thread = False
+
+    def serve(self) -> None:
+        while self._step():
+            pass
+
+    def _step(self) -> bool:
+        """Take the next step. False if no job has come for `LINGER` seconds."""
+        with self.changed:
+            if not self.changed.wait_for(lambda: self.jobs, LINGER):
+                self.has_thread = False
+                return False
+            self.changed.wait_for(lambda: not self.pauses)
+            job, self.is_stepping = self.jobs[0], True
+        job.step()
+        with self.changed:
+            queued, self.is_stepping = list(self.jobs), False
+            if job.is_done:
+                self.jobs.popleft()
+            self.changed.notify_all()
+        for each in queued:
+            each.notify()
+        return True
+
+
+_queue = _Queue()
+
+
+def submit(job: Job) -> Job:
+    """Have ``job`` done after all earlier ones. Returns it."""
+    with _queue.changed:
+        if not _queue.has_thread:
+            try:
+                threading.Thread(target=_queue.serve, name="offbeat's computations", daemon=True).start()
+            except RuntimeError:  # Python may start no thread while it exits
+                job.run()
+                return job
+            _queue.has_thread = True
+        _queue.jobs.append(job)
+        _queue.changed.notify_all()
+    return job
+
+
+def settle(tree: Any, notify: Callable[[], None] = lambda: None) -> Job:
+    """`vector.settle` as a job. Until it ends, other threads leave these vectors to it, unless they need their numbers."""
+    steps = settling(tree)
+    for vector in vectors(tree):
+        vector.is_deferred = bool(vector.depth)
+    return submit(Job(steps, notify))
+
+
+@contextmanager
+def paused() -> Iterator[None]:
+    """Inside of ``with``, no step of a job runs. The block must not wait for one."""
+    try:
+        _pause()
+        yield
+    finally:
+        with _queue.changed:
+            _queue.pauses -= 1
+            _queue.changed.notify_all()
+
+
+@atexit.register  # at import, so after the worker has left. Python aborts at its exit if a thread is inside torch.
+def _pause() -> None:
+    with _queue.changed:
+        _queue.pauses += 1
+        _queue.changed.wait_for(lambda: not _queue.is_stepping)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_queue.__init__)  # type: ignore[misc]

@@ -1,0 +1,115 @@
+"""Codes and sketches of a `Vector`. Like its other operations, encoding and decoding are recorded and computed later."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Callable
+from functools import partial
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+from ..core.compression import Code, by_chunks, chunk_of, chunks, decode_chunks, encode_chunks, encoded_size
+from ..core.sketch import SKETCH, folded, signs, sketch
+from . import blocks as b
+from . import bounds
+from .batch import Row, each_row, peek
+from .blocks import Block, Call, Formula, KeptBlock, Span
+from .vector import Vector, kernels_for
+
+
+@by_chunks.register(Vector)
+def _by_chunks(like: Vector, chunk: Callable[[int, int], Tensor]) -> Vector:
+    parts = [Block(Formula(partial(chunk, start, stop), ()), stop - start) for start, stop in chunks(len(like))]
+    return _of_chunks(parts, like)
+
+
+@chunk_of.register(Vector)
+def _chunk_of(x: Vector, start: int, stop: int) -> Tensor:
+    first, size = start // b.BLOCK, b.BLOCK
+    blocks = x.blocks[first : -(-stop // size)]
+    parts = [peek(block)[max(start - k * size, 0) : stop - k * size] for k, block in enumerate(blocks, first)]
+    return parts[0] if len(parts) == 1 else b.concatenated(parts, x.dtype)
+
+
+@encode_chunks.register(Vector)
+def _encode_chunks(x: Vector, code: Code, serial: Tensor | int) -> Vector:
+    kernels, cut, spans = kernels_for(x) if code.kernel else None, _Cutter(x), list[Span]()
+    for start, stop in chunks(len(x)):
+        chunk, offset, _ = cut(start, stop)
+        compute: Callable[..., Tensor] = partial(_encoded, code, serial, offset, stop - start)
+        if kernels and code.kernel:
+            words = stop - start, *code.kernel.options
+            compute = Call(kernels[f"encode_{code.kernel.name}"], offset, words, torch.uint8)
+        spans.append((KeptBlock(Formula(compute, (chunk,)), size := code.size(stop - start)), 0, size))
+    data = Vector.of_spans(spans, torch.uint8, x.depth + 1)
+    data.chunks = [span[0] for span in spans]
+    if code.kernel and x.bounds is not None:
+        data.decoded_limit = 2 * max(-x.bounds.low, x.bounds.high)
+    return data
+
+
+@decode_chunks.register(Vector)
+def _decode_chunks(like: Vector, code: Code, data: Tensor) -> Vector:
+    packed = Vector.of(data)
+    kernels, cut, parts = kernels_for(like) if code.kernel else None, _Cutter(packed), []
+    for start, stop in chunks(len(like)):
+        chunk, offset, end = cut(encoded_size(code, start), encoded_size(code, stop))
+        compute: Callable[..., Tensor] = partial(_decoded, code, offset, end, stop - start, like.dtype)
+        if kernels and code.kernel:
+            words = stop - start, *code.kernel.options
+            compute = Call(kernels[f"decode_{code.kernel.name}"], offset, words, like.dtype)
+        parts.append(Block(Formula(compute, (chunk,)), stop - start))
+    known = bounds.around([-packed.decoded_limit, packed.decoded_limit], like.dtype)
+    return _of_chunks(parts, like, packed.depth + 1, known)
+
+
+@sketch.register(Vector)
+def _sketch(x: Vector) -> Tensor:
+    """It sees all numbers of ``x``, so it also sets their `Vector.bounds`."""
+    kernels, cut, parts = kernels_for(x), _Cutter(x), []
+    for start, stop in chunks(len(x)):
+        chunk, offset, _ = cut(start, stop)
+        compute: Callable[..., Tensor] = partial(_folded, start, offset, stop - start)
+        if kernels:
+            own = signs(start, math.ceil((stop - start) / SKETCH))
+            compute = Call(kernels["fold"], offset, (stop - start, SKETCH, own.data_ptr()), x.dtype, needs=(own,))
+        parts.append(Block(Formula(compute, (chunk,)), SKETCH + 1))
+    rows = torch.stack(list(each_row(lambda k: Row(wanted=[parts[k]]), len(parts), lambda values: values)))
+    largest = float(rows[:, -1].max())
+    x.know(bounds.around([-largest, largest], x.dtype))
+    return rows[:, :-1].sum(0, keepdim=True, dtype=torch.float64)
+
+
+def _encoded(code: Code, serial: Tensor | int, offset: int, n: int, values: Tensor) -> Tensor:
+    return code.encode(values[offset : offset + n], serial)
+
+
+def _decoded(code: Code, start: int, stop: int, n: int, dtype: torch.dtype, data: Tensor) -> Tensor:
+    return code.decode(data[start:stop], n, dtype)
+
+
+def _folded(start: int, offset: int, n: int, values: Tensor) -> Tensor:
+    chunk = values[offset : offset + n]
+    return torch.cat((folded(chunk, start), chunk.abs().max()[None]))
+
+
+def _of_chunks(parts: list[Block], like: Vector, depth: int = 1, known: bounds.Bounds | None = None) -> Vector:
+    return Vector(b.regrid([(part, 0, part.size) for part in parts], like.dtype), len(like), like.dtype, depth, known)
+
+
+class _Cutter:
+    """Finds the numbers of a vector between two places, as one span. They are copied only if no block has them all."""
+
+    def __init__(self, x: Vector) -> None:
+        self._spans, self._dtype = x.spans, x.dtype
+        self._starts = [0, *accumulate(stop - start for _, start, stop in self._spans)]
+
+    def __call__(self, start: int, stop: int) -> Span:
+        found = []
+        for k in range(bisect_right(self._starts, start) - 1, bisect_right(self._starts, stop - 1)):
+            (block, first, last), at = self._spans[k], self._starts[k]
+            found.append((block, first + max(0, start - at), min(last, first + stop - at)))
+        return found[0] if len(found) == 1 else (b.joined(found, stop - start, self._dtype), 0, stop - start)

@@ -1,0 +1,122 @@
+"""Compiles kernels, and runs a list of calls to them without the GIL.
+
+A kernel is a function of the processor that takes an array of words of 64 bits, and returns 0 unless its data are
+malformed. It gets the array's address twice, so that numba can read it as pointers and as numbers.
+
+The kernels of `codes` are Python, which numba compiles once and keeps on disk. A `fusion.Loop` goes straight to numba's
+own back end, llvmlite. That takes milliseconds where numba takes seconds with the GIL, so a graph that first appears in
+the middle of a run does not stall it. Neither library is imported before a large vector needs it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import logging
+import threading
+from array import array
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar, cast
+
+from .fusion import Loop, source
+
+T = TypeVar("T")
+
+_RUN = """
+define i64 @run(ptr %calls) {
+start:
+  br label %test
+test:
+  %call = phi ptr [%calls, %start], [%next, %go_on]
+  %kernel = load ptr, ptr %call
+  %is_end = icmp eq ptr %kernel, null
+  br i1 %is_end, label %end, label %go_on
+go_on:
+  %at_count = getelementptr i64, ptr %call, i64 1
+  %count = load i64, ptr %at_count
+  %words = getelementptr i64, ptr %call, i64 2
+  %next = getelementptr i64, ptr %words, i64 %count
+  %status = call i64 %kernel(ptr %words, ptr %words)
+  %is_good = icmp eq i64 %status, 0
+  br i1 %is_good, label %test, label %end
+end:
+  %result = phi i64 [0, %test], [%status, %go_on]
+  ret i64 %result
+}
+"""
+"""Makes the calls in an array. Each is the kernel's address, the number of its words, and these. A 0 ends the array."""
+
+_lock = threading.RLock()
+_log = logging.getLogger("offbeat")
+
+
+class Compiler:
+    """LLVM for this processor. Raises whatever its import does."""
+
+    def __init__(self) -> None:
+        llvm = self._llvm = importlib.import_module("llvmlite.binding")
+        llvm.initialize_native_target()
+        llvm.initialize_native_asmprinter()
+        machine = llvm.Target.from_triple(llvm.get_process_triple()).create_target_machine(
+            cpu=llvm.get_host_cpu_name(), features=llvm.get_host_cpu_features().flatten(), opt=2, jit=True
+        )
+        self._engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
+        self._loops: dict[Loop, int] = {}
+        self._run = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p)(self._compiled(_RUN, "run"))
+
+    def _compiled(self, text: str, name: str) -> int:
+        module = self._llvm.parse_assembly(text)
+        module.verify()
+        self._engine.add_module(module)
+        self._engine.finalize_object()
+        return int(self._engine.get_function_address(name))
+
+    def address(self, loop: Loop) -> int:
+        """The kernel for ``loop``, which is compiled at its first use."""
+        if (address := self._loops.get(loop)) is None:
+            with _lock:
+                if (address := self._loops.get(loop)) is None:
+                    name = f"loop{len(self._loops)}"
+                    address = self._loops[loop] = self._compiled(source(loop, name), name)
+        return address
+
+    def run(self, calls: Sequence[int]) -> bool:
+        """Make the ``calls``, as `_RUN` describes them but without the last 0. False if a kernel has failed."""
+        words = array("q", [*calls, 0])
+        return not self._run(words.buffer_info()[0])
+
+
+def compiler() -> Compiler | None:
+    """The compiler of this process; None if it cannot be loaded."""
+    return _loaded("compiler", Compiler)
+
+
+def code_kernels() -> dict[str, int] | None:
+    """The addresses of the kernels of `codes` by name; None if they cannot be loaded."""
+    return compiler() and _loaded("codes", lambda: importlib.import_module(f"{__package__}.codes").addresses())
+
+
+def prepare(with_codes: bool) -> None:
+    """Load now what a large model needs, so that it does not count as the time of an exchange."""
+    if compiler() and with_codes:
+        code_kernels()
+
+
+_results: dict[str, Any] = {}
+
+
+def _loaded(name: str, load: Callable[[], T]) -> T | None:
+    """The result of ``load``, which is called once even if several threads ask. None, with a warning, if it fails."""
+    if name in _results:
+        return cast("T | None", _results[name])
+    with _lock:
+        if name not in _results:
+            try:
+                _results[name] = load()
+            except Exception as error:  # a broken installation may raise anything
+                _results[name] = None
+                _log.warning(
+                    f"the compiled kernels cannot be loaded ({type(error).__name__}: {error}), so exchanges of a large "
+                    "model take several times as long: run `pip install --upgrade numba`"
+                )
+    return _loaded(name, load)

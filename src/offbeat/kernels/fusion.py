@@ -1,0 +1,255 @@
+"""Turns recorded elementwise operations into one loop with vector instructions, in LLVM's assembly language.
+
+The loop reads each input once and writes each output once, and keeps all else in registers. It uses only operations
+that IEEE 754 defines exactly, in the order in which the handler has called them. So its results do not depend on the
+processor, nor on which operations share a loop. They are those of torch, except where torch rounds differently on
+different processors.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+WIDTH = 8
+"""Numbers that the loop handles at once. LLVM splits them over several registers if the processor has narrower ones."""
+TYPES = {torch.float32: "float", torch.float64: "double", torch.bool: "i1"}
+"""The dtypes that a loop can compute with. In memory, a bool takes a byte."""
+VECTOR: Any = object()
+"""Stands for a vector among the arguments of an operation."""
+
+
+class Step(NamedTuple):
+    """An operation without the values of its scalars, so that one loop serves all learning rates."""
+
+    name: str  # a key of `RULES`
+    kinds: tuple[str, ...]  # of each argument: "vector", "scalar" or "none"
+    keywords: tuple[str, ...]  # the names of the last arguments
+    common: str  # the type to which the arguments are converted
+    result: str
+
+
+class Loop(NamedTuple):
+    """Steps on blocks of one size. A value is named by its place among the ``inputs`` and then the results of ``steps``.
+
+    The compiled function takes words of 64 bits: the size, the address of each input and each output, and the scalars
+    of all steps as doubles.
+    """
+
+    inputs: tuple[tuple[torch.dtype, bool], ...]  # each with whether it is a single number that stands for all
+    steps: tuple[tuple[Step, tuple[int, ...]], ...]  # each with the values that are its vectors
+    outputs: tuple[int, ...]
+
+
+def step_of(
+    name: str, args: Sequence[Any], kwargs: Mapping[str, Any], common: torch.dtype, result: torch.dtype
+) -> tuple[Step, tuple[int, ...]] | None:
+    """torch's operation ``name`` as a step, and the words of its scalars. None if a loop cannot compute it."""
+    if name == "pow" and args[0] is VECTOR and isinstance(args[1], int | float) and args[1] == 2:
+        name, args = "square", args[:1]
+    values = [*args, *kwargs.values()]
+    scalars = [value for value in values if value is not VECTOR and value is not None]
+    is_real = all(isinstance(s, int | float) or (isinstance(s, Tensor) and not s.is_complex()) for s in scalars)
+    if name not in RULES or not (is_real and {common, result} <= TYPES.keys() and kwargs.keys() <= {"alpha", "value"}):
+        return None
+    if (common is torch.bool) != name.startswith("bitwise") and name != "cast":
+        return None
+    kinds = tuple("vector" if value is VECTOR else "none" if value is None else "scalar" for value in values)
+    words = struct.unpack(f"{len(scalars)}q", struct.pack(f"{len(scalars)}d", *map(float, scalars)))
+    return Step(name, kinds, tuple(kwargs), TYPES[common], TYPES[result]), words
+
+
+class _Lanes:
+    """A value of the loop's body. An operator on it appends an instruction to the ``body``, and returns its value."""
+
+    def __init__(self, body: _Body, name: str, element: str) -> None:
+        self.body, self.name, self.element = body, name, element
+
+    def __str__(self) -> str:
+        return f"{self.body.vector(self.element)} {self.name}"
+
+    def binary(self, instruction: str, other: _Lanes) -> _Lanes:
+        element = "i1" if instruction.startswith("fcmp") else self.element
+        return self.body.emit(f"{instruction} {self}, {other.name}", element)
+
+    def __add__(self, other: _Lanes) -> _Lanes:
+        return self.binary("fadd", other)
+
+    def __sub__(self, other: _Lanes) -> _Lanes:
+        return self.binary("fsub", other)
+
+    def __mul__(self, other: _Lanes) -> _Lanes:
+        return self.binary("fmul", other)
+
+    def __truediv__(self, other: _Lanes) -> _Lanes:
+        return self.binary("fdiv", other)
+
+    def __or__(self, other: _Lanes) -> _Lanes:
+        return self.binary("or", other)
+
+    def __gt__(self, other: _Lanes) -> _Lanes:
+        return self.binary("fcmp ogt", other)
+
+    def __neg__(self) -> _Lanes:
+        return self.body.emit(f"fneg {self}", self.element)
+
+    def number(self, value: float) -> _Lanes:
+        """A constant of this value's type."""
+        text = str(int(value)) if self.element == "i1" else f"{value:.1f}"
+        return _Lanes(self.body, f"<{', '.join([f'{self.element} {text}'] * self.body.width)}>", self.element)
+
+    def call(self, intrinsic: str, *others: _Lanes) -> _Lanes:
+        vector = self.body.vector(self.element)
+        function = f"{vector} @llvm.{intrinsic}.v{self.body.width}f{32 if self.element == 'float' else 64}"
+        self.body.declarations.add(f"declare {function}({', '.join([vector] * (1 + len(others)))})")
+        return self.body.emit(f"call {function}({', '.join(map(str, (self, *others)))})", self.element)
+
+    def to(self, element: str) -> _Lanes:
+        if element == self.element:
+            return self
+        if element == "i1":
+            return self.binary("fcmp une", self.number(0))
+        how = "uitofp" if self.element == "i1" else "fpext" if element == "double" else "fptrunc"
+        return self.body.emit(f"{how} {self} to {self.body.vector(element)}", element)
+
+
+def _where(condition: _Lanes, a: _Lanes, b: _Lanes) -> _Lanes:
+    return a.body.emit(f"select {condition}, {a}, {b}", a.element)
+
+
+def _add(a: _Lanes, b: _Lanes, alpha: _Lanes | None = None) -> _Lanes:
+    return a + b if alpha is None else alpha.call("fma", b, a)
+
+
+def _sub(a: _Lanes, b: _Lanes, alpha: _Lanes | None = None) -> _Lanes:
+    return a - b if alpha is None else _add(a, b, -alpha)
+
+
+def _maximum(a: _Lanes, b: _Lanes) -> _Lanes:
+    return _where((a > b) | a.binary("fcmp uno", a), a, b)
+
+
+def _minimum(a: _Lanes, b: _Lanes) -> _Lanes:
+    return _where((b > a) | a.binary("fcmp uno", a), a, b)
+
+
+def _clamp(a: _Lanes, low: _Lanes | None = None, high: _Lanes | None = None) -> _Lanes:
+    a = a if low is None else _maximum(a, low)
+    return a if high is None else _minimum(a, high)
+
+
+def _instruction(name: str) -> Callable[[_Lanes, _Lanes], _Lanes]:
+    return lambda a, b: a.binary(name, b)
+
+
+RULES: dict[str, Callable[..., _Lanes]] = {
+    "abs": lambda a: a.call("fabs"),
+    "add": _add,
+    "addcdiv": lambda a, b, c, value=None: a + (b if value is None else value * b) / c,
+    "addcmul": lambda a, b, c, value=None: _add(a, c, b if value is None else value * b),
+    "bitwise_and": _instruction("and"),
+    "bitwise_not": lambda a: a.binary("xor", a.number(1)),
+    "bitwise_or": _instruction("or"),
+    "cast": lambda a: a,
+    "clamp": _clamp,
+    "div": _instruction("fdiv"),
+    "maximum": _maximum,
+    "minimum": _minimum,
+    "mul": _instruction("fmul"),
+    "ne": _instruction("fcmp une"),
+    "neg": lambda a: -a,
+    "reciprocal": lambda a: a.number(1) / a,
+    "rsub": lambda a, b, alpha=None: _sub(b, a, alpha),
+    "sign": lambda a: (a > a.number(0)).to(a.element) - (a.number(0) > a).to(a.element),
+    "sqrt": lambda a: a.call("sqrt"),
+    "square": lambda a: a * a,
+    "sub": _sub,
+    "where": _where,
+    **{name: _instruction(f"fcmp o{name}") for name in ("eq", "ge", "gt", "le", "lt")},
+}
+"""What a loop does for each operation of torch that it knows."""
+COMPARISONS = frozenset({"eq", "ge", "gt", "le", "lt", "ne"})
+
+
+class _Body:
+    """The instructions that compute ``width`` elements of a `Loop`, from the element ``%{label}.i`` on."""
+
+    def __init__(self, loop: Loop, label: str, width: int, declarations: set[str]) -> None:
+        self.label, self.width, self.declarations = label, width, declarations
+        self.before: list[str] = []  # instructions that are the same for all elements
+        self.inside: list[str] = []
+        self._lines, self._count, self._word = self.before, 0, 0
+        inputs, outputs = [self._next_word() for _ in loop.inputs], [self._next_word() for _ in loop.outputs]
+        values = [self._load(address, TYPES[dtype], is_one) for address, (dtype, is_one) in zip(inputs, loop.inputs, strict=True)]  # fmt: skip
+        for step, operands in loop.steps:
+            values.append(self._apply(step, [values[k] for k in operands]))
+        for address, k in zip(outputs, loop.outputs, strict=True):
+            self._store(address, values[k])
+
+    def vector(self, element: str) -> str:
+        return f"<{self.width} x {element}>"
+
+    def emit(self, instruction: str, element: str) -> _Lanes:
+        self._count += 1
+        self._lines.append(f"%{self.label}.{self._count} = {instruction}")
+        return _Lanes(self, f"%{self.label}.{self._count}", element)
+
+    def _name(self, instruction: str) -> str:
+        return self.emit(instruction, "").name
+
+    def _next_word(self) -> str:
+        self._lines, self._word = self.before, self._word + 1
+        return self._name(f"load i64, ptr {self._name(f'getelementptr i64, ptr %words, i64 {self._word}')}")
+
+    def _spread(self, number: str, element: str) -> _Lanes:
+        first = self.emit(f"insertelement {self.vector(element)} undef, {element} {number}, i32 0", element)
+        return self.emit(f"shufflevector {first}, {first}, {self.vector('i32')} zeroinitializer", element)
+
+    def _place(self, address: str, element: str, index: str) -> str:
+        return self._name(f"getelementptr {element}, ptr {self._name(f'inttoptr i64 {address} to ptr')}, i64 {index}")
+
+    def _load(self, address: str, element: str, is_one: bool) -> _Lanes:
+        self._lines, stored = self.before if is_one else self.inside, "i8" if element == "i1" else element
+        place = self._place(address, stored, "0" if is_one else f"%{self.label}.i")
+        if is_one:
+            value = self._spread(self._name(f"load {stored}, ptr {place}"), stored)
+        else:
+            value = self.emit(f"load {self.vector(stored)}, ptr {place}, align 1", stored)
+        return value if stored == element else self.emit(f"trunc {value} to {self.vector(element)}", element)
+
+    def _store(self, address: str, value: _Lanes) -> None:
+        if value.element == "i1":
+            value = self.emit(f"zext {value} to {self.vector('i8')}", "i8")
+        self.inside.append(f"store {value}, ptr {self._place(address, value.element, f'%{self.label}.i')}, align 1")
+
+    def _apply(self, step: Step, vectors: list[_Lanes]) -> _Lanes:
+        args: list[_Lanes | None] = []
+        for k, kind in enumerate(step.kinds):
+            self._lines = self.inside
+            if kind == "scalar":
+                value = self._spread(self._name(f"bitcast i64 {self._next_word()} to double"), "double")
+            elif kind == "vector":
+                value = vectors.pop(0)
+            args.append(None if kind == "none" else value.to("i1" if (step.name, k) == ("where", 0) else step.common))
+        self._lines, positional = self.inside, len(args) - len(step.keywords)
+        keywords = dict(zip(step.keywords, args[positional:], strict=True))
+        return RULES[step.name](*args[:positional], **keywords).to(step.result)
+
+
+def source(loop: Loop, name: str) -> str:
+    """The module with the function ``name`` for ``loop``. It takes `WIDTH` elements at a time, and then single ones."""
+    declarations: set[str] = set()
+    lines = ["start:", "%size = load i64, ptr %words", f"%whole = and i64 %size, {-WIDTH}", "br label %wide"]
+    for label, width, first, end, then in ("wide", WIDTH, "0", "%whole", "rest"), ("rest", 1, "%whole", "%size", "end"):
+        body = _Body(loop, label, width, declarations)
+        lines += [f"{label}:", *body.before, f"br label %{label}.test", f"{label}.test:"]
+        lines += [f"%{label}.i = phi i64 [{first}, %{label}], [%{label}.next, %{label}.body]"]
+        lines += [f"%{label}.more = icmp slt i64 %{label}.i, {end}"]
+        lines += [f"br i1 %{label}.more, label %{label}.body, label %{then}", f"{label}.body:", *body.inside]
+        lines += [f"%{label}.next = add i64 %{label}.i, {width}", f"br label %{label}.test"]
+    head = f"define i64 @{name}(ptr %words, ptr %same) {{"
+    return "\n".join([*sorted(declarations), head, *lines, "end:", "ret i64 0", "}"])

@@ -1,0 +1,76 @@
+"""`Computations`: what other threads compute for a host, while its own one serves connections."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+from ...core.compression import Malformed
+from ...core.method import Message
+from ...kernels import background
+from ..io.incoming import Incoming
+from ..protocol import frames as f
+from ..protocol.events import Link
+from ..protocol.form import Form
+from ..protocol.parcel import Parcel, Payload
+
+
+class Computations:
+    """Messages are unpacked while they arrive, and new states are computed while the replies leave. The state changes in
+    between, at once, and only for a message that is complete.
+
+    All methods are called under the network's lock. ``wake`` is called from other threads as they get on.
+    """
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._incoming: dict[Link, Incoming] = {}
+        self._storing: list[background.Job] = []
+        self._seconds = 0.0
+
+    def unpack(self, link: Link, form: Form, unpack: Callable[[Message], Message]) -> None:
+        """Begin with the message that is about to arrive at ``link``."""
+        incoming = self._incoming[link] = Incoming(lambda: form, unpack, self._wake)
+        link.sinks[f.Push] = incoming.receive
+
+    def store(self, states: Any) -> None:
+        """Carry out a `Store`."""
+        self._storing.append(background.settle(states, self._wake))
+
+    def delay(self, link: Link) -> bool:
+        """Whether the complete payload of ``link`` must wait: for its unpacking, or for a `store` that still has the
+        memory of an earlier one."""
+        if (incoming := self._incoming.get(link)) is not None:
+            incoming.expect_no_more()
+        self._collect()
+        return bool(self._storing) or (incoming is not None and incoming.is_busy)
+
+    def finish(self, link: Link, payload: Payload | None = None) -> None:
+        """End the unpacking at ``link``, and give its result to ``payload`` if that has arrived."""
+        if (incoming := self._incoming.pop(link, None)) is not None:
+            del link.sinks[f.Push]
+            if isinstance(payload, Parcel):
+                self._seconds += incoming.seconds
+                with contextlib.suppress(f.Corrupt, Malformed):  # the machine finds that itself, and refuses the worker
+                    payload.unpacked = incoming.result()
+            incoming.close()
+
+    def drop_closed(self) -> None:
+        """`finish` for the connections that have ended."""
+        for link in [link for link in self._incoming if not link.open]:
+            self.finish(link)
+
+    @property
+    def seconds(self) -> float:
+        """Of all computations that have ended."""
+        self._collect()
+        return self._seconds
+
+    def _collect(self) -> None:
+        """Forget the jobs that have ended. Raises the error of one."""
+        while self._storing and self._storing[0].is_done:
+            job = self._storing.pop(0)
+            self._seconds += job.seconds
+            if job.error is not None:
+                raise job.error

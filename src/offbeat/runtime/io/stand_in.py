@@ -1,0 +1,72 @@
+"""`StandIn`: the thread that takes over the connections while the thread with the reactor's lock computes."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Collection
+from typing import Protocol
+
+BRISK = 1e-3
+"""Seconds between two attempts to send while data are queued."""
+
+
+class Sender(Protocol):
+    @property
+    def pending(self) -> bool: ...
+
+    def keep_alive(self) -> None: ...
+
+
+class StandIn:
+    """A context manager for the holder of the reactor's lock, who must not touch a connection inside.
+
+    Meanwhile a thread of its own lets the ``links`` send what is queued, or signs of life, at least every ``interval``
+    seconds. It handles no event, and passes any error to ``fail``. Short work does not even wake it.
+    """
+
+    def __init__(self, links: Collection[Sender], interval: float, fail: Callable[[BaseException], None]) -> None:
+        self._links, self._interval, self._fail = links, interval, fail
+        self._turn = threading.Lock()  # held while the thread uses the links
+        self._is_needed = threading.Event()
+        self._depth, self._is_closed = 0, False
+        self.ended = 0.0
+        """When the last work ended, on the monotonic clock."""
+        self._thread: threading.Thread | None = None
+
+    def __enter__(self) -> None:
+        if self._thread is None and not self._is_closed:
+            thread = threading.Thread(target=self._run, name="offbeat's stand-in", daemon=True)
+            with contextlib.suppress(RuntimeError):  # Python may start no thread while it exits
+                thread.start()
+                self._thread = thread
+        has_queued = any(link.pending for link in self._links)
+        self._depth += 1
+        if has_queued:
+            self._is_needed.set()
+
+    def __exit__(self, *error: object) -> None:
+        with self._turn:
+            self._depth, self.ended = self._depth - 1, time.monotonic()
+
+    def close(self) -> None:
+        """End the thread."""
+        self._is_closed = True
+        self._is_needed.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self) -> None:
+        has_queued = False
+        while not self._is_closed:
+            if self._is_needed.wait(BRISK if has_queued else self._interval):
+                self._is_needed.clear()
+            with self._turn:
+                links = list(self._links) if self._depth else []
+                try:
+                    for link in links:
+                        link.keep_alive()
+                except BaseException as error:
+                    self._fail(error)
+                has_queued = any(link.pending for link in links)
