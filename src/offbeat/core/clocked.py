@@ -22,6 +22,16 @@ class Ahead(NamedTuple):
     pace: float  # its share of the steps of all workers
 
 
+class Costs(NamedTuple):
+    """What an engine has measured of a worker's last reply, and of the message that has followed it."""
+
+    bytes: float  # of both
+    wire: float  # seconds for which these were crossing the link, without latency and without waits for a processor
+    worker: float  # seconds for which the worker was decoding that reply and encoding the message
+    host: float  # seconds for which the server was computing in its last round, for all workers
+    minibatches: float = 0.0  # of the whole run; 0: unknown
+
+
 @dataclass(frozen=True)
 class ClockedMethod(ServerMethod):
     """A server method whose workers take local steps for a set time, and may keep training during an exchange.
@@ -38,6 +48,10 @@ class ClockedMethod(ServerMethod):
     def admit_near(self, s: Any) -> tuple[Any, Any, Any]:
         """`admit` for a worker that shares memory with the server, so that the size of its messages hardly matters."""
         return self.admit(s)
+
+    def informed(self, s: Any, own: Any, costs: Costs) -> Any:
+        """The shared state with the ``costs`` of the worker whose message is served next."""
+        return s
 
     @abstractmethod
     def action(self, w: Any) -> Action:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from .clocked import Costs
 from .pacing import Fixed, Pace, Planner, Rung, smoothed
 
 ROWS = 16
@@ -125,6 +126,10 @@ class Timetable(NamedTuple):
         if len(roster) > ROWS and not roster[len(roster) // 2 :].any():
             roster = roster[: len(roster) // 2]
         return self._with_roster(roster) if self.messages else self._replace(roster=roster)
+
+    def informed(self, place: int, costs: Costs) -> Timetable:
+        """The timetable with the ``costs`` of the message that arrives next."""
+        return self
 
     def arrived(self, place: int, message: Arrival) -> tuple[Timetable, bool]:
         """The timetable with a message that arrives now, and whether its sender waits for the end of the round.

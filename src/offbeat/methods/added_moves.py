@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ..core.clocked import Action, Ahead, ClockedMethod
+from ..core.clocked import Action, Ahead, ClockedMethod, Costs
 from ..core.compression import CHUNK, Code, Malformed, chunk_of, chunks, decoded, encoded, encoded_size
 from ..core.descent import SGD, Rule, Tempo, axpy, count
 from ..core.pacing import Fixed, Rung
@@ -356,6 +356,9 @@ class AddedMoves(ClockedMethod):
 
     def leave(self, s: Hub, own: Member) -> Hub:
         return s._replace(timetable=s.timetable.left(int(own.row)))
+
+    def informed(self, s: Hub, own: Member, costs: Costs) -> Hub:
+        return s._replace(timetable=s.timetable.informed(int(own.row), costs))
 
     def serve(self, s: Hub, own: Member, msg: Move) -> tuple[Hub, Member, Update]:
         move, arrival, version = _unpacked(s.x, msg), _arrival(s, own, msg), s.timetable.version
