@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
@@ -30,6 +32,20 @@ class Costs(NamedTuple):
     worker: float  # seconds for which the worker was decoding that reply and encoding the message
     host: float  # seconds for which the server was computing in its last round, for all workers
     minibatches: float = 0.0  # of the whole run; 0: unknown
+
+    def figures(self) -> dict[str, float]:
+        """The costs as figures for the message's event in a trace."""
+        return {f"cost_{name}": float(value) for name, value in zip(self._fields, self.cleaned(), strict=True)}
+
+    @classmethod
+    def of(cls, figures: Mapping[str, float]) -> Costs | None:
+        """The costs among the ``figures`` of an event; None if it has none."""
+        values = [figures.get(f"cost_{name}", math.nan) for name in cls._fields]
+        return None if any(map(math.isnan, values)) else cls(*values)
+
+    def cleaned(self) -> Costs:
+        """The costs with 0 in place of each number that is negative or not finite."""
+        return Costs(*(value if 0 <= value < math.inf else 0.0 for value in self))
 
 
 @dataclass(frozen=True)

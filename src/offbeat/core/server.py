@@ -14,7 +14,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 
-from .clocked import ClockedMethod
+from .clocked import ClockedMethod, Costs
 from .groups import with_settings
 from .method import Message, ServerMethod
 from .problem import UNNAMED, Shapes
@@ -183,6 +183,14 @@ class ParameterServer:
         """The factor of the method's own learning rate for the workers that are present: see `ByWorkers`."""
         own = rate_of(self._given) if self.dial is None else self.base
         return own.share(len(self.own)) if isinstance(own, ByWorkers) else 1.0
+
+    def inform(self, worker: int, costs: Costs) -> None:
+        """Tell a `ClockedMethod` the ``costs`` of the next message of ``worker``, before `figures` and `visit`.
+
+        A replay needs `Costs.figures` in the message's event. A last message has no event, and so it has no costs.
+        """
+        if isinstance(self.method, ClockedMethod):
+            self.state = self.method.informed(self.state, self.own[worker], costs.cleaned())
 
     def sums(self, worker: int, msg: Message) -> tuple[Tensor, ...]:
         """The `ServerMethod.sums` over this server's part of the model, for a message of ``worker``."""

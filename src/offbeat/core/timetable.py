@@ -14,16 +14,20 @@ import torch
 from torch import Tensor
 
 from .clocked import Costs
-from .pacing import Fixed, Pace, Planner, Rung, smoothed
+from .pacing import Choice, Exchange, Fixed, Pace, Plan, Planner, Rung, smoothed
 
 ROWS = 16
 """The initial number of rows in the roster, one for each worker. It doubles when the roster is full."""
 ABSENT = 4
 """An overdue worker that has missed this number of rounds is left out of plans until its next message."""
+INSTANT = 1e-12
+"""The seconds that stand for a measured 0, because 0 means that nothing was measured."""
+ENVELOPES = 1024
+"""A bound on the bytes of a reply and a message besides their vectors."""
 
 
 class Row(NamedTuple):
-    """The first numbers of a worker's row in the roster. `Pace.exchange` and `Pace.blocked` follow them."""
+    """The first numbers of a worker's row in the roster. Its usual `Exchange` and its latest costs follow them."""
 
     is_present: float = 0.0
     is_waiting: float = 0.0  # for the end of the round
@@ -31,7 +35,7 @@ class Row(NamedTuple):
     round: float = 0.0  # in which its last message has arrived
     timed: float = 0.0  # steps that it has reported
     step: float = 0.0  # `Pace.step`
-    exchange: float = 0.0  # `Turn.exchange`
+    exchange: float = 0.0  # `Turn.exchange`; 0: not timed yet
     steps: float = 1.0  # `Turn.steps`
     work: float = 1.0  # `Turn.work`
     due: float = 0.0  # when its next message is expected
@@ -45,6 +49,8 @@ class Row(NamedTuple):
 
 
 WIDTH = len(Row._fields)
+COSTS = WIDTH + len(Exchange._fields)
+"""The first of three columns with `Costs.wire`, `Costs.worker` and `Costs.host` of the message that arrives next."""
 
 
 class Arrival(NamedTuple):
@@ -58,20 +64,21 @@ class Arrival(NamedTuple):
     rung: int | None  # of both that reply and this message; None: they differ, or the reply was the first
     is_late: bool  # whether the round has ended in which the worker got that reply
     is_hurried: bool  # see `ClockedMethod.hurried`
+    rungs: Sequence[Rung]  # of the run
 
 
 class Timetable(NamedTuple):
     """All fields but the roster are 0-dim."""
 
-    roster: Tensor  # a row for each worker [rows, WIDTH + 2 rungs]
+    roster: Tensor  # a row for each worker [rows, COSTS + 3]
     now: Tensor
     version: Tensor  # rounds that have ended, and so the number of the present one
     began: Tensor  # the present round
     messages: Tensor  # that have arrived in it
     closes: Tensor  # when it ends, if it has a message
     changed: Tensor  # when the number of workers in the plan last changed
-    next_trial: Tensor
-    best_rung: Tensor  # that of the rounds that are no trial
+    minibatches: Tensor  # `Costs.minibatches`
+    bytes: Tensor  # `Costs.bytes` of the message that arrives next
     rung: Tensor  # this and the next four are those of the round's `Plan`
     overlaps: Tensor
     seconds: Tensor
@@ -81,10 +88,10 @@ class Timetable(NamedTuple):
     workers: Tensor  # that are planned with
 
     @classmethod
-    def first(cls, zero: Tensor, rung: int, rungs: int) -> Timetable:
-        """The timetable of a new run that starts with ``rung``, of at most ``rungs``. ``zero`` is a 0-dim float64."""
-        empty = cls(zero.new_zeros(ROWS, WIDTH + 2 * rungs), *[zero] * (len(cls._fields) - 1))
-        return empty._replace(best_rung=zero + rung, rung=zero + rung, size=zero + 1, work=zero + 1)
+    def first(cls, zero: Tensor, rung: int) -> Timetable:
+        """The timetable of a new run that starts with ``rung``. ``zero`` is a 0-dim float64."""
+        empty = cls(zero.new_zeros(ROWS, COSTS + 3), *[zero] * (len(cls._fields) - 1))
+        return empty._replace(rung=zero + rung, size=zero + 1, work=zero + 1)
 
     @property
     def present(self) -> int:
@@ -106,8 +113,26 @@ class Timetable(NamedTuple):
         """When the round ends, unless a message arrives or a worker leaves before."""
         return float(self.closes) if self.messages else math.inf
 
+    @property
+    def best_rung(self) -> Tensor:
+        """The rung that the planner prefers."""
+        return self.rung
+
+    def longest(self, rungs: Sequence[Rung]) -> Exchange:
+        """The exchange with the round's rung of the worker that takes longest for it."""
+        known = (Exchange(*times) for times in self.roster[:, WIDTH:COSTS].tolist() if times[0])
+        return max((exchange.at(rungs, int(self.rung)) for exchange in known), default=Exchange())
+
     def row(self, place: int) -> Row:
         return Row(*self.roster[place, :WIDTH].tolist())
+
+    def overlap(self, row: Row, guess: int) -> int:
+        """`Orders.overlap` for the worker with this ``row``; ``guess`` until its exchange is known. A worker with a fast
+        link gets enough steps to go on while the round waits for one that is late."""
+        if not (row.is_planned and self.worth):
+            return guess
+        steps = math.ceil(max(row.exchange, float(self.seconds) / 6, row.step) / row.step) if self.overlaps else 0
+        return steps if row.exchange else max(steps, guess)
 
     def joined(self, is_near: bool) -> tuple[Timetable, int]:
         """The timetable with a new worker, and the place of its row."""
@@ -119,7 +144,7 @@ class Timetable(NamedTuple):
 
     def with_rung(self, rung: int) -> Timetable:
         """The timetable with this rung, until a plan finds a better one."""
-        return self._replace(best_rung=self.now.new_tensor(rung), rung=self.now.new_tensor(rung))
+        return self._replace(rung=self.now.new_tensor(rung))
 
     def left(self, place: int) -> Timetable:
         roster = _with_row(self.roster, place, [0.0] * self.roster.shape[1])
@@ -129,7 +154,10 @@ class Timetable(NamedTuple):
 
     def informed(self, place: int, costs: Costs) -> Timetable:
         """The timetable with the ``costs`` of the message that arrives next."""
-        return self
+        roster = self.roster.clone()
+        roster[place, COSTS:] = roster.new_tensor((costs.wire, costs.worker, max(costs.host, INSTANT)))
+        minibatches, size = self.now.new_tensor((costs.minibatches, costs.bytes))
+        return self._replace(roster=roster, minibatches=minibatches, bytes=size)
 
     def arrived(self, place: int, message: Arrival) -> tuple[Timetable, bool]:
         """The timetable with a message that arrives now, and whether its sender waits for the end of the round.
@@ -140,12 +168,7 @@ class Timetable(NamedTuple):
         if message.steps:  # a worker's first step compiles and allocates, so the next ones replace it
             step = smoothed(row.step if row.timed > 1 else 0.0, message.computed / message.steps)
             row = row._replace(round=float(self.version), timed=row.timed + message.steps, step=step)
-        if message.steps and (rung := message.rung) is not None:
-            exchange, blocked = now - message.replied - message.fresh, len(times) // 2 + rung
-            if message.computed > message.fresh:  # it has seen the reply only after a step
-                exchange = max(exchange - row.step / 2, exchange / 4)
-                times[blocked] = times[blocked] if message.is_hurried else smoothed(times[blocked], message.waited)
-            times[rung] = smoothed(times[rung], exchange)
+            times = self._timed(row, times, message)
         rest = float(self.began + self.seconds) - now - row.exchange
         waits = not (row.is_planned and message.is_late and not message.is_hurried and rest >= row.step)
         if not waits:
@@ -155,8 +178,28 @@ class Timetable(NamedTuple):
             roster[:, Row._fields.index("deadline")] = roster[:, 0] * (now + (now - message.replied) / 3)
         return self._replace(messages=self.messages + 1)._with_roster(roster), waits
 
-    def next_round(self, rungs: Sequence[Rung], fixed: Fixed, is_exact: bool) -> Timetable:
-        """The timetable with its next round, which begins now. For ``is_exact`` see `Planner.best_rung`."""
+    def _timed(self, row: Row, times: list[float], message: Arrival) -> list[float]:
+        """The ``times`` that follow a worker's ``row``, after a ``message`` with steps."""
+        usual, (wire, worker, host) = Exchange._make(times[:-3]), times[-3:]
+        rung = int(self.rung) if message.rung is None else message.rung
+        both_ways, sent = 2 * message.rungs[rung].bytes, max(float(self.bytes), 1.0)
+        if message.rung is not None:
+            # a worker that has missed rounds gets all their updates, which it would not if the rounds waited for it
+            surplus = wire * max(0.0, 1 - (both_ways + ENVELOPES) / sent)
+            seconds = max(float(self.now) - message.replied - message.fresh - surplus, INSTANT)
+            waited = usual.blocked if message.is_hurried else message.waited  # in a hurry it waits on purpose
+            blocked = max(waited, INSTANT) if message.computed > message.fresh else 0.0
+            usual = usual.updated(
+                Exchange(seconds, wire - surplus, worker, host, blocked, rung), message.rungs, row.step
+            )
+        elif not (usual.timed or row.is_near):  # the first message already shows the seconds per byte
+            wire *= both_ways / sent
+            usual = Exchange(wire, wire, host=min(host, INSTANT), rung=rung)
+        return [*usual, 0.0, 0.0, 0.0]
+
+    def next_round(self, rungs: Sequence[Rung], fixed: Fixed, is_exact: bool, position: float) -> Timetable:
+        """The timetable with its next round, which begins now, after ``position`` minibatches have arrived. For
+        ``is_exact`` see `Planner.choice`."""
         now, table, recent = float(self.now), self.roster.tolist(), float(self.version) + 1 - ABSENT
         rows = {k: Row(*numbers[:WIDTH]) for k, numbers in enumerate(table) if numbers[0]}
         places = [k for k, row in rows.items() if row.step and (row.deadline >= now or row.round >= recent)]
@@ -166,26 +209,39 @@ class Timetable(NamedTuple):
             table[k][:WIDTH] = row._replace(is_waiting=0.0, is_planned=0.0)
         if not places:
             return new._with_plan(table, float(self.rung), False, 0.0, 1.0, 0.0, 1.0, 0)
-        half = (len(table[0]) - WIDTH) // 2
-        paces = [Pace(rows[k].step, table[k][WIDTH:-half], table[k][-half:], bool(rows[k].is_near)) for k in places]
-        planner = Planner(paces, rungs, now - float(changed), fixed)
-        rung = best = planner.best_rung(int(self.best_rung) if self.far or fixed.keeps_rung else 0, is_exact)
-        if now >= self.next_trial and (rung := planner.trial(best, now)) != best:
-            new = new._replace(next_trial=2 * self.now)
-        plan, fastest = planner.plan(rung), min(pace.step for pace in paces)
-        patience = plan.seconds / 2 if planner.is_measured else now - float(self.began)
+        plan, is_timed, new = new._planned(places, rungs, fixed, is_exact, position)
+        patience = plan.seconds / 2 if is_timed else now - float(self.began)
+        fastest = min(rows[k].step for k in places)
         for k, turn in zip(places, plan.turns, strict=True):
             row = rows[k]._replace(is_waiting=0.0, is_planned=1.0, exchange=turn.exchange, work=turn.work)
             if rows[k].is_waiting:  # a round loses less without a slower worker, so it waits less for one
                 row = row.started(turn.steps, now, patience * fastest / row.step)
-            table[k][:WIDTH] = row
-        worth, work = plan.worth if rung == best else planner.plan(best).worth, sum(turn.work for turn in plan.turns)
-        new = new._replace(best_rung=self.now.new_tensor(best))
-        return new._with_plan(table, rung, plan.overlaps, plan.seconds, plan.size, worth, work, len(places))
+            table[k][:WIDTH] = row if self._is_timed(table[k]) else row._replace(exchange=0.0)
+        work = sum(turn.work for turn in plan.turns)
+        return new._with_plan(table, *plan.choice, plan.seconds, plan.size, plan.worth, work, len(places))
+
+    @staticmethod
+    def _is_timed(numbers: Sequence[float]) -> bool:
+        """Whether an exchange of the worker with these ``numbers`` in the roster has been timed."""
+        return bool(Exchange(*numbers[WIDTH:COSTS]).timed)
+
+    def _planned(
+        self, places: Sequence[int], rungs: Sequence[Rung], fixed: Fixed, is_exact: bool, position: float
+    ) -> tuple[Plan, bool, Timetable]:
+        """The plan for the workers in ``places``, whether it rests on a timed exchange, and the timetable with what the
+        planner must remember."""
+        table = self.roster.tolist()
+        rows = [(Row(*table[k][:WIDTH]), Exchange(*table[k][WIDTH:COSTS])) for k in places]
+        paces = [Pace(row.step, exchange, bool(row.is_near)) for row, exchange in rows]
+        is_untimed = any(each[0] and not (Row(*each[:WIDTH]).is_near or self._is_timed(each)) for each in table)
+        planner = Planner(paces, rungs, float(self.now - self.changed), fixed, float(self.minibatches), is_untimed)
+        present = Choice(int(self.rung) if self.far or fixed.keeps_rung else 0, bool(self.overlaps))
+        plan = planner.plan(planner.choice(present, is_exact), planner.minibatches - position)
+        return plan, planner.is_measured, self
 
     def _with_plan(self, table: list[list[float]], *numbers: float) -> Timetable:
         """The timetable with this roster, and with these ``numbers`` in its fields from `rung` on."""
-        return Timetable(self.roster.new_tensor(table), *self[1 : -len(numbers)], *self.now.new_tensor(numbers))
+        return type(self)(self.roster.new_tensor(table), *self[1 : -len(numbers)], *self.now.new_tensor(numbers))
 
     def _with_roster(self, roster: Tensor) -> Timetable:
         """The timetable with this roster. The round ends when each worker due in it has arrived or is too late."""

@@ -30,13 +30,13 @@ from .compressed import Levels
 from .sparse_loco import SparseBins
 from .ternary import Ternary
 
-CODES: tuple[tuple[Code, float], ...] = (
-    (Levels(4), 0.002),
-    (Ternary(), 0.016),
-    (SparseBins(512), 0.15),
-    (SparseBins(128), 0.35),
+CODES: tuple[tuple[Code, float, float], ...] = (
+    (Levels(4), 0.002, 1.4),
+    (Ternary(), 0.016, 1.4),
+    (SparseBins(512), 0.15, 4.5),
+    (SparseBins(128), 0.35, 4.5),
 )
-"""The compression levels (rungs) from 1 on, each with its `Rung.cost`. Rung 0 is uncompressed."""
+"""The compression levels (rungs) from 1 on, each with its `Rung.cost` and `Rung.effort`. Rung 0 is uncompressed."""
 RUNGS = 1 + len(CODES)
 FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
 """Until an exchange has been timed, messages use `FIRST_RUNG` (ternary). With `LARGE` parameters or more, that exchange
@@ -323,7 +323,7 @@ class AddedMoves(ClockedMethod):
 
     def init_server(self, x: Tensor) -> Hub:
         zero, zeros = count(x), torch.zeros_like(x)
-        timetable = Timetable.first(zero, self._first_rung(x), RUNGS)
+        timetable = Timetable.first(zero, self._first_rung(x))
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
         return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero + FIRST_AGREEMENT, zero, zero)
 
@@ -399,7 +399,7 @@ class AddedMoves(ClockedMethod):
 
     def _next_round(self, s: Hub) -> Timetable:
         fixed = Fixed(self.seconds, self.overlap, self.bits is not None)
-        return s.timetable.next_round(_rungs(len(s.x), s.x.dtype), fixed, not s.compared)
+        return s.timetable.next_round(_rungs(len(s.x), s.x.dtype), fixed, not s.compared, float(s.position))
 
     def ready(self, s: Hub, own: Member, clock: int, slowest: int) -> bool:
         return bool(s.timetable.version >= own.release)
@@ -424,10 +424,8 @@ class AddedMoves(ClockedMethod):
         timetable, is_alone = s.timetable, s.timetable.is_alone
         if self.overlap is False or (is_alone and not timetable.rung):
             overlap = 0
-        elif row.is_planned and timetable.worth:
-            overlap = math.ceil(max(row.exchange / row.step, 1)) if timetable.overlaps else 0
         else:
-            overlap = FIRST_OVERLAP if self.overlap or len(s.x) >= LARGE else 0
+            overlap = timetable.overlap(row, FIRST_OVERLAP if self.overlap or len(s.x) >= LARGE else 0)
         stride, seconds = float(timetable.work) / row.work, (row.steps + 0.5) * row.step
         numbers = (
             stride,
@@ -443,17 +441,24 @@ class AddedMoves(ClockedMethod):
 
     def measure(self, s: Hub, own: Member, msg: Move) -> dict[str, Tensor]:
         timetable, zero = s.timetable, count(s.x)
-        figures = {"gain": zero + self.scale * s.gain, "size": timetable.size}
-        if not timetable.worth and own.is_timed:  # the first exchange is timed now: the user need not wait for a plan
+        if (
+            own.is_timed and not timetable.row(int(own.row)).exchange
+        ):  # its first one: the user need not wait for a plan
             timetable = self._next_round(
                 s._replace(timetable=timetable.arrived(int(own.row), _arrival(s, own, msg))[0])
             )
-        return figures | {
+        rungs, rung = _rungs(len(s.x), s.x.dtype), int(timetable.rung)
+        longest = timetable.longest(rungs)
+        return {
+            "gain": zero + self.scale * s.gain,
+            "size": timetable.size,
             "round": timetable.seconds,
-            "bits": zero + 8 * _rungs(len(s.x), s.x.dtype)[int(timetable.best_rung)].bytes / len(s.x),
+            "bits": zero + 8 * rungs[rung].bytes / len(s.x),
             "exchange": zero + timetable.row(int(own.row)).exchange,
             "planned": timetable.workers,
             "worth": timetable.worth,
+            "longest_exchange": zero + longest.seconds,
+            "bottleneck": zero + longest.bottleneck,
         }
 
     def master(self, s: Hub) -> Tensor:
@@ -463,7 +468,8 @@ class AddedMoves(ClockedMethod):
 def _arrival(s: Hub, own: Member, msg: Move) -> Arrival:
     steps, computed, waited, _, fresh, _, is_hurried = (max(0.0, float(number)) for number in msg.effort)
     rung, is_late = int(own.orders.rung) if own.is_timed else None, bool(own.orders.version < s.timetable.version)
-    return Arrival(steps, computed, waited, fresh, float(own.replied), rung, is_late, bool(is_hurried))
+    rungs = _rungs(len(s.x), s.x.dtype)
+    return Arrival(steps, computed, waited, fresh, float(own.replied), rung, is_late, bool(is_hurried), rungs)
 
 
 # moves
@@ -525,11 +531,11 @@ def _code(rung: int) -> Code:
 @lru_cache(maxsize=16)
 def _rungs(d: int, dtype: torch.dtype) -> tuple[Rung, ...]:
     """The rungs for a model [d], while each has fewer bytes than the one before. A tiny model has only rung 0."""
-    rungs = [Rung(d * dtype.itemsize, 0.0)]
-    for code, cost in CODES if d >= 256 else ():
+    rungs = [Rung(d * dtype.itemsize, 0.0, 1.5)]
+    for code, cost, effort in CODES if d >= 256 else ():
         if (size := encoded_size(code, d)) >= rungs[-1].bytes:
             break
-        rungs.append(Rung(size, cost))
+        rungs.append(Rung(size, cost, effort))
     return tuple(rungs)
 
 

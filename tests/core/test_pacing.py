@@ -1,0 +1,192 @@
+"""The planner on noisy measurements of machines with a GPU: what it chooses, how soon, and whether it stays with it."""
+
+import math
+import random
+from itertools import groupby
+from statistics import fmean
+from typing import NamedTuple
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.core import pacing
+from offbeat.core.clocked import Costs
+from offbeat.core.pacing import Bottleneck, Choice, Exchange, Pace, Planner
+from offbeat.core.server import ParameterServer
+from offbeat.methods.added_moves import FIRST_RUNG, LARGE, _rungs
+
+ENCODE, DECODE = (0.75, 1.0, 1.0, 4.0, 4.0), (0.75, 0.4, 0.4, 0.5, 0.5)
+"""Nanoseconds per parameter, for each rung."""
+SEEDS = range(10)
+
+
+class Setup(NamedTuple):
+    """Equal machines, of which the first is the host's."""
+
+    millions: float  # of parameters
+    step: float
+    megabits: float
+    minibatches: int = 0
+    workers: int = 2
+    latency: float = 0.0005
+    host: float = 1.0  # how much slower than usual its processor is
+    worker: float = 1.0
+
+    @property
+    def rungs(self):
+        return _rungs(int(self.millions * 1e6), torch.float32)
+
+    def measured(self, choice, is_near, noise):
+        """An exchange as a server sees it. ``noise()`` is a factor for each measurement."""
+        rung, ns = choice.rung, self.millions * 1e-3
+        one_way = 0.0 if is_near else self.rungs[rung].bytes * 8e-6 / self.megabits * (self.workers - 1)
+        wire, one_way = 2 * one_way * noise(), one_way * noise()
+        encode, decode = (self.worker * ns * table[rung] * noise() for table in (ENCODE, DECODE))
+        host = self.host * ns * (2.5 + ENCODE[rung]) * noise()
+        seconds = 2 * self.latency * (not is_near) * noise() + max(encode, one_way) + max(host, one_way, decode)
+        blocked = 0.9 * ns * noise() if choice.overlaps else 0.0
+        if choice.overlaps:
+            seconds = blocked + math.ceil((seconds - blocked) / self.step) * self.step
+        return Exchange(seconds, wire, encode + decode, host, blocked, rung)
+
+
+def planned(setups, seed, start_up=0.0):
+    """The plans and the last exchanges of a run with one of ``setups`` in each timed round. The first of these
+    includes ``start_up`` seconds of compiling."""
+    draw, first = random.Random(seed), setups[0]
+    choice, plans = Choice(FIRST_RUNG, first.millions * 1e6 >= LARGE), []
+    exchanges = [Exchange()] * first.workers
+    for setup in setups:
+        for k, usual in enumerate(exchanges):
+            new = setup.measured(choice, k == 0, lambda: draw.uniform(0.7, 1.3))
+            if not plans:
+                new = new._replace(seconds=new.seconds + start_up, host=new.host + start_up)
+            exchanges[k] = usual.updated(new, setup.rungs, setup.step)
+        paces = [Pace(setup.step * draw.uniform(0.99, 1.01), each, k == 0) for k, each in enumerate(exchanges)]
+        planner = Planner(paces, setup.rungs, 100.0, minibatches=setup.minibatches)
+        choice = planner.choice(choice)
+        plans.append(planner.plan(choice))
+    return plans, exchanges
+
+
+def choices(plans):
+    return [choice for choice, _ in groupby(plan.choice for plan in plans)]
+
+
+CASES = {  # each with the most steps that a round may have
+    "resnet18": (Setup(11, 0.025, 1000, 3200), 14),
+    "llama-34m": (Setup(34, 0.16, 1000, 600), 9),
+    "bert": (Setup(110, 0.1, 1000, 1000), 30),
+    "gpt2-wifi": (Setup(124, 0.4, 200, 360), 16),
+    "lora-7b": (Setup(40, 1.5, 20, 120), 12),
+    "four of llama-34m": (Setup(34, 0.16, 1000, 1200, workers=4), 9),
+}
+
+
+@pytest.mark.parametrize("start_up", [0.0, 3.0], ids=["warm", "compiles"])
+@pytest.mark.parametrize("case", CASES)
+def test_the_plan_settles_within_three_rounds_and_stays(case, start_up):
+    """A run's first round is not timed, so the third one is the last before the second plan here."""
+    setup, most = CASES[case]
+    for seed in SEEDS:
+        plans, _ = planned([setup] * 60, seed, start_up)
+        assert len(choices(plans[1:])) == 1
+        assert plans[-1].choice.overlaps
+        assert all(plan.choice.rung in (1, 2) for plan in plans)
+        assert fmean(plan.seconds for plan in plans) < most * setup.step
+        assert max(plan.seconds for plan in plans) < 2 * most * setup.step
+        assert fmean(plan.size for plan in plans) > 0.95 * setup.workers
+
+
+@pytest.mark.parametrize("megabits", [10 * 1.5**k for k in range(16)], ids=round)
+def test_noise_does_not_make_the_plan_go_back_and_forth_on_any_link(megabits):
+    for seed in SEEDS[:3]:
+        later = choices(planned([Setup(20, 0.2, megabits)] * 60, seed)[0][1:])
+        assert len(later) <= 2
+
+
+def test_the_code_follows_a_lasting_change_of_the_link_but_not_one_slow_exchange():
+    fast, slow = Setup(1, 0.1, 10_000), Setup(1, 0.1, 10)
+    plans, _ = planned([fast] * 10 + [slow] + [fast] * 9 + [slow] * 20 + [fast] * 20, seed=0)
+    assert {plan.choice.rung for plan in plans[:20]} == {0}
+    assert {plan.choice.rung for plan in plans[32:40]} == {2}
+    assert {plan.choice.rung for plan in plans[45:]} == {0}
+
+
+@pytest.mark.parametrize("slower", [{"host": 10}, {"worker": 20}], ids=str)
+def test_slow_processors_do_not_lead_to_a_sparse_code_and_a_slow_link_does(slower):
+    for seed in SEEDS:
+        assert max(plan.choice.rung for plan in planned([Setup(110, 0.1, 1000, **slower)] * 10, seed)[0][1:]) <= 2
+        assert planned([Setup(110, 0.2, 50)] * 10, seed)[0][-1].choice.rung > 2
+
+
+def test_a_worker_that_is_too_slow_to_wait_for_is_not_sent_dense_messages():
+    assert min(plan.choice.rung for plan in planned([Setup(110, 0.1, 5)] * 10, seed=0)[0]) == FIRST_RUNG
+
+
+@pytest.mark.parametrize("latency", [0.0002, 0.05])
+def test_a_small_model_on_a_fast_link_gets_dense_messages(latency):
+    for seed in SEEDS:
+        assert {plan.choice.rung for plan in planned([Setup(0.01, 0.01, 1000, latency=latency)] * 20, seed)[0]} == {0}
+
+
+def test_a_few_packets_that_seem_to_take_no_time_do_not_lead_back_to_dense_messages():
+    setup, usual, choice, rungs = Setup(0.02, 0.02, 1), Exchange(), Choice(FIRST_RUNG, False), []
+    for _ in range(30):
+        new = setup.measured(choice, False, lambda: 1.0)
+        usual = usual.updated(new._replace(wire=0.0) if choice.rung else new, setup.rungs, setup.step)
+        choice = Planner([Pace(setup.step, usual)] * 2, setup.rungs, 100.0).choice(choice)
+        rungs.append(choice.rung)
+    assert 0 not in rungs[1:]
+
+
+def test_a_worker_on_the_hosts_machine_does_not_make_dense_messages_look_cheap():
+    rungs, present = Setup(1, 1.0, 1).rungs, Choice(2, False)
+    near = Pace(1.0, Exchange(0.001, 0.0, 0.0005, 0.0005, rung=2, timed=1), is_near=True)
+    for far in Exchange(), Exchange(4.0, 4.0, 0.0005, 0.0005, rung=2, timed=1):
+        assert Planner([near, Pace(1.0, far)], rungs, 100.0).choice(present).rung == 2
+
+
+@pytest.mark.parametrize(
+    ("setup", "bottleneck"),
+    [
+        (Setup(124, 0.4, 200), Bottleneck.BANDWIDTH),
+        (Setup(1, 0.02, 1000, latency=0.1), Bottleneck.LATENCY),
+        (Setup(110, 0.1, 1000, host=10), Bottleneck.HOST),
+        (Setup(110, 0.1, 1000, worker=30), Bottleneck.WORKER),
+    ],
+    ids=lambda value: getattr(value, "name", ""),
+)
+def test_an_exchange_names_its_bottleneck(setup, bottleneck):
+    assert {max(planned([setup] * 6, seed)[1]).bottleneck for seed in SEEDS} == {bottleneck}
+
+
+def test_without_costs_the_bottleneck_is_unknown_and_the_code_still_follows_the_link():
+    rungs = Setup(1, 1.0, 1).rungs
+    for seconds, expected in (0.0001, 0), (3.0, 2):
+        usual = Exchange().updated(Exchange(seconds, rung=2), rungs, 1.0)
+        assert usual.bottleneck == Bottleneck.UNKNOWN
+        assert Planner([Pace(1.0, usual)] * 2, rungs, 100.0).choice(Choice(2, False)).rung == expected
+
+
+def test_a_longer_run_gets_longer_rounds():
+    def seconds(minibatches):
+        paces = [Pace(0.01, Exchange(0.1, 0.1, timed=9))] * 2
+        planner = Planner(paces, Setup(1, 1.0, 1).rungs, 100.0, minibatches=minibatches)
+        return planner.plan(Choice(0, False)).seconds - 0.1
+
+    assert seconds(0) == seconds(100) == seconds(pacing.SHORT_RUN)
+    assert seconds(16 * pacing.SHORT_RUN) == pytest.approx(2 * seconds(0), rel=0.05)
+    assert seconds(10**9) == seconds(pacing.LONG_RUN)
+
+
+def test_costs_pass_through_the_figures_of_an_event_and_a_wrong_one_counts_as_0():
+    wrong, clean = Costs(100, -1.0, math.nan, math.inf, 7), Costs(100, 0, 0, 0, 7)
+    assert Costs.of({"gain": 1.0} | wrong.figures()) == clean
+    assert Costs.of({"gain": 1.0}) is Costs.of(dict.fromkeys(clean.figures(), math.nan)) is None
+    server = ParameterServer.start(ob.AddedMoves(), torch.zeros(4))
+    server.join(0)
+    server.inform(0, wrong)
+    assert server.state.timetable.roster.isfinite().all()
+    assert server.state.timetable.minibatches == 7
