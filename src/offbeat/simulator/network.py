@@ -165,6 +165,10 @@ class Traffic:
         else:
             self._arrive(source, to, size, last, act, args)
 
+    def latency(self, a: int, b: int) -> float:
+        """Seconds one way between two nodes."""
+        return self._wire(a, b).latency
+
     def _arrive(
         self, source: int, to: int, size: float, last: float, act: Callable[..., None], args: tuple[Any, ...]
     ) -> None:

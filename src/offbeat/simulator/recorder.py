@@ -53,6 +53,8 @@ class Recorder:
             population.gap.moved(model)
         elif self.pilot is not None:  # an automatic run plans by times alone
             extra = population.measure(worker.node, push)
+        if extra and computed.costs:
+            extra |= computed.costs.figures()
         cost = computed.compute, computed.waited, worker.sent, transit
         event = Event(
             self.clock.now, worker.node.id, computed.step, lag, gap, normalised, computed.loss, *cost, extra=extra

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from ..auto.choice import Automatic
-from ..core.clocked import ClockedMethod
+from ..core.clocked import ClockedMethod, Costs
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from ..core.loops import (
     Ask,
@@ -41,6 +41,7 @@ from ..core.rates import Dial, M, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import leaves, rebuild
 from ..trace import Event, Incident, Operations, Trace
+from .earlier_planner import EarlierTimetable, is_earlier
 from .run import Run
 
 
@@ -105,6 +106,8 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
         return _PeerReplay(trace, method, problem, watch).run()
     server = ParameterServer.start(method, problem.x0(), shapes=shapes_of(problem))
     method = server.method
+    if hasattr(server.state, "timetable") and is_earlier(trace):
+        server.state = server.state._replace(timetable=EarlierTimetable.of(server.state.timetable))
     workers: dict[int, _ReplayedWorker] = {}
     steps: dict[int, int] = {}
     replayed, is_near = Trace({**trace.header, "engine": "replay"}), False
@@ -134,6 +137,8 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             event = entry._replace(loss=float(loss), lag=lag)
             replayed.add(event)
             if msg is not None:
+                if (costs := Costs.of(entry.extra)) is not None:
+                    server.inform(entry.worker, costs)
                 try:
                     deliver(server.visit(entry.worker, msg))
                 except NotFinite as wrong:

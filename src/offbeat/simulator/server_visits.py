@@ -6,13 +6,13 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..core.clocked import ClockedMethod
+from ..core.clocked import ClockedMethod, Costs
 from ..core.loops import SERVER, Collect, Gradient
 from ..core.method import Message
 from ..core.server import ParameterServer
 from .population import ServerPopulation
 from .transport import Transport
-from .workers import Computed, SimulatedWorker
+from .workers import Computed, SimulatedWorker, Transfer
 
 
 class ServerVisits:
@@ -23,15 +23,18 @@ class ServerVisits:
         transport: Transport,
         workers: Mapping[int, SimulatedWorker],
         population: ServerPopulation,
+        minibatches: int,
         record: Callable[[SimulatedWorker, Computed, Message], None],
         advance: Callable[..., None],
         resume: Callable[[SimulatedWorker, Any, float], None],
         grant: Callable[[SimulatedWorker, Any], None],
     ) -> None:
-        """``record`` writes a gradient into the trace before its effect. ``advance`` continues a worker's loop with an
-        answer, and ``resume`` schedules that as the next event at the same time. ``grant`` starts a gradient."""
+        """The run has ``minibatches``. ``record`` writes a gradient into the trace before its effect. ``advance``
+        continues a worker's loop with an answer, and ``resume`` schedules that as the next event at the same time.
+        ``grant`` starts a gradient."""
         self.transport, self.clock, self.workers = transport, transport.clock, workers
-        self.population = population
+        self.population, self.minibatches = population, minibatches
+        self.is_clocked = isinstance(self.server.method, ClockedMethod)
         self.record, self.advance, self.resume, self.grant = record, advance, resume, grant
         self.alarm = math.inf  # when `ParameterServer.elapse` is called next
         self.last = 0.0  # when the last message was served
@@ -42,7 +45,10 @@ class ServerVisits:
 
     def send(self, worker: SimulatedWorker, msg: Message, computed: Computed | None) -> None:
         """Send a worker's message, made of the gradient ``computed``."""
-        self.transport.send(worker.node.id, SERVER, msg, self._arrive, worker, msg, computed)
+        if self.is_clocked and computed:
+            self.transport.send_measured(worker.node.id, SERVER, msg, self._arrive_measured, worker, msg, computed)
+        else:
+            self.transport.send(worker.node.id, SERVER, msg, self._arrive, worker, msg, computed)
 
     def post(self, worker: SimulatedWorker, msg: Message, computed: Computed | None) -> None:
         """Send a message of a worker that does not wait for the reply."""
@@ -54,14 +60,24 @@ class ServerVisits:
         late = self.server.method.late
         for node, reply in replies.items():
             worker = self.workers[node]
-            act = self._deliver if late else self.resume
-            self.transport.send(SERVER, node, reply, act, worker, reply, self.clock.now)
+            if self.is_clocked:
+                self.transport.send_measured(SERVER, node, reply, self._deliver_measured, worker, reply, self.clock.now)
+            else:
+                act = self._deliver if late else self.resume
+                self.transport.send(SERVER, node, reply, act, worker, reply, self.clock.now)
         self._set_alarm()
 
     def catch_up(self) -> None:
         """Update the time of a `ClockedMethod`'s server, before a worker joins, visits or leaves."""
-        if isinstance(self.server.method, ClockedMethod):
+        if self.is_clocked:
             self.release(self.server.elapse(self.clock.now))
+
+    def _arrive_measured(self, upload: Transfer, worker: SimulatedWorker, msg: Message, computed: Computed) -> None:
+        """Like `_arrive`, for a method that plans with the `Costs` of its messages."""
+        download, processors = worker.download, self.transport.processors
+        host = processors.machines.service * len(self.server.own) if processors else 0.0
+        size, wire = download.bytes + upload.bytes, download.wire + upload.wire
+        self._arrive(worker, msg, computed._replace(costs=Costs(size, wire, upload.handling, host, self.minibatches)))
 
     def _arrive(self, worker: SimulatedWorker, msg: Message, computed: Computed | None) -> None:
         """Handle the arrival of a worker's message at the server."""
@@ -76,6 +92,8 @@ class ServerVisits:
             return  # it has crashed meanwhile
         self.catch_up()
         if computed:
+            if costs := computed.costs:  # the server may have a short vector in place of the model
+                self.server.inform(worker.node.id, costs._replace(bytes=costs.bytes / self.transport.scale))
             self.record(worker, computed, msg)
         worker.undelivered, self.last = 0, self.clock.now
         node = worker.node.id
@@ -87,6 +105,10 @@ class ServerVisits:
             self.advance(worker, replies[node])
         else:
             self.release(replies)
+
+    def _deliver_measured(self, download: Transfer, worker: SimulatedWorker, reply: Message, sent: float) -> None:
+        worker.download = download
+        self._deliver(worker, reply, sent)
 
     def _deliver(self, worker: SimulatedWorker, reply: Message, sent: float) -> None:
         """Handle the arrival of a reply at a worker that has not waited for it."""

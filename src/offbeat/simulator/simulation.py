@@ -284,6 +284,7 @@ class Simulation:
                 self.transport,
                 self.workers,
                 self.population,
+                self.gradients,
                 self._before_visit,
                 self._advance,
                 self._resume,

@@ -13,7 +13,7 @@ from .cluster import Cluster
 from .faults import hooks
 from .network import Traffic
 from .processors import Processors
-from .workers import SimulatedWorker
+from .workers import SimulatedWorker, Transfer
 
 
 class Transport:
@@ -49,20 +49,42 @@ class Transport:
 
     def send(self, source: int, to: int, message: Message, act: Callable[..., None], *args: Any) -> None:
         """Send ``message`` from ``source`` to ``to``, and call ``act(*args)`` when it arrives."""
-        worker = self.workers.get(source)
+        size = self._counted(source, to, message)
+        if self.instant:
+            act(*args)
+        else:
+            self._prepare(source, self.traffic.send, source, to, size, act, *args)
+
+    def send_measured(self, source: int, to: int, message: Message, act: Callable[..., None], *args: Any) -> None:
+        """Like `send`, but call ``act(transfer, *args)`` with the message's `Transfer`."""
+        size, began = self._counted(source, to, message), self.clock.now
+
+        def depart() -> None:
+            self.traffic.send(source, to, size, arrive, self.clock.now)
+
+        def arrive(departed: float) -> None:
+            wire = max(0.0, self.clock.now - departed - self.traffic.latency(source, to))
+            act(Transfer(size, wire, departed - began), *args)
+
+        self._prepare(source, depart)
+
+    def _counted(self, source: int, to: int, message: Message) -> float:
+        """The size of a ``message`` in bytes, which are added to those of its sender."""
         size = self.size(message)
         if source == SERVER:
             self.replies[to] += size
-        if worker:
+        if worker := self.workers.get(source):
             worker.sent += size
             if size and "message" not in self.header:
                 self.header["message"] = size
-        if self.instant:
-            act(*args)
-        elif worker and self.processors:
-            self.processors.handle(source, self.traffic.send, source, to, size, act, *args)
+        return size
+
+    def _prepare(self, source: int, act: Callable[..., None], *args: Any) -> None:
+        """Call ``act(*args)`` when ``source`` has prepared a message."""
+        if self.processors and source in self.workers:
+            self.processors.handle(source, act, *args)
         else:
-            self.traffic.send(source, to, size, act, *args)
+            act(*args)
 
     def reduce(self, members: Sequence[int], message: Message) -> float:
         """When an all-reduce of ``message`` over ``members``, begun now, is done."""

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from ..core.clocked import Costs
 from ..core.loops import Loop, Node, Request
 from ..core.method import Message
 from ..core.rounds import StepTimes
@@ -23,6 +24,15 @@ class Computed(NamedTuple):
     loss: float
     compute: float  # seconds that it took
     waited: float  # seconds that its worker had waited before
+    costs: Costs | None = None  # of the message that it has ended, for a `ClockedMethod`
+
+
+class Transfer(NamedTuple):
+    """What a message has cost."""
+
+    bytes: float = 0.0
+    wire: float = 0.0  # seconds from its departure to its arrival, without the latency
+    handling: float = 0.0  # seconds in which its sender prepared it
 
 
 @dataclass(eq=False, slots=True)
@@ -58,6 +68,7 @@ class SimulatedWorker:
     waited: float = 0.0  # seconds that it had waited before that
     sent: float = 0.0  # bytes since its last event
     transits: list[float] = field(default_factory=list)  # seconds in transit of the messages received since then
+    download: Transfer = Transfer()  # of its last reply
     step_times: StepTimes = field(default_factory=StepTimes)  # measured only in timed rounds
     round_end: float = 0.0  # when its present timed round ends
 
