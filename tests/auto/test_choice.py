@@ -9,7 +9,6 @@ import torch
 
 import offbeat as ob
 from offbeat.auto.outlook import Outlook
-from offbeat.core.pacing import Pace, Planner, Rung
 from offbeat.core.rates import rate_of
 
 MOMENTUM, ADAM = ob.SGD(0.05, momentum=0.9), ob.Adam(0.01)
@@ -55,10 +54,36 @@ def test_the_notice_has_the_exchange_of_the_slowest_link(far):
     assert re.match(r"an exchange takes (\d{3} ms|[1-5](\.\d+)? s)", said(cluster, 200)[-1].text)
 
 
-def test_a_worker_on_the_hosts_machine_does_not_make_a_dense_trial_look_cheap():
-    rungs = Rung(32_000, 0.0), Rung(4_000, 0.002), Rung(2_000, 0.016)
-    near, far = Pace(1.0, (0.1, 0.0, 0.1), (0.0,) * 3, is_near=True), Pace(1.0, (0.0, 0.0, 8.0), (0.0,) * 3)
-    assert [Planner([near, far], rungs, 100.0).trial(2, age) for age in (100.0, 1000.0, 10_000.0)] == [2, 1, 0]
+@pytest.mark.parametrize(
+    ("network", "machines", "cause", "cure"),
+    [
+        ({"bandwidth": 125_000, "server": 1e9}, {}, "the link's bandwidth (1 Mbit/s for a worker)", "a faster link"),
+        ({"latency": 5.0}, {}, "the link's latency", "closer to each other"),
+        ({}, {"service": 5.0}, "the host's processor", "give the host more"),
+        ({}, {"handling": 10.0}, "a worker's processor", "give the workers more"),
+    ],
+    ids=["bandwidth", "latency", "host", "worker"],
+)
+def test_the_advice_names_the_bottleneck_and_its_cure(network, machines, cause, cure):
+    network, machines = ob.Network(**{"bandwidth": 1e8} | network), ob.Machines(workers=1, **machines)
+    text = said(ob.Cluster(2, ob.Fixed(0.2), network=network, machines=machines), 1500)[-1].text
+    assert f"mostly because of {cause}" in text
+    assert cure in text
+
+
+def test_a_fast_link_that_is_timed_first_does_not_send_a_dense_message_over_a_slow_one():
+    cluster = ob.Cluster(2, ob.Fixed(1.0), network=ob.Network(links=(ob.Link(1, bandwidth=MODEL / 80),)))
+    trace = ob.simulate(ob.Automatic(), ob.tasks.TimeOnly(MODEL // 4), cluster, gradients=200).trace
+    assert max(event.sent for event in trace) < MODEL / 4
+
+
+@pytest.mark.parametrize("gradients", range(200, 240, 6))
+def test_a_run_does_not_end_during_an_exchange(gradients):
+    """Its workers would wait for that exchange, and then for their last one."""
+    network = ob.Network(latency=3.0)
+    method, cluster = ob.AddedMoves(overlap=True), ob.Cluster(2, ob.Fixed(1.0), network=network)
+    run = ob.simulate(method, ob.tasks.Quadratic(), cluster, gradients=gradients)
+    assert run.seconds < gradients / 2 + 2 * 3.0 + 1.5  # the first reply and the last message are not hidden
 
 
 def test_a_run_speaks_again_when_its_gain_is_gone():

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
+from ..core.clocked import Costs
+from ..core.pacing import Bottleneck
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
@@ -17,6 +19,17 @@ SLOWER, QUICK = 10, 0.03
 not have been timed before."""
 LOST_ROUNDS = 1.5
 """The rounds that a run loses in total: at the start while its gain ramps up, and at the end for its last updates."""
+HELD_BACK = 0.75
+"""A forecast of a speed-up also names the bottleneck if exchanges leave less than this share of the workers' speed."""
+FEWER = "train fewer parameters (as with LoRA)"
+ADVICE = {
+    Bottleneck.UNKNOWN: ("", f"use a faster link, {FEWER}, use larger minibatches"),
+    Bottleneck.BANDWIDTH: ("the link's bandwidth", f"use a faster link, {FEWER}, use larger minibatches"),
+    Bottleneck.LATENCY: ("the link's latency", "use machines that are closer to each other, use larger minibatches"),
+    Bottleneck.HOST: ("the host's processor", f"give the host more or faster cores, {FEWER}"),
+    Bottleneck.WORKER: ("a worker's processor", f"give the workers more or faster cores, {FEWER}"),
+}
+"""The name of each bottleneck, and its cures."""
 
 
 class Outlook:
@@ -28,7 +41,7 @@ class Outlook:
         self._seen: tuple[float, bool] | None = None  # the workers in the last plan, and the verdict on it
         self._messages = 0  # in a row for which that has held
         self._forecast_exchange = QUICK  # the seconds that the last forecast has named
-        self._latest: dict[int, float] = {}  # seconds of each worker's last exchange; the newest comes last
+        self._costs: dict[int, Costs] = {}  # of each worker's last message; the newest comes last
         self._began: dict[int, float] = {}  # when each worker's first exchange began
 
     def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
@@ -39,9 +52,10 @@ class Outlook:
             self._began.setdefault(event.worker, event.seconds - figures["exchange"])
         if not overall > 0 or figures["planned"] < 2:
             return ""
-        self._latest.pop(event.worker, None)
-        self._latest[event.worker] = figures["exchange"]
-        figures = {**figures, "exchange": max([*self._latest.values()][-int(figures["planned"]) :])}
+        if (costs := Costs.of(figures)) is not None:
+            self._costs.pop(event.worker, None)
+            self._costs[event.worker] = costs
+        figures = {**figures, "exchange": max(figures["exchange"], figures.get("longest_exchange", 0.0))}
         losses = {in_pass: figures["exchange"], total: LOST_ROUNDS * figures["round"]}  # seconds, by minibatches
         shares = {length: seconds / (length * max(event.compute, 1e-9)) for length, seconds in losses.items() if length}
         overall, length = 1 / (1 / overall + sum(shares.values())), max(shares, key=shares.__getitem__, default=0)
@@ -57,7 +71,17 @@ class Outlook:
         if not is_first and (not is_news or self._messages < ROUNDS * seen[0]):
             return ""
         self._gains, self._forecast_exchange = seen[1], max(figures["exchange"], QUICK)
-        return f"{_facts(figures)}; {_verdict(figures, overall, shortest)}"
+        return f"{_facts(figures)}; {_verdict(figures, overall, shortest, event.compute, *self._advice(figures))}"
+
+    def _advice(self, figures: Mapping[str, float]) -> tuple[str, str]:
+        """A clause that names the bottleneck of the exchanges, empty if it is unknown, and the cures."""
+        bottleneck = Bottleneck(int(figures.get("bottleneck", 0)))
+        name, cures = ADVICE[bottleneck]
+        planned = [*self._costs.values()][-int(figures["planned"]) :]
+        slowest = max(planned, key=lambda costs: costs.wire, default=None)
+        if bottleneck == Bottleneck.BANDWIDTH and slowest and slowest.wire:
+            name += f" ({float(f'{8e-6 * slowest.bytes / slowest.wire:.2g}'):g} Mbit/s for a worker)"
+        return name and f", mostly because of {name}", cures
 
 
 def _facts(figures: Mapping[str, float]) -> str:
@@ -66,21 +90,26 @@ def _facts(figures: Mapping[str, float]) -> str:
     return f"an exchange takes {_time(figures['exchange'])}, and a round {_time(figures['round'])}, with {messages}"
 
 
-def _verdict(figures: Mapping[str, float], overall: float, shortest: str) -> str:
+def _verdict(figures: Mapping[str, float], overall: float, shortest: str, step: float, why: str, cures: str) -> str:
+    """``why`` and ``cures`` are the advice on exchanges. A step takes ``step`` seconds."""
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
-        return f"the {workers} may reach the same loss up to {overall:.1f} times faster than the fastest one alone"
+        gain = f"the {workers} may reach the same loss up to {overall:.1f} times faster than the fastest one alone"
+        if why and figures["worth"] < HELD_BACK * figures["size"] and figures["exchange"] > step:
+            return f"{gain}. Exchanges hold them back{why}. To gain more, {', or '.join(cures.rsplit(', ', 1))}"
+        return gain
+    others = f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps"
     if figures["worth"] >= NO_GAIN:
-        cause = f"{shortest} is too short for exchanges that take this long"
+        cause = f"{shortest} is too short for exchanges that take this long{why}"
         cure = "train for longer, or with longer epochs, or use one machine"
-    elif figures["size"] < NO_GAIN + 0.1:
-        cause = f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps, as they or their links are slow"
-        cure = "add faster machines or links, or use that machine alone"
+    elif figures["size"] >= NO_GAIN + 0.1:
+        cause, cure = f"exchanges take too long compared with the steps{why}", f"{cures}, or use one machine"
+    elif figures["exchange"] > figures["round"]:
+        cause, cure = f"{others}, as their exchanges are slow{why}", f"{cures}, or use that machine alone"
     else:
-        cause = "exchanges take too long compared with the steps"
-        cure = "use a faster link, train fewer parameters (as with LoRA), use larger minibatches, or use one machine"
+        cause, cure = f"{others}, as their steps are slow", "add faster machines, or use that machine alone"
     return f"the {workers} will be no faster than the fastest one alone: {cause}. To fix it, {cure}"
 
 
 def _time(seconds: float) -> str:
-    return f"{seconds:.3g} s" if seconds >= 1 else f"{round(1000 * seconds, 2):.3g} ms"
+    return f"{seconds:.3g} s" if seconds >= 0.9995 else f"{round(1000 * seconds, 2):.3g} ms"
