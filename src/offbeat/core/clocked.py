@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
@@ -23,6 +24,30 @@ class Ahead(NamedTuple):
     exchange: int  # from a message to its reply, with a margin
     round: int  # from a reply to the next message, and then to its reply
     pace: float  # its share of the steps of all workers
+
+
+class Costs(NamedTuple):
+    """What an engine has measured of a worker's last reply, and of the message that has followed it."""
+
+    bytes: float  # of both
+    wire: float  # seconds for which these were crossing the link, without latency and without waits for a processor
+    worker: float  # seconds for which the worker was decoding that reply and encoding the message
+    host: float  # seconds for which the server was computing in its last round, for all workers
+    minibatches: float = 0.0  # of the whole run; 0: unknown
+
+    def figures(self) -> dict[str, float]:
+        """The costs as figures for the message's event in a trace."""
+        return {f"cost_{name}": float(value) for name, value in zip(self._fields, self.cleaned(), strict=True)}
+
+    @classmethod
+    def of(cls, figures: Mapping[str, float]) -> Costs | None:
+        """The costs among the ``figures`` of an event; None if it has none."""
+        values = [figures.get(f"cost_{name}", math.nan) for name in cls._fields]
+        return None if any(map(math.isnan, values)) else cls(*values)
+
+    def cleaned(self) -> Costs:
+        """The costs with 0 in place of each number that is negative or not finite."""
+        return Costs(*(value if 0 <= value < math.inf else 0.0 for value in self))
 
 
 @dataclass(frozen=True)
@@ -56,6 +81,10 @@ class ClockedMethod(ServerMethod):
     def behind(self, w: Any) -> list[Tensor]:
         """The vectors of ``w`` that only exchanges use. An engine may compute them while the worker trains."""
         return []
+
+    def informed(self, s: Any, own: Any, costs: Costs) -> Any:
+        """The shared state with the ``costs`` of the worker whose message is served next."""
+        return s
 
     @abstractmethod
     def action(self, w: Any) -> Action:
