@@ -30,7 +30,8 @@ demo: .venv/demo
 # The core, the laws of the methods, the simulator, the protocol, and the main job on real processes.
 # They take under 5 minutes on two idle cores.
 QUICK := tests/base tests/core tests/kernels tests/model tests/simulator tests/runtime/protocol tests/auto/test_watchdog.py \
-	tests/methods/test_conformance.py tests/methods/test_laws.py tests/replica/test_replica.py tests/system/test_examples.py
+	tests/methods/test_conformance.py tests/methods/test_laws.py tests/replica/test_replica.py tests/system/test_examples.py \
+	tests/system/test_ledger.py
 test: install
 	$(BIN)/python -m pytest $(PARALLEL) $(QUICK) tests/project/test_matrix.py -m "not matrix"
 

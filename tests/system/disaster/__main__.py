@@ -2,7 +2,8 @@
 
 ``python -m tests.system.disaster SEED`` runs one schedule and prints all its events. ``python -m tests.system.disaster FIRST LAST``
 runs those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints the violated guarantees. A last word, such as
-``automatic``, limits both to the kinds of method whose names begin with it.
+``automatic``, limits both to the kinds of method whose names begin with it. The word ``ledger`` selects
+the schedules of `accounted` instead.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from rich.progress import track
 
 from offbeat._base.cpus import cpus
 
+from . import accounted
 from .schedule import METHODS, Run, play, unmeasured
 
 
@@ -25,11 +27,12 @@ def main(argv: list[str]) -> int:
     torch.set_num_threads(1)
     word = argv.pop() if argv and not argv[-1].isdecimal() else ""
     kinds = [kind for kind in METHODS if word and kind.startswith(word)]
-    if word and not kinds:
+    is_ledger = word == "ledger"
+    if word and not (kinds or is_ledger):
         raise SystemExit(f"no kind of method begins with {word!r}: take one of {', '.join(METHODS)}")
     if len(argv) == 1:
         with unmeasured():
-            run = Run(int(argv[0]), print, kinds)
+            run = (accounted.AccountedRun if is_ledger else Run)(int(argv[0]), print, kinds)
             print(f"{run.kind}: {run.method!r}, {run.workers} workers, {run.gradients} minibatches")
             violations = run.play()
         print("\n".join(violations) or "all guarantees hold")
@@ -38,7 +41,8 @@ def main(argv: list[str]) -> int:
     gc.freeze()  # each full collection would visit all objects of torch
     start, failed = time.perf_counter(), 0
     with ProcessPoolExecutor(cpus()) as pool:
-        results = enumerate(pool.map(partial(play, kinds=kinds), range(first, last), chunksize=100), first)
+        play_one = accounted.play if is_ledger else partial(play, kinds=kinds)
+        results = enumerate(pool.map(play_one, range(first, last), chunksize=100), first)
         for seed, violations in track(results, "schedules", last - first):
             if violations:
                 failed += 1

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import count, islice
 from random import Random
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -152,7 +152,9 @@ class Host(Actor):
         self.on_commit: Callable[[Any], None] = lambda states: None  # is called before new states are computed
         self.on_failure: Callable[[], None] = lambda: None  # is called when a `failing` handler has raised
         self.is_torn = False  # whether its model was a mixture of two
+        self.has_equal_weights = False  # see `Run.has_equal_weights`
         self.gradients = 0  # gradients that were recorded in the trace
+        self.entries: list[Any] = [] if snapshot is None else list(snapshot["trace"])  # of the whole run's trace
         if snapshot is not None:
             self.perform(self.machine.resume(snapshot, "the snapshot", process.now()))
         process.owners.append(self)
@@ -190,7 +192,8 @@ class Host(Actor):
 
     def check_model(self) -> None:
         """All parameters of `Slope` get the same gradients, so a part of a message would make them differ."""
-        if self.machine.running and getattr(self.machine.admission.method, "fragments", 1) == 1:
+        is_whole = self.machine.running and getattr(self.machine.admission.method, "fragments", 1) == 1
+        if is_whole and self.has_equal_weights:
             x = dense(self.machine.x())
             self.is_torn = self.is_torn or not torch.allclose(x, x[0], rtol=1e-12, atol=0)
 
@@ -198,12 +201,14 @@ class Host(Actor):
         self.check_model()
         if self.machine.running and not self.disk_full:
             self.snapshot = {**self.machine.snapshot(), "seconds": self.machine.seconds} | self.machine.content()()
+            self.snapshot["trace"] = list(self.entries)
 
     def perform_other(self, effect: Any) -> None:
         if isinstance(effect, Save):
             self._save()
         elif isinstance(effect, Record):
             self.gradients += isinstance(effect.entry, Event)
+            self.entries.append(effect.entry)
         else:
             super().perform_other(effect)
 
@@ -218,6 +223,8 @@ class Run:
     """The kinds of method among which the seed chooses; (): all."""
     violations: list[str] = field(default_factory=list)
     """Descriptions of the violated guarantees."""
+    has_equal_weights: ClassVar[bool] = True
+    """Whether all parameters get the same gradients."""
 
     def __post_init__(self) -> None:
         rng = self.rng = Random(self.seed)
@@ -360,6 +367,8 @@ class Run:
         process = Process(self.world, "host", HOST)
         self.hosts.append(Host(process, self.config, self.logger, snapshot, self.host_crashed))
         self.host.on_commit, self.host.on_failure = self._on_commit, self._crash_host
+        self.host.has_equal_weights = self.has_equal_weights
+        self.host.check_model()
 
     def _start_worker(self, worker: int) -> None:
         """Start a worker's process, unless it is running."""
@@ -369,18 +378,26 @@ class Run:
                 self.world, f"worker {worker}", f"10.0.1.{worker}", lambda process: self._train(process, worker)
             )
 
-    def _train(self, process: Process, worker: int) -> None:
-        """The training script of a worker."""
+    def _x0(self) -> Tensor:
+        """The first model [d]."""
         size = 24 if self.kind in SPARSE else 7 if self.in_blocks else 2  # some messages must be shorter than the model
         if self.kind in AUTOMATIC and not self.in_blocks:  # a smaller model has no codes
             size = 320
-        problem, pace = Slope(size), self.rng.uniform(0.3, 2.0)
+        return Slope(size).x0()
+
+    def _step(self, driver: Driver, process: Process, lease: Lease) -> None:
+        """Take the step of a minibatch."""
+        driver.step(*Slope().grad(driver.x, driver.terms.worker, driver.node.gradient))
+
+    def _train(self, process: Process, worker: int) -> None:
+        """The training script of a worker."""
+        pace = self.rng.uniform(0.3, 2.0)
         self.asked_to_leave.discard(worker)
         backend = "nccl" if worker < self.with_backend and isinstance(self.method, ob.PeriodicMethod) else ""
         rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=100.0, timeout=12.0, backend=backend)
         stopped = lambda: worker in self.asked_to_leave  # noqa: E731
         adapt = (lambda method: with_failing_handler(method)) if worker in self.faulty else (lambda method: method)
-        driver = enter(rendezvous, problem.x0(), self.method, {}, read, self.logger, stopped, adapt, network=process)  # type: ignore[arg-type]
+        driver = enter(rendezvous, self._x0(), self.method, {}, read, self.logger, stopped, adapt, network=process)  # type: ignore[arg-type]
         compilation = self.compilation if worker == 1 else 0.0
         for lease in self._minibatches(driver, process):
             if stopped() and driver.free:
@@ -389,7 +406,7 @@ class Run:
             driver.use(lease)
             process.sleep(pace * self.rng.uniform(0.5, 1.5) + compilation)
             compilation = 0.0
-            driver.step(*problem.grad(driver.x, worker, driver.node.gradient))
+            self._step(driver, process, lease)
         process.sleep(self.evaluation)
         done = not stopped()
         driver.leave(done)
@@ -520,9 +537,9 @@ class Run:
 
 
 @contextmanager
-def small_blocks() -> Iterator[None]:
+def small_blocks(block: int = 2) -> Iterator[None]:
     """While this is active, a model of a few parameters is kept in blocks and sent in chunks."""
-    usual, (blocks.BLOCK, blocks.LARGE) = (blocks.BLOCK, blocks.LARGE), (2, 2)
+    usual, (blocks.BLOCK, blocks.LARGE) = (blocks.BLOCK, blocks.LARGE), (block, 2)
     try:
         yield
     finally:

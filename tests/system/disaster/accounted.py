@@ -1,0 +1,77 @@
+"""Schedules of the automatic mode in which each minibatch has weights of its own: see `tests.system.ledger`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from random import Random
+
+import torch
+
+import offbeat as ob
+from offbeat.kernels.vector import dense
+from offbeat.runtime.protocol.leases import Lease
+from offbeat.runtime.worker.driver import Driver
+from tests.system.ledger.accounts import BITS, SIZE, STRIDE, direction, loss_of
+from tests.system.ledger.audit import SETTLING, Audit, Step, messages_of
+
+from .schedule import Run, small_blocks, unmeasured
+from .world import ByteLink, Link, Process
+
+
+class AccountedRun(Run):
+    """A `Run` with the same disasters, whose scripts also evaluate and edit their models."""
+
+    has_equal_weights = False
+
+    def __post_init__(self) -> None:
+        self.kinds = ["automatic"]
+        super().__post_init__()
+        rng = self.habits = Random(f"{self.seed}, ledger")
+        bits, seconds = rng.choice([32, 32, *BITS]), rng.choice([None, 2.0, 2.0, 5.0])
+        self.method = ob.AddedMoves(ob.SGD(1.0), seconds=seconds, bits=bits, overlap=rng.choice([None, False, True]))
+        self.is_lossy = bits not in (None, 32)  # all connections of this world are within a machine
+        self.workers, self.moving = rng.randint(1, 4), rng.randint(15, 40)
+        self.passes = rng.choice([0, 1, 2, 3])
+        minibatches = self.moving + self.is_lossy * 3 * SETTLING * self.workers
+        self.gradients = minibatches + -minibatches % max(1, self.passes)
+        bound = None if self.passes else self.gradients
+        self.config = replace(self.config, method=self.method, gradients=bound, workers=self.workers)
+        self.in_blocks = rng.random() < 0.4
+        self.world.link_class = ByteLink if self.in_blocks or rng.random() < 0.2 else Link
+        self.chunk_failures = rng.choice([0, 1, 2, 3]) * self.in_blocks
+        self.edits, self.evaluations = rng.choice([0.0, 0.0, 0.1]), rng.choice([0.0, 0.1])  # the chance in each step
+        self.steps: dict[tuple[int, int], Step] = {}
+
+    def play(self) -> list[str]:
+        with small_blocks(STRIDE) if self.in_blocks else nullcontext():
+            self._play()
+            if self.host.machine.over:
+                x, messages = dense(self.host.machine.x()), messages_of(self.host.entries)
+                self.audit = Audit(x, messages, self.steps, self.moving, self.is_lossy)
+                self.violations += self.audit.violations()
+                if (counted := len(self.audit.counted)) != (used := self.host.machine.leases.used):
+                    self.violations.append(f"the trace has {counted} minibatches, and {used} count as used")
+        return self.violations
+
+    def _x0(self) -> torch.Tensor:
+        return torch.zeros(SIZE, dtype=torch.float64)
+
+    def _step(self, driver: Driver, process: Process, lease: Lease) -> None:
+        minibatch = lease.minibatch + lease.number * (self.gradients // max(1, self.passes))
+        move, key = direction(minibatch, self.moving, torch.float64), (driver.terms.worker, minibatch)
+        if self.habits.random() < self.edits and driver.accept_edit(driver.x + move, driver.x):
+            self.steps[key], move = Step(1.0, is_edit=True), 0 * move
+        else:
+            self.steps[key] = Step(driver.node.method.tempo(driver.node.state).rate)
+        driver.step(-move, loss_of(minibatch))
+        if self.habits.random() < self.evaluations:
+            driver.master()
+            process.sleep(self.habits.uniform(0.0, 10.0))
+
+
+def play(seed: int, log: Callable[[str], None] | None = None) -> list[str]:
+    """Run the schedule of a seed, and return the violated guarantees."""
+    with unmeasured():
+        return AccountedRun(seed, log).play()

@@ -1,0 +1,31 @@
+"""Which weights belong to a minibatch, and how a trace names it. Scripts import a copy of this file."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+COPIES, STRIDE = 3, 1024
+"""A minibatch moves `COPIES` weights alike, which are `STRIDE` apart: a part of a message would make them differ."""
+SIZE = COPIES * STRIDE
+BITS = (None, 32, 5, 2, 1, 0.31)
+"""`AddedMoves.bits` for the run's own choice, and for each code."""
+
+
+def direction(minibatch: int, moving: int, dtype: torch.dtype) -> Tensor:
+    """What a minibatch adds to the model [SIZE] at a learning rate of 1.
+
+    Only the first ``moving`` ones add anything. In the rounds of the others, a code sends what it has held back.
+    """
+    move = torch.zeros(SIZE, dtype=dtype)
+    move[minibatch::STRIDE] = float(minibatch < moving)
+    return move
+
+
+def loss_of(minibatch: int) -> float:
+    """The loss by which the trace names a minibatch. It falls slowly, so that the watchdog has no complaint."""
+    return 2 - minibatch / 2**16
+
+
+def minibatch_of(loss: float) -> int:
+    return round((2 - loss) * 2**16)
