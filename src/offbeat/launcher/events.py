@@ -43,7 +43,7 @@ class ServerStatus:
     ending: str = ""
     """What the server still does after the end of the run, such as writing the model."""
     is_busy: bool = False
-    """Whether the run has an invitation, and a worker is joined. It may be one of another machine."""
+    """Whether the run has an invitation, and a worker is joined or awaited. It may be one of another machine."""
     has_guests: bool = False
     """Whether other machines are present, which get the model at the end."""
 

@@ -154,7 +154,8 @@ class LocalRun:
             if "made" in content and name == self._servers[0]:  # first: workers start when the server listens
                 joins, steps = ({int(i): n for i, n in content[part].items()} for part in ("joins", "steps"))
                 machines, finished = content.get("machines", ()), frozenset(content["finished"])
-                is_busy, has_guests = bool(machines and content["workers"]), sum(m["present"] for m in machines) > 1
+                is_busy = bool(machines and (content["workers"] or content.get("is_awaiting")))
+                has_guests = sum(m["present"] for m in machines) > 1
                 yield ServerStatus(content["made"], joins, steps, finished, content["ending"], is_busy, has_guests)
                 notices = dict.fromkeys((*content.get("notices", ()), *content.get("refusals", ())))
                 new = [text for text in notices if text not in self._announced]

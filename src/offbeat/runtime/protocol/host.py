@@ -96,6 +96,8 @@ class HostMachine(ABC, Generic[S]):
         self._first_steps: dict[str, int] = {}  # `Session.first_step`, by process
         self.finished: set[int] = set()  # workers whose training loops have ended
         self._last_passes: dict[int, int] = {}  # the last `COUNTED` pass of each of them, if it is known
+        self._lost: set[int] = set()  # workers whose last connection has broken
+        self._stranded = self._launched_with_guests if resumed else set()  # those that the previous host may have had
         self.resumed = resumed
         self.incarnation = epoch  # the last number that was given
         self.other_method: Method | None = None  # the first worker's method, if it needs the other kind of host
@@ -204,13 +206,33 @@ class HostMachine(ABC, Generic[S]):
     def _complete(self) -> bool:
         """Whether no worker is joined, and all minibatches are done or all training loops have ended.
 
-        A `trained` run is complete after `RunConfig.linger` seconds without a worker: the others may have crashed.
+        A `trained` run is complete after `RunConfig.linger` seconds without a worker: the others may have crashed. No
+        run is complete while it `is_awaiting` a worker.
         """
-        if self.sessions or not self.running:
+        if self.sessions or not self.running or self.is_awaiting:
             return False
         if self.config.gradients is not None and self.leases.used >= self.config.gradients:
             return True
         return len(self.finished) >= self.config.workers or (self.trained and self.idle() >= self.config.linger)
+
+    @property
+    def is_awaiting(self) -> bool:
+        """Whether a worker may be on its way back, and the run has not been idle for `RunConfig.linger` seconds."""
+        return bool(self._awaited) and self.idle() < self.config.linger
+
+    @property
+    def _awaited(self) -> set[int]:
+        """The workers that may be on their way back: those of the previous host, and lost ones if minibatches are left.
+
+        The number of loops that have ended does not show them, because more workers may join than were launched.
+        """
+        is_needed = not (self.leases.settled or self.leases.stopped or self.leases.left <= 0)
+        return ((self._stranded | self._lost) if is_needed else self._stranded) - self.finished
+
+    @property
+    def _launched_with_guests(self) -> set[int]:
+        """The launched workers of a run with an invitation. They may have joined after the last snapshot."""
+        return set(range(self.config.workers if self.config.has_invitation else 0))
 
     @property
     def trained(self) -> bool:
@@ -466,6 +488,8 @@ class HostMachine(ABC, Generic[S]):
             self._end_session(old, False)
         worker = session.worker
         self.sessions[worker] = session
+        self._lost.discard(worker)
+        self._stranded.discard(worker)
         session.first_step = self._first_steps.setdefault(session.process, self.records.steps.get(worker, 0))
         session.joins = self.joins[worker] = self.joins.get(worker, 0) + 1
         self.leases.join(worker)
@@ -549,12 +573,12 @@ class HostMachine(ABC, Generic[S]):
             self._send(session, f.EndReached(self.config.beat, self.config.timeout))
 
     def _absent(self, stage: str) -> list[int]:
-        """The launched workers that have not ended their loops, and for which a ``stage`` of the end waits."""
+        """The workers that have not ended their loops, and for which a ``stage`` of the end waits."""
         if stage == "saved":
             return [] if 0 in self.finished else [0]
         if self.leases.settled or self.leases.stopped or self._complete:
             return []
-        return sorted(set(range(self.config.workers)) - self.finished)
+        return sorted((set(range(self.config.workers)) - self.finished) | self._awaited)
 
     def _end_session(self, session: S, orderly: bool, host_stops: bool = False) -> None:
         """End a session and close its connection, unless that has happened already.
@@ -580,6 +604,8 @@ class HostMachine(ABC, Generic[S]):
         self._on_leave(session, orderly)
         if not orderly:
             self.model_state.buffers.pop(session.worker, None)
+        if has_crashed:
+            self._lost.add(session.worker)
         outcome = "has left" if orderly else "is disconnected because the host stops" if host_stops else "is lost"
         self.records.log(f"worker {session.worker} {outcome}", WARNING if has_crashed else INFO)
         if orderly and session.worker in self.finished and not self._complete:
@@ -703,6 +729,8 @@ class HostMachine(ABC, Generic[S]):
         joined = self.restore(method, content)
         self._continue_from(content)
         self.finished = set() if restarted else set(content["finished"])
+        # guests outlive a launcher
+        self._stranded = self._launched_with_guests.union(joined if self.config.has_invitation or not restarted else ())
         self.records.pilot = self._new_pilot()
         self.records.pilot.restore(content.get("pilot", {}), self.gradients)
         for worker in joined:

@@ -1,0 +1,120 @@
+"""When a host takes its run for over, if more workers have joined than were launched."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.leases import COUNTED, Lease, LeaseRequest, Opening
+from tests.support.host_machine import HostHarness
+
+PASS = Opening(COUNTED, 0, 4, "sequence a")
+LINGER = 60.0
+
+
+class Invited(HostHarness):
+    """The host of ``launch --invite`` with one worker, number 0. A worker's link is its number."""
+
+    def __init__(self) -> None:
+        super().__init__(ob.AddedMoves(), workers=1, has_invitation=True, linger=LINGER)
+
+    def enter(self, worker: int) -> None:
+        self.join(worker, torch.ones(4), worker=worker, named=True)
+        self.expect(worker, f.Reply)
+
+    def lease(self, worker: int, minibatches: int) -> list[Lease]:
+        self.send(worker, f.AskLeases(LeaseRequest(open=PASS, minibatches=minibatches)))
+        return list(self.expect(worker, f.LeaseAnswer)[0].grant.leases)
+
+    def finish(self, worker: int) -> None:
+        """Let a worker use all minibatches that it can get, and end its loop."""
+        while self.lease(worker, 4):
+            pass
+        used = list(self.machine.leases.held[worker])
+        self.machine.sessions[worker].moments.append((self.now, 1))  # as a message would
+        self.send(worker, f.Progress(used=used))
+        self.send(worker, f.Leaving(True))
+        assert worker in self.machine.finished
+
+    def snapshot(self) -> dict[str, Any]:
+        return {**self.machine.snapshot(), **self.machine.content()()}
+
+
+def with_guest() -> Invited:
+    """A run in which worker 0 and the guest's worker 1 hold a minibatch each."""
+    host = Invited()
+    for worker in (0, 1):
+        host.enter(worker)
+        assert len(host.lease(worker, 1)) == 1
+    return host
+
+
+def restarted(snapshot: dict[str, Any]) -> Invited:
+    host = Invited()
+    host.machine.resume(snapshot, "a folder", 0.0)
+    return host
+
+
+@pytest.mark.parametrize(("first", "last"), [(1, 0), (0, 1)])
+def test_a_restarted_host_waits_for_the_worker_that_had_not_ended_its_loop(first: int, last: int) -> None:
+    host = with_guest()
+    host.finish(first)
+    host = restarted(host.snapshot())
+    host.advance(LINGER / 2)
+    assert not host.machine.over
+    host.enter(last)
+    host.finish(last)
+    assert host.machine.over
+    assert not host.machine.records.checks.shortfalls()
+
+
+@pytest.mark.parametrize(("first", "last"), [(1, 0), (0, 1)])
+def test_a_restarted_host_waits_for_all_workers_although_the_first_one_does_the_rest(first: int, last: int) -> None:
+    host = restarted(with_guest().snapshot())
+    host.enter(first)
+    host.finish(first)
+    assert host.machine.leases.settled
+    assert not host.machine.over
+    host.enter(last)
+    host.finish(last)
+    assert host.machine.over
+
+
+def test_a_restarted_host_waits_for_a_launched_worker_that_its_snapshot_lacks() -> None:
+    host = Invited()
+    host.enter(1)
+    host = restarted(host.snapshot())
+    host.enter(1)
+    host.finish(1)
+    assert not host.machine.over
+
+
+@pytest.mark.parametrize(("first", "last"), [(1, 0), (0, 1)])
+def test_a_host_waits_for_a_lost_worker_whose_minibatches_are_left(first: int, last: int) -> None:
+    host = with_guest()
+    host.finish(first)
+    host.disconnect(last)
+    assert not host.machine.over
+    host.enter(last)
+    host.finish(last)
+    assert host.machine.over
+
+
+def test_a_host_does_not_wait_for_a_lost_worker_whose_minibatches_are_used() -> None:
+    host = with_guest()
+    host.disconnect(1)
+    host.finish(0)
+    assert host.machine.over
+
+
+def test_a_worker_that_stays_away_ends_the_run_after_a_while() -> None:
+    host = with_guest()
+    host.finish(1)
+    host = restarted(host.snapshot())
+    host.advance(LINGER + 1)
+    assert host.machine.over
+    assert "never used: 1" in host.machine.records.checks.shortfalls()[0].text
