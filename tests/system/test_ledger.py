@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import cache
@@ -99,6 +101,37 @@ def test_the_round_of_a_lone_worker_counts_if_another_one_joins_during_it(machin
     run.gate.allow(5, [1])
     wait_until(lambda: run.gate.passed() == 15, "the steps of the second worker")
     require_no_fault(run.play(), Fault.LONE_ROUND)
+
+
+@pytest.mark.matrix(shown="system/test_ledger.py::test_the_ledger_holds_on_real_processes")
+@known_fault("a lone worker sends its model, which replaces the move of a worker that has come and gone since")
+def test_the_round_of_a_lone_worker_keeps_the_move_of_a_visitor(machine: Machine) -> None:
+    plan = Plan(workers=2, late=(1,), seconds=30.0)
+    run = AccountedRun(machine(plan), plan)
+    run.gate.allow(10, [0])
+    wait_until(lambda: run.gate.passed() == 10, "the steps of the first worker")
+    run.join()
+    run.gate.allow(1, [1])
+    wait_until(lambda: run.gradient_counts()[1], "a message of the second worker")
+    (run.processes.folder / "join-1").unlink()
+    os.kill(run.pid("script", "1"), signal.SIGKILL)
+    run.wait_for("worker 1 is lost")
+    run.gate.open()
+    run.wait_for("worker 0 has left")
+    (run.processes.folder / "join-1").touch()
+    require_no_fault(run.play(), Fault.OVERWRITTEN)
+
+
+@pytest.mark.matrix(shown="system/test_ledger.py::test_the_ledger_holds_on_real_processes")
+@known_fault("a host without a snapshot begins with the present blocks of a worker, and repeats their minibatches")
+def test_a_run_that_begins_anew_has_each_minibatch_once(machine: Machine) -> None:
+    plan = Plan(in_blocks=True, every=1000.0)
+    run = AccountedRun(machine(plan), plan)
+    run.gate.allow(10, [0])
+    wait_until(lambda: run.gate.passed() == 10, "ten steps")
+    os.kill(run.pid("server"), signal.SIGKILL)
+    if found := run.play().violations(known=frozenset()):
+        raise Found(*found)
 
 
 @known_fault("a worker that gets SIGTERM does not send its round, and is cut off before that ends")

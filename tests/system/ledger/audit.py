@@ -36,9 +36,10 @@ class Fault(Enum):
     TORN = "are in the model in part"
     HELD_BACK = "lack what a code has held back"
     LONE_ROUND = "are counted, but their message was dropped: its worker was alone until another one joined"
+    OVERWRITTEN = "are counted, but a worker that was alone before and after them has replaced the model"
 
 
-KNOWN = frozenset({Fault.HELD_BACK, Fault.LONE_ROUND})
+KNOWN = frozenset({Fault.HELD_BACK, Fault.LONE_ROUND, Fault.OVERWRITTEN})
 """Faults that the automatic mode has. Drawn schedules pass over them, and each has a test that is expected to fail."""
 
 
@@ -56,6 +57,7 @@ class Message:
     worker: int
     stay: int  # the number of the worker's incarnation, among those of all workers
     previous: int | None  # the index of the last message of this stay
+    began: int  # the number of all messages until then, or until the stay began
     present: int  # the most workers in the run since then
     is_joined: bool  # whether another worker has joined this one, which was alone, since it had its orders
     minibatches: list[int] = field(default_factory=list)
@@ -77,7 +79,7 @@ def messages_of(entries: Iterable[Any]) -> list[Message]:
             for message in following.values():
                 message.is_joined |= len(following) == 1
                 message.present = max(message.present, len(following) + 1)
-            following[entry.worker] = Message(entry.worker, stay, None, len(following) + 1, False)
+            following[entry.worker] = Message(entry.worker, stay, None, len(messages), len(following) + 1, False)
         elif isinstance(entry, Incident) and entry.what in ("left", "crashed"):
             following.pop(entry.worker, None)
         elif isinstance(entry, Event):
@@ -85,8 +87,9 @@ def messages_of(entries: Iterable[Any]) -> list[Message]:
             message.minibatches.append(minibatch_of(entry.loss))
             if entry.extra.get("size", 0) > 0:
                 message.size, message.gain = entry.extra["size"], entry.extra["gain"]
-                following[entry.worker] = Message(entry.worker, message.stay, len(messages), len(following), False)
                 messages.append(message)
+                k = len(messages)
+                following[entry.worker] = Message(entry.worker, message.stay, k - 1, k, len(following), False)
     return messages
 
 
@@ -160,6 +163,8 @@ class Audit:
             return None
         if message.is_joined and least <= 0 <= most:
             return Fault.LONE_ROUND
+        if least <= 0 <= most and any(each.is_joined and each.began <= k for each in self.messages[k + 1 :]):
+            return Fault.OVERWRITTEN
         return Fault.WEIGHT if least <= most else Fault.TORN
 
     def _judge_coded(self, k: int, weights: Tensor, lengths: Tensor) -> Fault | None:

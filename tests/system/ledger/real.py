@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 
 import offbeat as ob
+from offbeat.runtime.host import snapshot
 from tests.support.gate import Gate
 from tests.support.runs import ForkServer, Processes, Run, load_model, wait_until
 
@@ -46,6 +47,8 @@ class Plan:
     """The chance that the script moves the weights of a minibatch itself."""
     evaluations: float = 0.0
     """The chance that it evaluates the run's model after a step."""
+    every: float = 0.3
+    """Seconds between two snapshots."""
     late: tuple[int, ...] = ()
     """Workers that wait for `AccountedRun.join`."""
     disturbances: tuple[str, ...] = ()
@@ -92,7 +95,7 @@ class AccountedRun(Run):
         for name in ("script.py", "accounts.py"):
             shutil.copy(Path(__file__).with_name(name), processes.folder)
         method = f"added-moves(bits={plan.bits}, seconds={plan.seconds}, overlap={plan.overlap})"
-        self.argv = ["--workers", str(plan.workers), "--method", method, "--out", "run", "--every", "0.3"]
+        self.argv = ["--workers", str(plan.workers), "--method", method, "--out", "run", "--every", str(plan.every)]
         self.argv += ["script.py", json.dumps(asdict(plan))]
         self.process = processes.offbeat("launch", *self.argv)
 
@@ -150,6 +153,9 @@ class AccountedRun(Run):
         self._signal(signal.SIGTERM)
 
     def restart_host(self) -> None:
+        """Kill the host while the workers step, once it has a snapshot."""
+        wait_until(lambda: snapshot.list_snapshots(self.folder / "snapshots"), "a snapshot")
+        self.take_steps(BETWEEN // 2)
         os.kill(self.pid("server"), signal.SIGKILL)
 
     def interrupt(self) -> None:

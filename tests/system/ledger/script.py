@@ -32,10 +32,10 @@ while worker in plan["late"] and not Path(f"join-{worker}").exists():
     time.sleep(0.005)
 replica, length = ob.Replica(model, optimizer=optimizer, watchdog=False), plan["minibatches"] // plan["epochs"]
 try:
-    for epoch in replica.epochs(plan["epochs"]):
+    for _ in replica.epochs(plan["epochs"]):
         for index in replica.steps(length):
             gate.wait(worker)
-            minibatch = epoch * length + index
+            minibatch = replica.worker.begun_leases[-1].number * length + index  # it may be of another epoch
             is_edit = habits.random() < plan["edits"] and replica.worker.node.step > replica.worker.terms.step
             for p, move in zip(model, direction(minibatch, plan["moving"], dtype).split(len(model[0])), strict=True):
                 p.grad = 0 * move if is_edit else -move
