@@ -218,10 +218,10 @@ class HostMachine(ABC, Generic[S]):
     @property
     def is_awaiting(self) -> bool:
         """Whether a worker may be on its way back, and the run has not been idle for `RunConfig.linger` seconds."""
-        return bool(self._awaited) and self.idle() < self.config.linger
+        return bool(self._returning) and self.idle() < self.config.linger
 
     @property
-    def _awaited(self) -> set[int]:
+    def _returning(self) -> set[int]:
         """The workers that may be on their way back: those of the previous host, and lost ones if minibatches are left.
 
         The number of loops that have ended does not show them, because more workers may join than were launched.
@@ -578,7 +578,7 @@ class HostMachine(ABC, Generic[S]):
             return [] if 0 in self.finished else [0]
         if self.leases.settled or self.leases.stopped or self._complete:
             return []
-        return sorted((set(range(self.config.workers)) - self.finished) | self._awaited)
+        return sorted((set(range(self.config.workers)) - self.finished) | self._returning)
 
     def _end_session(self, session: S, orderly: bool, host_stops: bool = False) -> None:
         """End a session and close its connection, unless that has happened already.
