@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import offbeat as ob
-from benchmarks import automatic, gpu, internet, page, stacks, straggler
+from benchmarks import automatic, gpu, internet, pace, page, stacks, straggler
 from benchmarks.__main__ import benchmarks, main
 from benchmarks.alone import seconds_alone, speed_up
 from benchmarks.measure import Row, over
@@ -130,8 +130,18 @@ def test_the_automatic_benchmark_runs_at_a_tiny_size(fork_server: ForkServer, mo
     assert max(losses.values()) < math.log(10)
 
 
+def test_the_pace_benchmark_takes_its_figures_from_the_trace() -> None:
+    trace = ob.Trace()
+    for k in range(40):
+        trace.add(ob.Event(1.0 + k // 10, k // 5 % 2, k, 0, 0.0, 0.0, 0.0, 0.2, sent=float(k % 5 == 4)))
+    for processor in (3.0, 3.2):
+        trace.note(ob.trace.Load(0.0, -1, 0, 0.0, processor, 0.0, 0.0, 0.0, 1, ""))
+    rows = pace.rows_of(pace.Case(10**7, 0.2, "1gbit", 20), 1.6, trace)
+    assert [row.median for row in rows] == pytest.approx([1.6, 2.0, 25.0, 5.0, 5.0])
+
+
 def test_all_scripts_exist_and_are_used() -> None:
-    scripts = {automatic.SCRIPT, straggler.DDP.script}
+    scripts = {automatic.SCRIPT, pace.SCRIPT, straggler.DDP.script}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
     shared = {"finetuner.py", "stack.py", "torchft_manager.py"}
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}
