@@ -20,7 +20,7 @@ import struct
 import warnings
 from array import array
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from pathlib import Path
 from typing import Any, NamedTuple, overload
 
@@ -190,7 +190,7 @@ def line(what: Event | Note | dict[str, Any]) -> str:
 def count(entry: Event | Note, work: Work) -> None:
     """Add the next entry of a trace to ``work``."""
     if isinstance(entry, Event):
-        work.add(entry.seconds, entry.worker, entry.compute, entry.waited)
+        work.add(entry.seconds, entry.worker, entry.compute, entry.waited, entry.extra.get("overdue"))
         work.add_round(entry.extra)
     elif isinstance(entry, Incident):
         work.add_incident(entry.worker, entry.what)
@@ -289,10 +289,11 @@ class Trace(Sequence[Event]):
             (2.0, {0: 0.0, 1: 0.0})
         """
         work, done = Work(), 0
-        times = self.times()  # making an `Event` of each row would take several times as long
+        # making an `Event` of each row would take several times as long
+        times = zip(self.times(), self._extra.get("overdue") or repeat(None), strict=False)
         for before, note in (*self._notes, (len(self), None)):
-            for row in islice(times, before - done):
-                work.add(*row)
+            for row, overdue in islice(times, before - done):
+                work.add(*row, overdue)
             done = before
             if note is not None:
                 count(note, work)

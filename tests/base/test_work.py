@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 import offbeat as ob
-from offbeat._base.work import Work, method_text
+from offbeat._base.work import Names, Work, method_text
 from offbeat.trace import Incident, Load, count
 from tests.support.traces import HEADER, in_rounds
 
@@ -68,6 +68,31 @@ def test_rounds_begin_before_their_messages_arrive_and_have_a_gain() -> None:
     work.add_round({"gain": 23.0, "size": 30.0, "round": 2.0, "bits": None})
     assert (work.figures()["mean_gain"], work.figures()["last_gain"]) == (3.0, 23.0)
     assert work.sentences()["gain"][1].endswith("(last round: gain 23.0 from 30.0 times its steps, 2 s)")
+
+
+def test_steps_that_an_exchange_slows_down_are_not_those_of_a_worker_alone() -> None:
+    trace, streamed = ob.Trace(), Work()
+    for k in range(41):
+        extra = {"overdue": 1.0} if k % 2 else {}
+        trace.add(ob.Event(1.5 * k + 0.5 * (k % 2), 0, k, 0, 0.0, 0.0, 0.0, 1.0 + k % 2, extra=extra))
+        count(trace[-1], streamed)
+    assert relative_work(trace) == streamed.figures()["relative_work"] == pytest.approx(40 / 60, abs=1e-9)
+
+
+def test_the_first_and_the_last_exchange_are_a_part_of_the_training() -> None:
+    """Steps take 1 s. The first message is under way for 5 s, all others for 1 s, and each reply for 1 s."""
+    trace, figures = ob.Trace(), {"gain": 1.0, "size": 1.0, "exchange": 2.0}
+    for k, (arrival, waited) in enumerate([(5.0, 0.0), (8.0, 6.0), (11.0, 2.0), (14.0, 2.0)]):
+        trace.add(ob.Event(arrival, 0, k, 0, 0.0, 0.0, 0.0, 1.0, waited, extra=figures))
+    assert relative_work(trace) == pytest.approx(3 / 15, abs=1e-9)
+
+
+def test_workers_are_called_by_their_machines() -> None:
+    machines = [{"name": "desk", "first": 0, "workers": 1}, {"name": "rack", "first": 1, "workers": 2}]
+    names = Names.of([*machines, {"name": "of an earlier release", "workers": 1}])
+    said = free_running(*[[1.0] * 3] * 4).work().sentences(names)["waiting"][1]
+    assert said.endswith("(desk: 0 %, rack/0: 0 %, rack/1: 0 %, worker 3: 0 %)")
+    assert [names.short(0), names.short(3)] == ["desk", "3"]
 
 
 def test_the_start_up_of_a_resumed_run_is_no_training() -> None:

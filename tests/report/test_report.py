@@ -20,6 +20,7 @@ from offbeat.experiment.comparison import NEEDED
 from offbeat.experiment.summaries import entries
 from offbeat.report import COLOURS, DASHES, Single, load, page
 from offbeat.report.drawing import spread_ticks
+from offbeat.report.run_pictures import method_figures
 from offbeat.tasks import Digits, Quadratic
 from tests.support.cases import matrix_except
 from tests.support.traces import in_rounds
@@ -190,6 +191,25 @@ def test_the_page_of_a_script_begins_with_its_optimizer_result_and_gain(tmp_path
     assert "incidents" not in table
     assert "replica.step(loss)" not in text
     assert "<tr><td>3</td><td>30</td><td>0.3</td><td>24 %</td></tr>" in text
+
+
+def test_the_page_of_a_run_with_an_invitation_names_its_machines(tmp_path: Path) -> None:
+    machines = [{"name": "desk", "first": 0, "workers": 1}, {"name": "laptop", "first": 1, "workers": 1}]
+    (tmp_path / "status.json").write_text(json.dumps({"machines": machines}))
+    text = check_page(page(Single(in_rounds((0.1, 0.3)), EMPTY_SUMMARY), tmp_path))
+    assert "<tr><td>laptop</td><td>30</td>" in text
+    assert "desk: 23" in text
+    assert not re.search(r"worker \d", text)
+
+
+def test_the_figures_of_the_automatic_mode_have_titles_in_words() -> None:
+    trace = ob.simulate(ob.Automatic(ob.SGD(0.01)), Quadratic(), ob.Cluster(2), gradients=200).trace
+    for overdue in (1.0, math.nan, math.nan, math.nan) * 500:
+        trace.add(trace[-1]._replace(extra={"overdue": overdue, "lr": 0.1}))
+    names = sorted(trace[0].extra)
+    panels = {axes.get_title("left") or axes.get_title(): axes for axes in method_figures(trace, names).axes}
+    assert panels.keys() & names == {"gain"}
+    assert panels["share of steps during an exchange"].lines[0].get_ydata()[-1] == pytest.approx(0.25, abs=0.02)
 
 
 @pytest.mark.parametrize("workers", [1, 100])

@@ -201,6 +201,13 @@ def test_the_page_and_the_metrics_have_the_work_of_the_trace() -> None:
     assert all(f"\noffbeat_{name}" in text for name in ("relative_work 1.0", "gain 2.0", 'worker_waiting{worker="1"}'))
 
 
+def test_the_page_has_the_names_of_the_machines() -> None:
+    status = RunStatus({"machines": [{"name": "desk", "first": 0, "workers": 2}]})
+    data = page_data(view_of_trace(in_rounds((0.1, 0.3))), status, "run")
+    assert data["names"] == {"0": "desk/0", "1": "desk/1"}
+    assert "desk/1: " in data["work"]["waiting"][1]
+
+
 def test_the_rate_of_a_worker_with_long_rounds_is_steady() -> None:
     """Each message has 90 gradients with the same time."""
     view = view_of_trace(in_rounds((0.01,)))

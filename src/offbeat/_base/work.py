@@ -7,7 +7,7 @@ memory that does not grow with the length of the run.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,17 +25,53 @@ FIGURES = ("relative_work", "mean_waiting", "max_waiting", "mean_gain", "last_ga
 
 
 @dataclass(slots=True)
+class Durations:
+    """The seconds of some steps."""
+
+    count: int = 0
+    seconds: float = 0.0
+    octaves: dict[int, list[float]] = field(default_factory=dict)  # number and seconds of steps, by binary exponent
+
+    def add(self, seconds: float) -> None:
+        self.count += 1
+        self.seconds += seconds
+        octave = self.octaves.setdefault(math.frexp(seconds)[1], [0, 0.0])
+        octave[0] += 1
+        octave[1] += seconds
+
+    def usual(self) -> float:
+        """The mean seconds of a step without a pause; nan if there is none."""
+        count, seconds, median = 0.0, 0.0, math.inf
+        for octave, (more, took) in sorted(self.octaves.items()):
+            if octave > median + OCTAVES and self.count - count <= RARE * self.count:
+                break
+            count, seconds = count + more, seconds + took
+            if 2 * count >= self.count:
+                median = min(median, octave)
+        return seconds / count if count else math.nan
+
+
+@dataclass(slots=True)
 class Pace:
     """The steps of one worker, over all its incarnations. The first step of each is start-up, and is not timed."""
 
     gradients: int = 0
-    steps: int = 0  # that are timed
-    computed: float = 0.0
+    timed: Durations = field(default_factory=Durations)
+    undisturbed: Durations = field(default_factory=Durations)  # those of them that no exchange has outlasted
     waited: float = 0.0
-    octaves: dict[int, list[float]] = field(default_factory=dict)  # number and seconds of steps, by binary exponent
     wall: float = 0.0  # seconds between readings of its load
     queued: float = 0.0  # those of them for which it had no core
     reading: tuple[float, float] | None = None  # the last one of this incarnation
+
+    @property
+    def steps(self) -> int:
+        """The number of timed steps."""
+        return self.timed.count
+
+    @property
+    def computed(self) -> float:
+        """Their seconds."""
+        return self.timed.seconds
 
     @property
     def waiting(self) -> float:
@@ -43,17 +79,37 @@ class Pace:
         return self.waited / (self.computed + self.waited) if self.steps else math.nan
 
     def usual(self) -> tuple[float, float]:
-        """The mean seconds of a step without a pause, and the seconds of all pauses; nan if unknown."""
+        """The mean seconds of a step without a pause, and the seconds of all pauses; nan if unknown.
+
+        A step during an exchange shares cores and the interpreter with it. So the other steps show better how fast the
+        worker is alone, if there are enough of them.
+        """
         if not self.steps:
             return math.nan, math.nan
-        count, seconds, median = 0.0, 0.0, math.inf
-        for octave, (more, took) in sorted(self.octaves.items()):
-            if octave > median + OCTAVES and self.steps - count <= RARE * self.steps:
-                break
-            count, seconds = count + more, seconds + took
-            if 2 * count >= self.steps:
-                median = min(median, octave)
-        return seconds / count, max(0.0, self.computed - self.steps * seconds / count)
+        step = self.timed.usual()
+        alone = min(step, self.undisturbed.usual()) if self.undisturbed.count >= ENOUGH else step
+        return alone, max(0.0, self.computed - self.steps * step)
+
+
+class Names(dict[int, str]):
+    """What users call each worker: by its machine in a run with an invitation, and otherwise by its number."""
+
+    @classmethod
+    def of(cls, machines: Iterable[Mapping[str, Any]]) -> Names:
+        """The names for the ``machines`` of a run's status. Several workers of one machine are counted from 0."""
+        return cls(
+            (machine["first"] + k, machine["name"] + f"/{k}" * (machine["workers"] > 1))
+            for machine in machines
+            if "first" in machine  # earlier releases have not written it
+            for k in range(machine["workers"])
+        )
+
+    def __missing__(self, worker: int) -> str:
+        return f"worker {worker}"
+
+    def short(self, worker: int) -> str:
+        """The name under the title "worker"."""
+        return self.get(worker, str(worker))
 
 
 class Work:
@@ -62,51 +118,48 @@ class Work:
     def __init__(self) -> None:
         self.workers: dict[int, Pace] = {}
         self.round: dict[str, float] = {}
-        """``gain``, ``size``, ``round`` and ``bits`` of the last message that had them."""
+        """``gain``, ``size``, ``round``, ``bits`` and ``exchange`` of the last message that had them."""
         self._gains, self._messages = 0.0, 0
-        self._first: dict[int, tuple[float, float]] = {}
-        """For each worker that trains: when its first message arrived, and when the first step in it had ended."""
+        self._elapsed: dict[int, float] = {}
+        """For each worker that trains: the seconds from the end of its first step to that of its last one."""
         self._before = 0.0  # seconds of training before the last time without any worker
         self._begin, self._end = math.inf, 0.0  # of the training since then
 
-    def add(self, seconds: float, worker: int, compute: float, waited: float) -> None:
-        """Add a gradient: see `Event`. Unknown times are 0 or nan."""
+    def add(self, seconds: float, worker: int, compute: float, waited: float, overdue: float | None = None) -> None:
+        """Add a gradient: see `Event`. Unknown times are 0 or nan. ``overdue`` is 1 if a reply was due after it."""
         pace = self.workers.get(worker) or self.workers.setdefault(worker, Pace())
         pace.gradients += 1
         self._end = seconds
-        first = self._first.get(worker)
-        if first is None:
-            self._first[worker], self._begin = (seconds, seconds), min(self._begin, seconds)
+        if worker not in self._elapsed:
+            self._elapsed[worker] = 0.0
         elif 0 < compute < math.inf and 0 <= waited < math.inf:
-            pace.steps += 1
-            pace.computed += compute
+            pace.timed.add(compute)
+            if overdue != 1:
+                pace.undisturbed.add(compute)
             pace.waited += waited
-            octave = pace.octaves.setdefault(math.frexp(compute)[1], [0, 0.0])
-            octave[0] += 1
-            octave[1] += compute
-            if seconds == first[0]:  # all gradients of a message have the time of its arrival
-                ended = first[1] - compute - waited
-                self._first[worker], self._begin = (seconds, ended), min(self._begin, ended)
+            self._elapsed[worker] += compute + waited
+        # a gradient has the time at which its message arrived, so the quickest message shows best when training began
+        self._begin = min(self._begin, seconds - self._elapsed[worker])
 
     def add_round(self, extra: Mapping[str, Any]) -> None:
         """Add a method's own figures of a gradient, if they are those of a round with a gain."""
         if "gain" in extra:
-            known = {name: extra.get(name) for name in ("gain", "size", "round", "bits")}
+            known = {name: extra.get(name) for name in ("gain", "size", "round", "bits", "exchange")}
             found = {name: float(value) for name, value in known.items() if value is not None and math.isfinite(value)}
             if "gain" in found and "size" in found:
                 self.round, self._gains, self._messages = found, self._gains + found["gain"], self._messages + 1
 
     def add_incident(self, worker: int, what: str) -> None:
         """Add an `Incident`."""
-        if what in ("joined", "left", "crashed") and worker in self._first:
-            del self._first[worker]
+        if what in ("joined", "left", "crashed") and worker in self._elapsed:
+            del self._elapsed[worker]
             self.workers[worker].reading = None
-            if not self._first:
+            if not self._elapsed:
                 self._before, self._begin = self.seconds, math.inf
 
     def add_load(self, worker: int, wall: float, queued: float) -> None:
         """Add a `Load`."""
-        if worker in self._first and math.isfinite(wall + queued):
+        if worker in self._elapsed and math.isfinite(wall + queued):
             pace = self.workers[worker]
             if pace.reading is not None:
                 pace.wall, pace.queued = pace.wall + wall - pace.reading[0], pace.queued + queued - pace.reading[1]
@@ -133,15 +186,18 @@ class Work:
         if (usual := self._usual()) and self.seconds > 0:
             # a pause that every worker makes is part of the script, and a worker alone would make it too
             step, pauses = map(min, zip(*usual.values(), strict=True))
-            figures["relative_work"] = (step * sum(p.steps for p in self.workers.values()) + pauses) / self.seconds
+            # the arrivals of messages leave out one exchange: the first way to the server, and the last way back
+            seconds = self.seconds + self.round.get("exchange", 0.0)
+            figures["relative_work"] = (step * sum(p.steps for p in self.workers.values()) + pauses) / seconds
         if shares := self.waiting.values():
             figures |= {"mean_waiting": sum(shares) / len(shares), "max_waiting": max(shares)}
         if self.round:
             figures |= {"mean_gain": self._gains / self._messages, "last_gain": self.round["gain"]}
         return figures
 
-    def sentences(self) -> dict[str, tuple[str, str]]:
+    def sentences(self, names: Names | None = None) -> dict[str, tuple[str, str]]:
         """The value and the explanation of ``work``, ``waiting`` and ``gain``, as far as they are known."""
+        names = names or Names()
         figures, shares, said = self.figures(), self.waiting, {}
         if "relative_work" in figures:
             said["work"] = (
@@ -149,10 +205,10 @@ class Work:
                 "the gradients per second of the fastest worker alone (throughput, not a speed-up at equal loss)",
             )
         if shares:
-            each = ", ".join(f"worker {number}: {percent(share)}" for number, share in shares.items())
+            each = ", ".join(f"{names[number]}: {percent(share)}" for number, share in shares.items())
             if len(shares) > LISTED:
                 least, most = min(shares, key=shares.__getitem__), max(shares, key=shares.__getitem__)
-                each = f"from {percent(shares[least])} of worker {least} to {percent(shares[most])} of worker {most}"
+                each = f"from {percent(shares[least])} of {names[least]} to {percent(shares[most])} of {names[most]}"
             whose = f"of a worker's time on average ({each})" if len(shares) > 1 else "of the worker's time"
             said["waiting"] = percent(figures["mean_waiting"]), whose
         if last := self.round:

@@ -62,7 +62,7 @@ class Attach(Command):
         )
         for notice in view.notices:
             err.print(f"after {notice['gradients']:,} gradients: {shown(notice['text'])}")
-        show_work(view.work, view.header, err)
+        show_work(view.work, view.header, err, watcher.status.names)
         return 0
 
 

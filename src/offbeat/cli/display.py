@@ -20,7 +20,7 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from .._base.work import Work, percent, times
+from .._base.work import Names, Work, percent, times
 
 if TYPE_CHECKING:
     from ..trace import Event
@@ -73,10 +73,10 @@ def page(result: Any, folder: Path) -> None:
     out.print(f"page: {shown(report.page(result, folder))}", soft_wrap=True)
 
 
-def show_work(work: Work, header: Mapping[str, Any], console: Console = out) -> None:
+def show_work(work: Work, header: Mapping[str, Any], console: Console = out, names: Names | None = None) -> None:
     """Print the closing lines of a run: its optimizer, and what it gains from its workers."""
     lines = [f"optimizer: {header['optimizer']}"] if header.get("optimizer") else []
-    lines += [f"{name}: {value} {meaning}" for name, (value, meaning) in work.sentences().items()]
+    lines += [f"{name}: {value} {meaning}" for name, (value, meaning) in work.sentences(names).items()]
     for line in filter(None, (*lines, work.caveat())):
         console.print(shown(line), soft_wrap=True)
 
@@ -146,7 +146,7 @@ def watching(show_progress: ShowProgress) -> Callable[[Event], None]:
     def watch(event: Event) -> None:
         nonlocal done, loss, remarks, due
         done += 1
-        work.add(event.seconds, event.worker, event.compute, event.waited)
+        work.add(event.seconds, event.worker, event.compute, event.waited, event.extra.get("overdue"))
         work.add_round(event.extra)
         if done >= due:  # the figures take as long as a simulated gradient of each worker
             due = done + max(done / 100, len(work.workers))
@@ -241,9 +241,16 @@ def _board() -> Iterator[Callable[[dict[str, Any]], None]]:
 
         def draw(status: dict[str, Any]) -> None:
             titles = ["worker", "incarnation", "gradients", "per second", "lag", "gap", "loss", "last seen, s"]
-            names = ("worker", "life", "gradients", "rate", "lag", "gap", "loss", "seen")
+            keys, names = (
+                ("life", "gradients", "rate", "lag", "gap", "loss", "seen"),
+                Names.of(status.get("machines", ())),
+            )
             lines = [
-                [*(show(name, float(w[name])) for name in names), percent(w.get("waiting", math.nan))]
+                [
+                    names.short(w["worker"]),
+                    *(show(key, float(w[key])) for key in keys),
+                    percent(w.get("waiting", math.nan)),
+                ]
                 for w in status["workers"]
             ]
             refused = f", {status['refused']} refused" if status["refused"] else ""

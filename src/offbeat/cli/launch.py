@@ -31,6 +31,7 @@ from ..simulator.run import Run
 from ..simulator.speed import Speed
 from ..trace import Trace, file_in
 from ..watch.background import prepare_watcher
+from ..watch.status import RunStatus
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
 from .display import board, command_line, err, line_printer, out, page, show_work, shown, table
 from .flags import NONE, ModuleNames, TaskName, Trackers, task_class, value_of, words_after
@@ -303,7 +304,7 @@ class LaunchCommand(Command):
         workers = len(work.workers) if self.invite else self.workers
         if figures := _write_results(trace, work.waiting, folder, argv, model):
             out.print(table([self.method or "launch", f"workers: {workers}"], figures))
-        show_work(work, trace.header)
+        show_work(work, trace.header, names=RunStatus.read(folder).names)
 
     def _show_invitation(self, folder: Path) -> str:
         """Print the invitation that the server has stored. Returns its token."""

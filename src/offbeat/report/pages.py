@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .._base.json import numbers
-from .._base.work import Work, method_text, percent
+from .._base.work import Names, Work, method_text, percent
 from ..experiment import Comparison, Row
 from ..experiment.summaries import counts_lag, entries, learns, show
 from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import BEST_MODEL, MODEL
 from ..trace import Trace, file_in
+from ..watch.status import RunStatus
 from . import comparison_pictures, run_pictures
 from .drawing import clock_name, final_name, finite_values, workers_text
 from .markup import bullets, facts_list, note_lines, picture, table, tiles, write_page
@@ -132,7 +133,7 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
 
 
 def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path:
-    header, work = trace.header, trace.work()
+    header, work, names = trace.header, trace.work(), RunStatus.read(Path(folder)).names
     said = [f"After {n.gradients:,} gradients: {n.text}" for n in trace.notices if n.what != "failed"]
     notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
     main = {"optimizer": header.get("optimizer"), **_results(Path(folder))}
@@ -146,7 +147,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         "seed": header.get("seed"),
         "incidents": _incidents(trace),
     }
-    body = [_facts(main), note_lines([*notes, *_provenance(header)]), tiles(work.sentences())]
+    body = [_facts(main), note_lines([*notes, *_provenance(header)]), tiles(work.sentences(names))]
     if caveat := work.caveat():
         body.append(note_lines([caveat]))
     if len(trace) and (learns(trace) or any(e.figures for e in trace.evaluations)):
@@ -157,7 +158,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         body.append(note_lines(["To see the loss over time here, pass it to the step: replica.step(loss)"]))
     if work.waiting:
         caption = "When each worker computed and waited. Where both colours appear, they show the fraction of each."
-        body.append(picture(folder, "workers", caption, lambda: run_pictures.timeline(trace, work)))
+        body.append(picture(folder, "workers", caption, lambda: run_pictures.timeline(trace, work, names)))
     body += ["<h2>Setting</h2>", _facts(setting)]
     if len(trace):
         stale = [
@@ -175,7 +176,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         figures = [["metric", "value"], *entries(summary["figures"], trace)]
         body += ["<h2>All metrics</h2>", table(figures, set())]
     if work.workers:
-        body += ["<h2>Workers</h2>", table(_worker_lines(work), set())]
+        body += ["<h2>Workers</h2>", table(_worker_lines(work, names), set())]
     method, task = (str(header.get(name) or "").partition("(")[0] for name in ("method", "problem"))
     if method == "Automatic" and header.get("optimizer"):
         method = " + ".join(part.partition("(")[0] for part in header["optimizer"].split(" + "))
@@ -213,10 +214,10 @@ def _incidents(trace: Trace) -> str:
     return ", ".join(f"{n:,} {INCIDENTS.get(what, (what, what))[n > 1]}" for what, n in counts.items())
 
 
-def _worker_lines(work: Work) -> list[list[str]]:
+def _worker_lines(work: Work, names: Names) -> list[list[str]]:
     """The table of the workers, with its titles."""
     lines = [
-        [str(number), f"{pace.gradients:,}", show("step", pace.usual()[0]), percent(pace.waiting)]
+        [names.short(number), f"{pace.gradients:,}", show("step", pace.usual()[0]), percent(pace.waiting)]
         for number, pace in sorted(work.workers.items())
     ]
     return [["worker", "gradients", "seconds of a typical step", "waiting"], *lines]

@@ -13,9 +13,9 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-from .._base.work import Work, percent
+from .._base.work import Names, Work, percent
 from ..experiment.summaries import learns
-from ..trace import Trace
+from ..trace import Event, Trace
 from ..watch.timeline import Timeline
 from .drawing import (
     Array,
@@ -41,8 +41,20 @@ TITLES = {
     "size": "all steps, relative to the fastest worker's",
     "round": "seconds per round",
     "bits": "bits per parameter",
+    "planned": "workers that a round waits for",
+    "worth": "expected speed-up at the same loss",
+    "exchange": "seconds from a message to its reply",
+    "longest_exchange": "seconds of the longest exchange",
+    "cost_bytes": "bytes in an exchange",
+    "cost_wire": "seconds on the link",
+    "cost_worker": "seconds of a worker's coding",
+    "cost_host": "seconds of the host's computing",
 }
 """Titles of the figures of a method that has a gain."""
+NOT_DRAWN = ("bottleneck", "cost_minibatches")
+"""Figures of such a method that make no curve: a kind, and a constant."""
+COMMON_TITLES = {"overdue": "share of steps during an exchange", "lr": "learning rate"}
+"""Titles of the figures that an engine adds for any method."""
 
 
 def progress(trace: Trace) -> Figure:
@@ -83,9 +95,9 @@ def _align(figure: Figure, axes: Axes, trace: Trace, top: float) -> None:
     axes.set_xlim(0, 1.005 * trace[-1].seconds or 1)
 
 
-def timeline(trace: Trace, work: Work) -> Figure:
+def timeline(trace: Trace, work: Work, names: Names | None = None) -> Figure:
     """A row for each worker, which shows when it computed and when it waited."""
-    line = Timeline()
+    line, names = Timeline(), names or Names()
     for times in trace.times():
         line.add(*times)
     rows = line.shares()
@@ -107,7 +119,7 @@ def timeline(trace: Trace, work: Work) -> Figure:
     if marks := [(seconds, row_of[worker]) for seconds, worker in crashes(trace) if worker in row_of]:
         keys += axes.plot(*zip(*marks, strict=True), "X", ms=8, color=CRASH, mec="white", mew=0.6, label="crash")
     named = list(rows)[:: 1 if len(rows) <= 12 else 5 * math.ceil(len(rows) / 50)]
-    axes.set_yticks([row_of[worker] for worker in named], [f"worker {worker}" for worker in named])
+    axes.set_yticks([row_of[worker] for worker in named], [escaped(_shortened(names[worker])) for worker in named])
     axes.set(xlabel=clock_name(trace.header), ylim=(len(rows) - 0.45, -0.5))
     for worker in named:
         pace = work.workers[worker]
@@ -120,6 +132,19 @@ def timeline(trace: Trace, work: Work) -> Figure:
     )
     _align(figure, axes, trace, 0.32)
     return figure
+
+
+def _shortened(name: str) -> str:
+    """A name that fits the margin of a picture."""
+    return name if len(name) <= 9 else f"{name[:4]}…{name[-4:]}"
+
+
+def _shares(trace: Trace, mark: str) -> tuple[Array, Array]:
+    """Seconds, and the share of the events around them that have a ``mark``. Those of a message have one time."""
+    seconds = column_values(trace, "seconds")
+    events, edges = np.histogram(seconds, 20)
+    marked, _ = np.histogram(seconds[np.isfinite(column_values(trace, mark))], edges)
+    return ((edges[:-1] + edges[1:]) / 2)[events > 0], marked[events > 0] / events[events > 0]
 
 
 def _loss(axes: Axes, trace: Trace, tests: list[tuple[float, Array]]) -> None:
@@ -165,14 +190,17 @@ def staleness(trace: Trace, columns: Sequence[str]) -> Figure:
 
 def method_figures(trace: Trace, names: Sequence[str]) -> Figure:
     """The method's own metrics over time, a panel each."""
-    titles = TITLES if {"gain", "size"} <= set(names) else {}
+    titles = COMMON_TITLES
+    if {"gain", "size"} <= set(names):
+        titles, names = TITLES | titles, [name for name in names if name not in NOT_DRAWN]
     names = [*(name for name in titles if name in names), *(name for name in names if name not in titles)]
     columns = 2 if len(names) == 4 else min(3, len(names))
     lines = math.ceil(len(names) / columns)
     figure = canvas(WIDTH if columns > 1 else WIDTH / 2, 2.4 * lines)
     for i, name in enumerate(names):
         axes = figure.add_subplot(lines, columns, i + 1)
-        x, y = smoothed(trace, "seconds", name)
+        column = f"extra.{name}" if name in Event._fields else name
+        x, y = _shares(trace, column) if name == "overdue" else smoothed(trace, "seconds", column)
         axes.plot(x, y, color=COLOURS[i % len(COLOURS)], lw=1.8)
         wide = y.min(initial=1) > 0 and y.max(initial=0) > 1000 * y.min(initial=math.inf)
         axes.set(xlabel=clock_name(trace.header), yscale="log" if wide else "linear")

@@ -10,6 +10,7 @@ from typing import Any
 
 from .._base.files import replace_text
 from .._base.json import dumps
+from .._base.work import Names
 
 FILE = "status.json"
 STALE = 10.0
@@ -67,6 +68,11 @@ class RunStatus:
         """Seconds since the run began; None if unknown, or if the run is over."""
         seconds = self.content.get("seconds")
         return None if self.over or not isinstance(seconds, int | float) else seconds + min(self.age, STALE)
+
+    @property
+    def names(self) -> Names:
+        """What the workers are called."""
+        return Names.of(self.content.get("machines", ()))
 
     @property
     def total(self) -> int | None:

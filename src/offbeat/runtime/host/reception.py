@@ -168,6 +168,7 @@ class Reception:
                 {
                     "name": name,
                     "present": is_here or name in present,
+                    "first": seat.workers.start,
                     "workers": len(seat.workers),
                     "joined": sum(n in rates for n in seat.workers),
                     "rate": sum(known),
