@@ -64,7 +64,8 @@ def test_the_page_shows_the_death_of_a_worker(processes: Processes, tmp_path: Pa
         titles = browser.evaluate("[...document.querySelectorAll('[id^=chart-] h2')].map(title => title.textContent)")
         assert titles[1] == "Gradients per second each worker"
         assert "times" in browser.evaluate("document.getElementById('work').textContent")
-        assert browser.evaluate("document.querySelector('#timeline svg').textContent").count("worker") == 4
+        timeline = "document.querySelector('#timeline svg').textContent"
+        wait_until(lambda: browser.evaluate(timeline).count("worker") == 4, "a step of each worker")
         assert browser.evaluate("document.getElementById('no-loss').hidden")
         os.kill(worker_pid(2, process.pid), signal.SIGKILL)
         wait_until(
