@@ -138,22 +138,22 @@ class _Batch:
         if isinstance(compute, Call):
             self._plan_call(block, compute, inputs[0])
         else:
-            self._compute(block, formula)
+            self._compute(block, compute, inputs)
         for source in inputs:
             self._release(source)
 
     def _are_constant(self, blocks: Sequence[Block]) -> bool:
         return all(block in self._values and is_constant(self._values[block]) for block in blocks)
 
-    def _compute(self, block: Block, formula: Formula) -> None:
+    def _compute(self, block: Block, compute: Callable[..., Tensor], inputs: Sequence[Block]) -> None:
         """Compute a block by torch. That is expensive, so it is kept if its row stores anything."""
-        if not self._unready.isdisjoint(formula.inputs):
+        if not self._unready.isdisjoint(inputs):
             self.run()
             self._unready.clear()
         if block.borrows and block in self._stored:
-            values = formula.compute(copy=True)
+            values = compute(copy=True)
         else:
-            values = formula.compute(*[self._values[source] for source in formula.inputs])
+            values = compute(*[self._values[source] for source in inputs])
         self._values[block] = values
         if block in self._stored or isinstance(block, KeptBlock) or (self._stored and not block.borrows):
             block.content = values

@@ -39,7 +39,7 @@ def _encode_chunks(x: Vector, code: Code, serial: Tensor | int) -> Vector:
     kernels, cut, spans = kernels_for(x) if code.kernel else None, _Cutter(x), list[Span]()
     for start, stop in chunks(len(x)):
         chunk, offset, _ = cut(start, stop)
-        compute: Callable[..., Tensor] = partial(_encoded, code, serial, offset, stop - start)
+        compute: Callable[..., Tensor] | Call = partial(_encoded, code, serial, offset, stop - start)
         if kernels and code.kernel:
             words = stop - start, *code.kernel.options
             compute = Call(kernels[f"encode_{code.kernel.name}"], offset, words, torch.uint8)
@@ -57,7 +57,7 @@ def _decode_chunks(like: Vector, code: Code, data: Tensor) -> Vector:
     kernels, cut, parts = kernels_for(like) if code.kernel else None, _Cutter(packed), []
     for start, stop in chunks(len(like)):
         chunk, offset, end = cut(encoded_size(code, start), encoded_size(code, stop))
-        compute: Callable[..., Tensor] = partial(_decoded, code, offset, end, stop - start, like.dtype)
+        compute: Callable[..., Tensor] | Call = partial(_decoded, code, offset, end, stop - start, like.dtype)
         if kernels and code.kernel:
             words = stop - start, *code.kernel.options
             compute = Call(kernels[f"decode_{code.kernel.name}"], offset, words, like.dtype)
@@ -72,7 +72,7 @@ def _sketch(x: Vector) -> Tensor:
     kernels, cut, parts = kernels_for(x), _Cutter(x), []
     for start, stop in chunks(len(x)):
         chunk, offset, _ = cut(start, stop)
-        compute: Callable[..., Tensor] = partial(_folded, start, offset, stop - start)
+        compute: Callable[..., Tensor] | Call = partial(_folded, start, offset, stop - start)
         if kernels:
             own = signs(start, math.ceil((stop - start) / SKETCH))
             compute = Call(kernels["fold"], offset, (stop - start, SKETCH, own.data_ptr()), x.dtype, needs=(own,))

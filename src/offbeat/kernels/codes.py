@@ -15,7 +15,9 @@ from llvmlite import ir
 from numba import carray, types
 from numba.extending import intrinsic
 
-F, I, U = np.float32, np.int32, np.uint64  # noqa: E741
+F: Any = np.float32
+I: Any = np.int32  # noqa: E741
+U: Any = np.uint64
 Array = Any
 Kernel = Callable[[Any, Any], int]
 

@@ -93,7 +93,9 @@ def compiler() -> Compiler | None:
 
 def code_kernels() -> dict[str, int] | None:
     """The addresses of the kernels of `codes` by name; None if they cannot be loaded."""
-    return compiler() and _loaded("codes", lambda: importlib.import_module(f"{__package__}.codes").addresses())
+    if compiler() is None:
+        return None
+    return _loaded("codes", lambda: importlib.import_module(f"{__package__}.codes").addresses())
 
 
 def prepare(with_codes: bool) -> None:

@@ -525,7 +525,7 @@ class AddedMoves(ClockedMethod):
         return s.x
 
 
-def _arrival(s: Hub, own: Member, msg: Move) -> Arrival:
+def _arrival(s: Hub, own: Member, msg: Move | UnpackedMove) -> Arrival:
     steps, computed, waited, _, fresh, _, is_hurried = (max(0.0, float(number)) for number in msg.effort)
     rung, is_late = int(own.orders.rung) if own.is_timed else None, bool(own.orders.version < s.timetable.version)
     rungs = _rungs(len(s.x), s.x.dtype)

@@ -295,6 +295,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         steps, worker, size = self.machine.records.steps, self._worker_at(event.link), carried(event.payload)
         before = steps.get(worker)
         self.computations.finish(event.link, event.payload)
+        self.machine.computed = self.computations.seconds + self.network.computing.seconds
         super().handle(event)
         if steps.get(worker) == before:
             self.traffic.received(worker, event.frame, size)

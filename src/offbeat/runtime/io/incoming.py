@@ -77,7 +77,7 @@ class Incoming:
         result, self._result = self._result, None
         return result
 
-    def _steps(self, form: Form) -> Iterator[object]:
+    def _steps(self, form: Form) -> Iterator[None]:
         self._result = self._unpack(form.unpack_arriving(self._chunk))
         yield
 

@@ -31,8 +31,8 @@ class StandIn:
         self._turn = threading.Lock()  # held while the thread uses the links
         self._is_needed = threading.Event()
         self._depth, self._is_closed = 0, False
-        self.ended = 0.0
-        """When the last work ended, on the monotonic clock."""
+        self._began = self.ended = 0.0  # of the last work, on the monotonic clock
+        self.seconds = 0.0  # of all work
         self._thread: threading.Thread | None = None
 
     def __enter__(self) -> None:
@@ -42,6 +42,7 @@ class StandIn:
                 thread.start()
                 self._thread = thread
         has_queued = any(link.pending for link in self._links)
+        self._began = self._began if self._depth else time.monotonic()
         self._depth += 1
         if has_queued:
             self._is_needed.set()
@@ -49,6 +50,7 @@ class StandIn:
     def __exit__(self, *error: object) -> None:
         with self._turn:
             self._depth, self.ended = self._depth - 1, time.monotonic()
+        self.seconds += 0.0 if self._depth else self.ended - self._began
 
     def close(self) -> None:
         """End the thread."""

@@ -106,6 +106,8 @@ class HostMachine(ABC, Generic[S]):
         """Bytes of main memory that the host may use. A driver sets it."""
         self.weights: Callable[[Layout, torch.dtype, ModelDescription], Tensor] | None = None
         """Returns a guess at the first model [d], of which the first worker then sends the rest. A driver sets it."""
+        self.computed = 0.0
+        """Seconds for which the host has computed so far. A driver sets it."""
         self.shortage = ""  # why the run could not begin with the last worker's model, if memory was the reason
         self._next_beat = now + config.beat  # when heartbeats are sent next
 
@@ -250,9 +252,9 @@ class HostMachine(ABC, Generic[S]):
         match event:
             case Opened(link, _, is_local):
                 self.links[link] = self._new_session(link, is_local)
-            case Received(link, frame, payload):
+            case Received(link, frame, payload, wire):
                 if (session := self.links.get(link)) is not None:
-                    session.last_received = now
+                    session.last_received, session.wire = now, wire
                     self._guarded(session, partial(self._on_frame, session, frame, payload))
             case PartReceived(link, is_transferring):
                 if (session := self.links.get(link)) is not None:

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...core.clocked import ClockedMethod
+from ...core.clocked import ClockedMethod, Costs
 from ...core.compression import Malformed
 from ...core.fragments import Fragments
 from ...core.groups import Grouped
@@ -89,6 +89,8 @@ class WorkerSession(Session):
     needs_sums: bool = False  # whether its messages are served with sums over the parts of several servers
     held: Visit | None = None  # the message that waits for these
     visits: int = 0
+    reply_bytes: int = 0  # of its last reply
+    computed: float = 0.0  # `HostMachine.computed` at its last message, or when it joined
     stamp: int = -1  # `Push.stamp` of its last message; -1: it has sent none
 
     @property
@@ -211,7 +213,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         known, session.hello.blocks = session.hello.blocks, []  # the worker has these until it gets its first reply
         held, session.hello.held = session.hello.held, None
         version = held[1] if held and held[0] == self._history else 0 if known == self._first_blocks else None
-        session.grant, session.reply_form = None, session.forms.first_reply
+        session.grant, session.reply_form, session.computed = None, session.forms.first_reply, self.computed
         self._send_replies(self.server.elapse(self.seconds))
         if is_near := session.is_local and isinstance(self.server.method, ClockedMethod):
             self.records.trace(Operations(session.worker, session.incarnation, [["near"]]))
@@ -373,6 +375,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._set_rate(session, report)
         lag = server.lag(worker)
         self._send_replies(server.elapse(self.seconds))
+        costs = self._inform(session, visit)
         gap, extra = self._measure(session, message)
         try:
             replies = (server.hand_in if push.leases is None else server.visit)(worker, message, *totals)
@@ -388,7 +391,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         first = sample(first, 64) if isinstance(first, Vector) else first
         if push.gradients:
             report.sent = [0] * (push.gradients - (not report.handed_in)) + [size]  # else a replay would `push` there
-            self.records.add_gradients(session, push.step, push.gradients, report, extra, first)
+            self.records.add_gradients(session, push.step, push.gradients, report, extra | costs, first)
         else:
             self.records.add_leases(session, report)
         if report.handed_in:
@@ -398,6 +401,17 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._send_replies(replies)
         if server.method.elementwise:  # until it is computed, a reply refers to several vectors of the state
             self._replies += replies.values()
+
+    def _inform(self, session: WorkerSession, visit: Visit) -> dict[str, float]:
+        """Tell a `ClockedMethod` what the last exchange has cost. Returns that as figures for the trace."""
+        report, before, session.computed = visit.report, session.computed, self.computed
+        assert self.server is not None
+        if not isinstance(self.server.method, ClockedMethod) or report.handed_in or not visit.push.gradients:
+            return {}
+        size, wire = session.reply_bytes + visit.bytes, report.wire + session.wire
+        costs = Costs(size, wire, report.coding, self.computed - before, self.leases.expected or 0)
+        self.server.inform(session.worker, costs)
+        return costs.figures()
 
     @property
     def deadline(self) -> float:
@@ -464,7 +478,7 @@ class ServerMachine(HostMachine[WorkerSession]):
             session.length = method.period // method.fragments
         elif self.config.shard[1] == 1 and not method.differences:  # else this reply alone does not tell the length
             session.length = method.length(method.init(_one_parameter(reply)))
-        session.state = State.COMPUTING
+        session.state, session.reply_bytes = State.COMPUTING, payload.numel()
         grant, session.grant = session.grant, None
         step = self.records.steps.get(session.worker, 0)
         self._kept = math.inf

@@ -92,6 +92,7 @@ class Session:
     is_local: bool  # see `Opened.is_local`
     last_received: float  # time of the last frame, or part of one
     state: State = State.CONNECTED
+    wire: float = 0.0  # `Received.wire` of its last frame
     worker: int = -1  # -1 before its `Hello` is accepted
     incarnation: int = 0
     process: str = ""  # `Hello.process`

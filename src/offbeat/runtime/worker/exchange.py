@@ -270,7 +270,7 @@ class RemoteServer(Exchange):
 
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
         self.pushed, self.fragment = len(report.losses), self.method.fragment(msg)
-        report.wire, report.coding = self.servers[0].host.wire, self._coding
+        report.wire, report.coding = self.servers[0].host.wire, report.coding + self._coding
         for k, server in enumerate(self.servers):
             part, form, link = msg, server.forms.push[self.fragment], server.host.link
             if self.divided and not self.method.compressed:  # a compressed message is that of the share already

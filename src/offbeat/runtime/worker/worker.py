@@ -156,20 +156,27 @@ class Worker(Driver):
             g = self._finite_or_zero(g, is_finite)
         self._per_step = max(1, len(self.step_leases))
         self.node.clock(self.report.compute[-1], self.report.waited[-1])
-        self._run_to_gradient(self.loop.send(g))
+        self._run_to_gradient(self._send(g))
         self._begin_gradient()
 
     def _run_to_gradient(self, request: Request) -> None:
         """Answer ``request`` and the following ones, until the loop needs a gradient."""
         try:
             while not isinstance(request, Gradient):
-                request = self.loop.send(self._answer(request))
+                request = self._send(self._answer(request))
         except LinkLost as lost:
             self._rejoin(lost)
         except Malformed as error:
             self._rejoin(LinkLost(f"the server sends {error}"))
         else:
             self.request = request
+
+    def _send(self, answer: Message) -> Request:
+        """The loop's next request. The time that it takes to make a message counts as `Progress.coding`."""
+        began = self._now()
+        request = self.loop.send(answer)
+        self.report.coding += self._now() - began if isinstance(request, Post) else 0.0
+        return request
 
     def deferred(self) -> list[Tensor]:
         return self.method.behind(self.node.state) if isinstance(self.method, ClockedMethod) else []
