@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import torch
@@ -135,9 +136,14 @@ class Audit:
             if fault not in known
         ]
 
-    def is_settled(self, message: Message) -> bool:
-        """Whether no code can hold back a part of a message any longer."""
-        return not self.is_lossy or self.idle[message.stay] >= SETTLING
+    def _is_settled(self, k: int) -> bool:
+        """Whether the codes have had the rounds to send all of the message ``k``.
+
+        Its worker needs messages without a move. The server forgets what it holds back once a worker is left alone.
+        """
+        message, following = self.messages[k], self.messages[k : k + 2 * SETTLING]
+        is_left_alone = any(a.present > 1 and b.present == 1 for a, b in pairwise(following))
+        return self.idle[message.stay] >= SETTLING and not is_left_alone
 
     def _faults(self) -> Iterator[tuple[Fault, int]]:
         counts = Counter(self.counted)
@@ -180,7 +186,7 @@ class Audit:
         is_even = bool((weights.amax(0) - weights.amin(0) <= noise).all())
         if is_even and bool(((low <= weights) & (weights <= high)).all()):
             return None
-        if not self.is_settled(message) and bool(((-noise <= weights) & (weights <= high + 2 * noise)).all()):
+        if not self._is_settled(k) and bool(((-noise <= weights) & (weights <= high + 2 * noise)).all()):
             return Fault.HELD_BACK
         return Fault.WEIGHT if is_even else Fault.TORN
 
