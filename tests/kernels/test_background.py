@@ -58,7 +58,7 @@ def test_a_vector_that_a_job_computes_is_left_to_it_but_can_be_read():
         assert x.depth
         assert torch.equal(x, random(0) * 2)
     wait_until(lambda: job.is_done, "the job")
-    assert not (x.depth or x.is_deferred)
+    assert (x.depth, x.is_deferred) == (0, False)
 
 
 def test_a_job_is_done_at_once_if_no_thread_may_start(monkeypatch):

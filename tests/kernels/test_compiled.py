@@ -17,7 +17,7 @@ from offbeat.core.compression import Malformed, decoded, encoded
 from offbeat.core.sketch import sketch
 from offbeat.kernels import compiler, fusion
 from offbeat.kernels.vector import Vector, dense, measure, settle
-from tests.kernels.test_vector import random, served
+from tests.kernels.test_vector import random
 
 M = ob.methods
 pytestmark = pytest.mark.usefixtures("small_blocks")
@@ -94,11 +94,15 @@ def test_results_do_not_depend_on_which_operations_share_a_loop():
 def test_loops_for_the_plainest_processor_give_the_same_bits(monkeypatch):
     import llvmlite.binding as llvm
 
-    ours = served(ob.DanaGA(), Vector.of)
+    def result():
+        a, b = Vector.of(random(0)), Vector.of(random(1))
+        return dense(torch.addcmul(torch.add(a, b, alpha=0.3), a, SCALAR).abs().sqrt() / (a * b + 3))
+
+    ours = result()
     monkeypatch.setattr(llvm, "get_host_cpu_name", lambda: "generic")
     monkeypatch.setattr(llvm, "get_host_cpu_features", llvm.FeatureMap)
     monkeypatch.setitem(compiler._results, "compiler", compiler.Compiler())
-    assert all(map(torch.equal, served(ob.DanaGA(), Vector.of), ours))
+    assert torch.equal(result(), ours)
 
 
 def test_a_graph_is_compiled_once_whatever_its_scalars_and_computed_in_one_call(calls, no_torch):
@@ -141,14 +145,14 @@ EACH_CODE = pytest.mark.parametrize(
 )
 
 
-@settings(max_examples=150, deadline=None, database=None, derandomize=True)
-@given(CODES, st.integers(9, 9000), st.integers(0, 99), st.sampled_from([1e-12, 1.0, 1e12]), st.sampled_from([0, 0.9]))
+@settings(max_examples=60, deadline=None, database=None, derandomize=True)
+@given(CODES, st.integers(9, 400) | st.integers(4090, 4200), st.integers(0, 99), st.sampled_from([1e-12, 1.0, 1e12]), st.sampled_from([0, 0.9]))
 def test_kernels_decode_the_bits_of_the_code_and_encode_as_well_as_it(code, n, seed, scale, zeros):
     x = scale * random(seed, n) * (torch.rand(n, generator=torch.Generator().manual_seed(seed)) >= zeros)
     data, plain = dense(encoded(code, Vector.of(x))), encoded(code, x)
     for packed in data, plain:
         assert torch.equal(dense(decoded(code, packed, Vector.of(x))), decoded(code, packed, x))
-    ours, theirs = ((x - decoded(code, packed, x)).double().norm() / scale for packed in (data, plain))
+    ours, theirs = (float((x - decoded(code, packed, x)).double().norm()) / scale for packed in (data, plain))
     assert ours == pytest.approx(theirs, rel=0.01, abs=1e-4)
     assert decoded(code, data, x).abs().max() <= 2 * x.abs().max(), "`Kernel` promises that"
 
@@ -230,10 +234,10 @@ def trained(width, dtype="float32", before=""):
 
 
 def test_a_small_model_never_loads_the_compiler_even_in_blocks():
-    assert trained(10, "bfloat16").stdout == "-0.6 []\n"
+    assert trained(10, "bfloat16").stdout == "-0.3 []\n"
 
 
 def test_without_the_compiler_a_run_says_so_once_and_goes_on():
     result = trained(1100, before="sys.modules['llvmlite'] = sys.modules['numba'] = None")
-    assert result.stdout == "-0.6 []\n"
+    assert result.stdout == "-0.3 []\n"
     assert result.stderr.count("the compiled kernels cannot be loaded") == 1

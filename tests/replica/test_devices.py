@@ -525,7 +525,8 @@ def test_a_newcomer_on_the_cpu_gets_the_moments_of_a_fused_rule(start_on_device:
 def test_a_step_between_exchanges_waits_for_the_device_once(
     method: ob.Method, optimizer: str, start_on_device: Callable[..., DeviceRun]
 ) -> None:
-    """That is before the step is timed, and brings the loss and the watchdog's sample too."""
+    """That is before the step is timed, and brings the loss and the watchdog's sample too. A method's own rule
+    waits once more, to learn whether the script has edited the weights."""
 
     class Own(torch.optim.SGD):
         pass
@@ -534,8 +535,8 @@ def test_a_step_between_exchanges_waits_for_the_device_once(
     kind = {"torch's": torch.optim.SGD, "another library's": Own}.get(optimizer)
     given = kind and kind(model.parameters(), lr=0.01, foreach=False)
     with ob.Replica(model, method, optimizer=given, rendezvous=replace(run.rendezvous, worker=0)) as replica:
-        now = replica.worker._now
-        replica.worker._now = lambda: (timed.append(fake_device.asked["waits"]), now())[1]
+        end = replica.worker._end_gradient
+        replica.worker._end_gradient = lambda loss: (timed.append(fake_device.asked["waits"]), end(loss))
         for step in range(31):
             x, y = data(DEVICE, step)
             (loss := nn.functional.cross_entropy(model(x), y)).backward()
@@ -543,7 +544,7 @@ def test_a_step_between_exchanges_waits_for_the_device_once(
             replica.step(loss)
             waits.append(fake_device.asked["waits"] - before)
             assert timed[0] > before
-    assert waits[12:] == [1] * 19
+    assert waits[12:] == [1 if given else 2] * 19
     assert all(math.isfinite(event.loss) for event in run.wait()[1])
 
 

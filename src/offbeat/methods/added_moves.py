@@ -122,14 +122,14 @@ class Move(NamedTuple):
             move = decoded(_code(int(self.rung.nan_to_num())), self.packed, x)
         else:
             move = x - _dense(x, self) if self.is_model else _dense(x, self)
-        return UnpackedMove(move, sketch(move), self.rung, count(x), self.effort)
+        return UnpackedMove(sketch(move), move, self.rung, count(x), self.effort)
 
 
 class UnpackedMove(NamedTuple):
     """A `Move` that is decoded, and has its sketch."""
 
-    dense: Tensor  # Delta_i [d]
     sketch: Tensor  # [1, SKETCH]
+    dense: Tensor  # Delta_i [d]
     rung: Tensor
     is_model: Tensor  # 0
     effort: Effort
@@ -425,7 +425,7 @@ class AddedMoves(ClockedMethod):
         if msg.is_model and (arrival.is_late or s.timetable.is_alone):
             x, zeros = _dense(s.x, msg), torch.zeros_like(s.x)
             s = s if arrival.is_late else s._replace(x=x, owed=zeros)  # if late, the point at which it began is gone
-            msg = UnpackedMove(zeros, torch.zeros_like(own.sketch), msg.rung, count(x), msg.effort)
+            msg = UnpackedMove(torch.zeros_like(own.sketch), zeros, msg.rung, count(x), msg.effort)
         own = own._replace(edits=own.edits + (msg.effort.edits > 0))
         s, own = _added(s, own, msg.unpacked(s.x), arrival.steps, arrival.is_late)
         timetable, waits = s.timetable.arrived(int(own.row), arrival)

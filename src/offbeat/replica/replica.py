@@ -332,9 +332,11 @@ class Replica(Optimizer):
         if callable(loss):
             loss, closure = None, loss
         binding, method = self._binding, self.worker.terms.method
-        self._rates.before_step()
-        self._share_groups()
-        if (stepped := self._check()) is not None and not binding.custom:
+        with self.worker.waiting():  # nothing in here waits for the device, whose work belongs to the gradient
+            self._rates.before_step()
+            self._share_groups()
+            stepped = self._check()
+        if stepped is not None and not binding.custom:
             raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
         if not self._sync.stepped:  # the script may have loaded the optimizer from a checkpoint
             self._sync.move_masters()
@@ -470,13 +472,15 @@ class Replica(Optimizer):
         """Give the worker the result [d] of ``gradient``, and load its next parameters. None: the model has stepped."""
         sync, passes = self._sync, self.passes
         with self._guard.driving():
-            sync.begin_step()
+            with self.worker.waiting():
+                sync.begin_step()
             self.worker.step(IN_MODEL if gradient is None else gradient(), loss)
             self._guard.stepped()
             ended, passes.ended, passes.has_stepped = passes.ended, False, True
-            sync.load(keep_gradients=self._keeps_gradients and gradient is None)
-            if ended and not passes.running:  # the pass ended before this step: its data were read ahead
-                sync.show_shipped()
+            with self.worker.waiting():  # a script alone would not load parameters
+                sync.load(keep_gradients=self._keeps_gradients and gradient is None)
+                if ended and not passes.running:  # the pass ended before this step: its data were read ahead
+                    sync.show_shipped()
             if self.ranks.any(self._guard.terminating()) and self.worker.free:
                 WORKER.info(f"worker {self.id} leaves because of SIGTERM")
                 self.leave(done=False)

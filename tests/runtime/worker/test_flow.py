@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.kernels import background
 from offbeat.kernels.blocks import Block, Formula
 from offbeat.kernels.vector import Vector, dense, peeked
 from offbeat.runtime.io.incoming import Incoming
@@ -77,7 +78,7 @@ class Script:
         self.weight = nn.Parameter(torch.zeros(D).to(device))
         optimizer = torch.optim.SGD([self.weight], 1.0, foreach=False)
         self.replica = ob.Replica(
-            nn.ParameterList([self.weight]), optimizer=optimizer, rendezvous=run.rendezvous(worker)
+            nn.ParameterList([self.weight]), optimizer=optimizer, watchdog=False, rendezvous=run.rendezvous(worker)
         )
         self.worker, self.gradient = self.replica.worker, (-X).to(device)
 
@@ -133,7 +134,7 @@ def test_the_script_trains_while_its_message_is_encoded(pair, without_compiler, 
 
     (_, script, _), sent = pair(), []
     monkeypatch.setattr(ob.methods.Ternary, "encode", slow)
-    with script.worker.exclusive():  # else the snapshot would wait for the first step of encoding
+    with background.paused():  # else the snapshot would wait for the first step of encoding
         script.step()
     try:
         assert has_begun.wait(60)
@@ -159,7 +160,7 @@ def test_a_round_copies_the_model_once_from_the_device_and_once_to_it(pair):
                 script.await_reply()
         copied.append((scripts[0].worker.exchanges - exchanges, (fake_device.copies["numbers"] - before) / D))
     assert sum(exchanges for exchanges, _ in copied[2:]) >= 6
-    assert all(models <= exchanges + 1.1 * (k % 8 == 0) + 0.1 for k, (exchanges, models) in enumerate(copied) if k > 1)
+    assert all(models <= exchanges + 0.1 for exchanges, models in copied[2:]), copied
     scripts[0].replica.model_state()
     assert torch.equal(state().base, run.x()), "the worker has the server's model bit for bit"
 

@@ -680,6 +680,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "joins": dict(machine.joins),
                 "steps": dict(machine.records.steps),
                 "finished": sorted(machine.finished),
+                "is_awaiting": machine.is_awaiting,
                 "ending": self.ending,
                 "shortage": machine.shortage,
                 "notices": list(machine.records.notices),

@@ -7,8 +7,8 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple, SupportsFloat, TypeVar
 
 import torch
@@ -299,6 +299,14 @@ class Driver(ABC):
                 return call()
             except LinkLost as lost:
                 self._rejoin(lost)
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count the time inside of ``with`` as a wait before the present gradient, and not as a part of it."""
+        began, waited, start = self._now(), self._waited, self._phase_start
+        yield
+        seconds = self._now() - began
+        self._waited, self._phase_start = waited + seconds, start + seconds
 
     def _end_gradient(self, loss: SupportsFloat) -> None:
         """Report the gradient that was just computed. Its exchange begins. A device has finished the gradient if that

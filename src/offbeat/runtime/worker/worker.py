@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from typing import SupportsFloat
 
 from torch import Tensor
@@ -112,16 +112,8 @@ class Worker(Driver):
                     return grant
             return self.exchange.request_leases(self._full_request(request))
 
-        with self._waiting():
+        with self.waiting():
             return self._retry(call)
-
-    @contextmanager
-    def _waiting(self) -> Iterator[None]:
-        """Count the time inside of ``with`` as a wait before the present gradient, and not as a part of it."""
-        began = self._now()
-        yield
-        seconds = self._now() - began
-        self._waited, self._phase_start = self._waited + seconds, self._phase_start + seconds
 
     def exclusive(self) -> AbstractContextManager[None]:
         return self.exchange.exclusive()
@@ -244,7 +236,7 @@ class Worker(Driver):
 
     def master(self) -> Tensor:
         if isinstance(self.method, ClockedMethod) and not self.left:  # a download would lack the steps of this round
-            with self._waiting():
+            with self.waiting():
                 self.loop = hurried_loop(self.method, self.node)
                 self._run_to_gradient(next(self.loop))
             return self.x
