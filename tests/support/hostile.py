@@ -163,6 +163,9 @@ class FakeNetwork:
     def locked(self) -> contextlib.AbstractContextManager[None]:
         return self.lock
 
+    def hurry(self) -> None:
+        pass
+
     def background(self) -> None:
         pass
 

@@ -86,12 +86,18 @@ class Exchange(NamedTuple):
     @property
     def latency(self) -> float:
         """The seconds that neither bytes nor processors explain, even if they never work at the same time."""
-        return max(0.0, self.seconds - self.wire - self.worker - self.host)
+        return max(0.0, self.seconds - self.effort)
 
     @property
     def busy(self) -> float:
         """The seconds without latency, if the worker computes during the upload and the host during the download."""
         return max(self.worker, self.wire / 2) + max(self.host, self.wire / 2)
+
+    @property
+    def effort(self) -> float:
+        """The seconds of links and processors together. More bytes are not free while a link seems to wait for the
+        processors, because these also copy and encrypt them."""
+        return self.wire + self.worker + self.host
 
     @property
     def bottleneck(self) -> Bottleneck:
@@ -114,7 +120,7 @@ class Exchange(NamedTuple):
         wire, worker = self.wire * new.bytes / old.bytes, self.worker * new.effort / old.effort
         host = self.host * (HOST_EFFORT + new.effort) / (HOST_EFFORT + old.effort)
         other = Exchange(0.0, wire, worker, host, self.blocked, rung, self.timed)
-        growth = other.busy / self.busy if self.busy else 1.0
+        growth = other.effort / self.effort if self.effort else 1.0
         return other._replace(seconds=self.latency + growth * (self.seconds - self.latency))
 
     def slowed(self, factor: float) -> Exchange:
@@ -130,7 +136,7 @@ class Exchange(NamedTuple):
         rung = int(new.rung)
         usual = self.at(rungs, rung)
         if new.blocked:
-            explained = usual.latency + new.wire + new.worker + new.host if new.host else math.inf
+            explained = usual.latency + new.effort if new.host else math.inf
             at_most = max(new.seconds - step / 2, new.seconds / 4)
             new = new._replace(seconds=min(at_most, max(new.seconds - step, explained)))
         if not new.host:
@@ -226,15 +232,15 @@ def delay_cost(minibatches: float) -> float:
 
 class Planner(NamedTuple):
     """Plans rounds for workers with these ``paces``. The set of workers has not changed for ``settled`` seconds. The
-    whole run has ``minibatches``; 0: unknown. ``has_untimed_link``: a worker has joined, maybe one without a pace yet,
-    whose link may be slow."""
+    whole run has ``minibatches``; 0: unknown. ``has_untimed``: a worker has joined, maybe one without a pace yet,
+    whose steps and link are not known."""
 
     paces: Sequence[Pace]
     rungs: Sequence[Rung]
     settled: float
     fixed: Fixed = Fixed()
     minibatches: float = 0.0
-    has_untimed_link: bool = False
+    has_untimed: bool = False
 
     @property
     def is_measured(self) -> bool:
@@ -291,7 +297,7 @@ class Planner(NamedTuple):
         """What a run that now uses ``rung`` may choose from. A near worker's times say nothing about the links."""
         rungs, is_alone = [rung], len(self.paces) == 1
         if not self.fixed.keeps_rung and any(pace.exchange.timed for pace in self.paces if not pace.is_near):
-            finest = min(rung, SAFE_RUNG) if self.has_untimed_link else 0
+            finest = min(rung, SAFE_RUNG) if self.has_untimed else 0
             stays_exact = is_exact and is_alone and self._exchanges(0)[0] <= ALONE_DENSE
             rungs = [finest] if stays_exact else list(range(finest, len(self.rungs)))
         if self.fixed.overlap is not None:

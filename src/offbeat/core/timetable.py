@@ -233,7 +233,7 @@ class Timetable(NamedTuple):
         table = self.roster.tolist()
         rows = [(Row(*table[k][:WIDTH]), Exchange(*table[k][WIDTH:COSTS])) for k in places]
         paces = [Pace(row.step, exchange, bool(row.is_near)) for row, exchange in rows]
-        is_untimed = any(each[0] and not (Row(*each[:WIDTH]).is_near or self._is_timed(each)) for each in table)
+        is_untimed = any(each[0] and not self._is_timed(each) for each in table)
         planner = Planner(paces, rungs, float(self.now - self.changed), fixed, float(self.minibatches), is_untimed)
         present = Choice(int(self.rung) if self.far or fixed.keeps_rung else 0, bool(self.overlaps))
         plan = planner.plan(planner.choice(present, is_exact), planner.minibatches - position)

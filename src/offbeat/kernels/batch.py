@@ -16,12 +16,12 @@ from torch import Tensor
 
 from ..core.compression import Malformed
 from . import pages
-from .blocks import Block, Call, Formula, KeptBlock, Operation, copied, is_constant
-from .compiler import compiler
+from .blocks import Block, Call, Formula, Gather, KeptBlock, Operation, copied, is_constant
+from .compiler import Compiler, compiler, is_loaded
 from .cores import together
 from .fusion import Loop
 
-ROWS = 4
+ROWS = 8
 """Rows in a batch. More need the GIL less often, but the memory that they write to has left the cache."""
 
 T = TypeVar("T")
@@ -75,6 +75,12 @@ def exported(blocks: Sequence[Block]) -> list[Tensor]:
     return [copied(t) if is_constant(t) or t is not block.content else t for block, (t,) in pairs]
 
 
+def _compiler() -> Compiler:
+    loaded = compiler()
+    assert loaded is not None
+    return loaded
+
+
 class _Batch:
     """The calls for some rows. The tensors that `add` returns have their numbers after `run`."""
 
@@ -87,7 +93,7 @@ class _Batch:
     def run(self) -> None:
         """Make the calls so far."""
         calls, self._calls = self._calls, []
-        if calls and (loaded := compiler()) and not loaded.run(calls):
+        if calls and not _compiler().run(calls):
             raise Malformed("a group with positions that no encoder produces")
         for block, values in self._due.items():
             block.content = values
@@ -109,7 +115,7 @@ class _Batch:
             self._plan(block, formula)
         self._end_loop()
         for values in self._taken:
-            self._scratch[len(values), values.dtype].append(values)
+            self._scratch[values.numel(), values.dtype].append(values)
         return [self._values[block] for block in row.wanted]
 
     def _visit(self, block: Block, order: list[tuple[Block, Formula]]) -> None:
@@ -137,6 +143,8 @@ class _Batch:
             self._end_loop()
         if isinstance(compute, Call):
             self._plan_call(block, compute, inputs[0])
+        elif isinstance(compute, Gather) and is_loaded() and self._are_plain(inputs, compute.dtype):
+            self._plan_gather(block, compute, inputs)
         else:
             self._compute(block, compute, inputs)
         for source in inputs:
@@ -144,6 +152,9 @@ class _Batch:
 
     def _are_constant(self, blocks: Sequence[Block]) -> bool:
         return all(block in self._values and is_constant(self._values[block]) for block in blocks)
+
+    def _are_plain(self, blocks: Sequence[Block], dtype: torch.dtype) -> bool:
+        return all((t := self._values[block]).dtype is dtype and t.stride() == (1,) for block in blocks)
 
     def _compute(self, block: Block, compute: Callable[..., Tensor], inputs: Sequence[Block]) -> None:
         """Compute a block by torch. That is expensive, so it is kept if its row stores anything."""
@@ -164,6 +175,13 @@ class _Batch:
         words = first, self._output(block, call.dtype), *call.words
         self._calls += (call.address, len(words), *words)
         self._alive += (values, *call.needs)
+
+    def _plan_gather(self, block: Block, gather: Gather, inputs: Sequence[Block]) -> None:
+        target, width = self._output(block, gather.dtype), gather.dtype.itemsize
+        for source, (start, stop) in zip(inputs, gather.ranges, strict=True):
+            self._alive.append(values := self._values[source])
+            self._calls += (_compiler().copy, 3, values.data_ptr() + start * width, target, (stop - start) * width)
+            target += (stop - start) * width
 
     def _end_loop(self) -> None:
         """Plan the waiting operations, as one loop for each size of block."""
@@ -189,9 +207,7 @@ class _Batch:
                 outputs.append(places[block])
                 words.append(self._output(block, operation.dtype))
         loop = Loop(tuple([(t.dtype, is_constant(t)) for t in inputs]), tuple(steps), tuple(outputs))
-        loaded = compiler()
-        assert loaded is not None
-        self._calls += (loaded.address(loop), len(words) + len(scalars), *words, *scalars)
+        self._calls += (_compiler().address(loop), len(words) + len(scalars), *words, *scalars)
         self._alive += inputs
 
     def _contiguous(self, block: Block) -> Tensor:

@@ -89,12 +89,17 @@ def joined(spans: list[Span], size: int, dtype: torch.dtype) -> Block:
     """The block with the ``size`` numbers of ``spans``."""
     if len(spans) == 1 and spans[0][0].size == size:
         return spans[0][0]
-    ranges = [span[1:] for span in spans]
+    return Block(Formula(Gather(tuple(span[1:] for span in spans), dtype), tuple(span[0] for span in spans)), size)
 
-    def gather(*sources: Tensor) -> Tensor:
-        return concatenated([t[start:stop] for t, (start, stop) in zip(sources, ranges, strict=True)], dtype)
 
-    return Block(Formula(gather, tuple(span[0] for span in spans)), size)
+class Gather(NamedTuple):
+    """Joins the numbers in one of ``ranges`` of each input, as the ``compute`` of a formula."""
+
+    ranges: tuple[tuple[int, int], ...]
+    dtype: torch.dtype
+
+    def __call__(self, *sources: Tensor) -> Tensor:
+        return concatenated([t[start:stop] for t, (start, stop) in zip(sources, self.ranges, strict=True)], self.dtype)
 
 
 def concatenated(parts: Sequence[Tensor], dtype: torch.dtype, device: torch.device = CPU) -> Tensor:

@@ -46,6 +46,19 @@ end:
 """
 """Makes the calls in an array. Each is the kernel's address, the number of its words, and these. A 0 ends the array."""
 
+_COPY = """
+declare void @llvm.memcpy.p0.p0.i64(ptr, ptr, i64, i1)
+define i64 @copy(ptr %words, ptr %same) {
+  %source = load ptr, ptr %words
+  %at_target = getelementptr i64, ptr %words, i64 1
+  %target = load ptr, ptr %at_target
+  %at_bytes = getelementptr i64, ptr %words, i64 2
+  %bytes = load i64, ptr %at_bytes
+  call void @llvm.memcpy.p0.p0.i64(ptr %target, ptr %source, i64 %bytes, i1 0)
+  ret i64 0
+}
+"""
+
 _lock = threading.RLock()
 _log = logging.getLogger("offbeat")
 
@@ -63,6 +76,8 @@ class Compiler:
         self._engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
         self._loops: dict[Loop, int] = {}
         self._run = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p)(self._compiled(_RUN, "run"))
+        self.copy = self._compiled(_COPY, "copy")
+        """A kernel whose words are a source, a target and a number of bytes."""
 
     def _compiled(self, text: str, name: str) -> int:
         module = self._llvm.parse_assembly(text)
@@ -96,6 +111,11 @@ def code_kernels() -> dict[str, int] | None:
     if compiler() is None:
         return None
     return _loaded("codes", lambda: importlib.import_module(f"{__package__}.codes").addresses())
+
+
+def is_loaded() -> bool:
+    """Whether something has needed the `compiler`, and has got it."""
+    return _results.get("compiler") is not None
 
 
 def prepare(with_codes: bool) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import weakref
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial, reduce
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ from . import blocks as b
 from .batch import Row
 from .blocks import CPU, Block, Formula, Operation
 from .devices import Downloads, Lender, Uploads, ranges
+from .direct import Direct
 from .vector import Vector, lender, pieces, settle, settling
 
 
@@ -63,25 +64,26 @@ class Loan(Lender):
         vector = self.vector()
         return vector is not None and vector.source is self
 
-    def recall(self, index: int) -> None:
-        """Copy a block out of the home, if anything refers to it."""
+    def lent(self, indices: Iterable[int]) -> list[LentBlock]:
+        """Those of the blocks with these ``indices`` that anything refers to, and that are not copied yet."""
         if self.is_unused() and (vector := self.vector()) is not None:
             vector.rebind(self())
-        if self.blocks:
-            self._copy_out(self.blocks[index])
+        found = (self.blocks[k]() for k in indices) if self.blocks else ()
+        return [block for block in found if block is not None and isinstance(block.content, Formula)]
+
+    def recall(self, index: int) -> None:
+        """Copy a block out of the home, if anything refers to it."""
+        for block in self.lent([index]):
+            block.content = self.home.read(index, copy=True)
 
     def renew(self, index: int) -> None:
         """Like `recall`, except that the vector itself goes on borrowing."""
-        if self.blocks:
-            old = self.blocks[index]
-            if (vector := self.vector()) is not None:
-                vector.blocks[index] = block = LentBlock(self.home, index)
-                self.blocks[index] = weakref.ref(block)
-            self._copy_out(old)
-
-    def _copy_out(self, reference: weakref.ref[LentBlock]) -> None:
-        if (block := reference()) is not None and isinstance(block.content, Formula):
-            block.content = self.home.read(block.index, copy=True)
+        if self.blocks and (vector := self.vector()) is not None:
+            vector.blocks[index] = block = LentBlock(self.home, index)
+            self.recall(index)
+            self.blocks[index] = weakref.ref(block)
+        elif self.blocks:
+            self.recall(index)
 
 
 class _Ways(NamedTuple):
@@ -146,11 +148,19 @@ class Home:
     def recall(self) -> None:
         """End all loans, and copy the blocks that are still referenced, so that the tensors may change."""
         loans, self.loans, self.resident = self.loans, [], None
-        for loan in loans:
-            if loan.blocks or loan.is_unused():
-                for k in range(self.block_count):
-                    loan.recall(k)
+        self._recall(loans)
+
+    def _recall(self, loans: Sequence[Loan]) -> None:
+        blocks = [block for loan in loans for block in loan.lent(range(self.block_count))]
+        direct = self._direct() if blocks else None
+        indices = [block.index for block in blocks]
+        copies = (self.read(k, copy=True) for k in indices) if direct is None else direct.copy_out(indices)
+        for block, values in zip(blocks, copies, strict=True):
+            block.content = values
         self.sync()
+
+    def _direct(self) -> Direct | None:
+        return Direct.of(list(self._tensors()), self.starts, self.dtype)
 
     def abandon(self) -> None:
         """End all loans without a copy: their vectors will not be read after the tensors change."""
@@ -181,6 +191,21 @@ class Home:
         if move:
             self.resident = self._lend_to(x)
 
+        if all(isinstance(block, LentBlock) and block.is_at(self, k) for k, block in enumerate(blocks)):
+            del blocks
+            settle(state)
+            self._recall(loans)  # the snapshot of an exchange
+            return
+        if move and (added := self._changes_of(blocks)) and (direct := self._direct()) is not None:
+            del blocks
+            settle(state)
+            self._recall(loans)
+            direct.add(added)
+            return
+        self._write_blocks(blocks, state, loans, move)
+
+    def _write_blocks(self, blocks: list[Any], state: Any, loans: Sequence[Loan], move: bool) -> None:
+        """`write`, in one pass that computes, recalls and overwrites each block. It takes them out of ``blocks``."""
         changes: set[int] = set()  # the blocks of which only the change is computed
 
         def row(k: int) -> Row:
@@ -198,6 +223,16 @@ class Home:
             if values is not None:
                 self.put(k, values, k in changes)
         self.sync()
+
+    def _changes_of(self, blocks: Sequence[Block]) -> list[Tensor]:
+        """The numbers of `_change_of` for all ``blocks``; none unless each has a change that is stored."""
+        changes = []
+        for k, block in enumerate(blocks):
+            change = self._change_of(block, k)
+            if change is None or not (change.is_plain and isinstance(change.content, Tensor)):
+                return []
+            changes.append(change.content)
+        return changes if all(t.dtype is self.dtype for t in changes) else []
 
     def _change_of(self, block: Block, index: int) -> Block | None:
         """What ``block`` adds to block ``index`` of the tensors, if that is its formula. A device can add that itself."""

@@ -18,7 +18,7 @@ from collections import defaultdict
 import torch
 from torch import Tensor
 
-SMALL = 1 << 16
+SMALL = 1 << 13
 """Bytes up to which memory comes from torch's allocator."""
 SLAB = 1 << 23
 """Bytes that are mapped at once. A page counts only when it is used."""
@@ -29,12 +29,28 @@ MADV_HUGEPAGE, MADV_WIPEONFORK = 14, 18
 _free: defaultdict[int, list[tuple[mmap.mmap, int]]] = defaultdict(list)  # by size: slabs and offsets; the newest last
 
 
+class _Lease(weakref.ref[memoryview]):
+    """Returns a ``place`` to its ``free`` list when its memory is dropped. It is a lighter ``weakref.finalize``."""
+
+    __slots__ = ("free", "place")
+    free: list[tuple[mmap.mmap, int]]
+    place: tuple[mmap.mmap, int]
+
+
+_leases: dict[int, _Lease] = {}
+
+
+def _end(lease: _Lease, leases: dict[int, _Lease] = _leases) -> None:  # globals are gone when Python exits
+    del leases[id(lease)]
+    lease.free.append(lease.place)
+
+
 def empty(size: int, dtype: torch.dtype) -> Tensor:
     """An uninitialised tensor ``[size]`` in main memory."""
     length = size * dtype.itemsize
     if not SMALL < length <= SLAB or not hasattr(mmap, "MAP_ANONYMOUS"):
         return torch.empty(size, dtype=dtype, device="cpu")
-    room = 1 << (length - 1).bit_length()
+    room = max(mmap.PAGESIZE, 1 << (length - 1).bit_length())
     free = _free[room]
     try:
         slab, offset = free.pop()
@@ -42,7 +58,8 @@ def empty(size: int, dtype: torch.dtype) -> Tensor:
         slab, offset = _new_slab(), 0
         free += [(slab, other) for other in range(SLAB - room, 0, -room)]
     memory = memoryview(slab)[offset : offset + length]  # referred to only by the tensor's storage
-    weakref.finalize(memory, free.append, (slab, offset)).atexit = False
+    lease = _Lease(memory, _end)
+    lease.free, lease.place, _leases[id(lease)] = free, (slab, offset), lease
     return torch.frombuffer(memory, dtype=dtype)
 
 

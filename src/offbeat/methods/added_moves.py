@@ -316,7 +316,7 @@ class AddedMoves(ClockedMethod):
     def action(self, w: Mover) -> Action:
         orders, done = w.orders, w.effort
         if w.awaits:
-            return "wait" if done.is_hurried or done.steps >= 3 * orders.overlap else "overlap"
+            return "wait" if done.is_hurried or float(done.steps) >= 3 * float(orders.overlap) else "overlap"
         if done.is_hurried:
             return "push" if done.steps else "step"
         steps, seconds = float(done.fresh_steps), float(done.fresh_seconds)

@@ -7,6 +7,7 @@ the middle.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import ssl
@@ -115,8 +116,9 @@ class TlsSocket:
         """Send as many records as the socket takes. The next call must begin with the bytes that were not sent."""
         # a call of OpenSSL that completes one record and fails in the next does not report the first, so each has one
         small = sum(end <= (self._unfinished or RECORD) for end in accumulate(map(len, pieces)))
-        count, write = 0, self._sock.write
+        count, write, is_long = 0, self._sock.write, small < len(pieces)
         try:
+            self._cork(is_long, True)
             for piece in b"".join(pieces[:small]), *pieces[small:]:
                 whole = memoryview(piece)
                 for start in range(0, len(whole), RECORD):
@@ -127,7 +129,15 @@ class TlsSocket:
                 raise _as_of_a_socket(error) from None
         else:
             self._unfinished = 0
+        finally:
+            self._cork(is_long, False)
         return count
+
+    def _cork(self, is_long: bool, on: bool) -> None:
+        """Let Linux join the records of a long write into full packets. Each would wake the receiver otherwise."""
+        if is_long and hasattr(socket, "TCP_CORK"):
+            with contextlib.suppress(OSError):  # the write reports a connection that has ended
+                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, on)
 
     def shutdown(self, how: int) -> None:
         socket.socket.shutdown(self._sock, how)  # that of `ssl` would end the encryption

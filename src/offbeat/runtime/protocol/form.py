@@ -14,7 +14,6 @@ from torch import Tensor
 from ...core.method import Message
 from ...core.tree import leaves, rebuild
 from ...kernels import blocks
-from ...kernels.batch import export
 from ...kernels.blocks import CPU, Block, Formula
 from ...kernels.vector import Vector, dense
 from .frames import Corrupt
@@ -74,11 +73,7 @@ class Form:
     @cached_property
     def parts(self) -> list[Part]:
         """Its tensors, in order."""
-        tensors = leaves(self.like)
-        dtypes = [torch.bfloat16 if self.narrow and t.dim() and t.dtype is torch.float32 else t.dtype for t in tensors]
-        lengths = [t.numel() * dtype.itemsize for t, dtype in zip(tensors, dtypes, strict=True)]
-        rows = zip(accumulate(map(rounded_up, lengths), initial=0), lengths, tensors, dtypes, strict=False)
-        return [Part(begin, begin + length, t.dtype, dtype, t.shape) for begin, length, t, dtype in rows]
+        return _parts(leaves(self.like), self.narrow)
 
     @cached_property
     def is_large(self) -> bool:
@@ -86,26 +81,27 @@ class Form:
         return self.in_chunks or sum(t.nbytes for t in leaves(self.like)) > max_whole()
 
     @cached_property
-    def _order(self) -> list[int]:
-        """The indices of the parts as their chunks are sent: the short ones first, since they say what the others mean."""
-        return sorted(range(len(self.parts)), key=lambda k: self.parts[k].is_long)
+    def _head(self) -> list[Part]:
+        """The 0-dim tensors. In a parcel they make up the first chunk, since they say what the others mean."""
+        return _parts([t for t in leaves(self.like) if not t.dim()], False)
+
+    @cached_property
+    def _first_chunks(self) -> dict[int, int]:
+        """For each other part, by index, the number of chunks before it. They are sent in this order, short ones first."""
+        order = sorted((k for k, part in enumerate(self.parts) if part.shape), key=lambda k: self.parts[k].is_long)
+        counts = (len(list(self.parts[k].chunk_sizes())) for k in order)
+        return dict(zip(order, accumulate(counts, initial=int(bool(self._head))), strict=False))
 
     @cached_property
     def _first_vector(self) -> int | None:
         return next((k for k, part in enumerate(self.parts) if part.is_vector), None)
 
     @cached_property
-    def _first_chunks(self) -> dict[int, int]:
-        """For each part, by index, the number of chunks before it."""
-        counts = (len(list(self.parts[k].chunk_sizes())) for k in self._order)
-        return dict(zip(self._order, accumulate(counts, initial=0), strict=False))
-
-    @cached_property
     def bytes(self) -> int:
-        """Bytes of a payload. In one that is sent as a whole, each tensor begins at a multiple of 8."""
+        """Bytes of a payload. Where tensors are sent together, each begins at a multiple of 8."""
         if self.is_large:
-            return sum(part.end - part.begin for part in self.parts)
-        return self.parts[-1].end if self.parts else 0
+            return _length(self._head) + sum(part.end - part.begin for part in self.parts if part.shape)
+        return _length(self.parts)
 
     def pack(self, message: Message, known: Sequence[int] = (), reusable: bool = False) -> Payload:
         """The payload of ``message``, in whose memory it may be. Raises `Corrupt` for a message of another form.
@@ -115,20 +111,17 @@ class Form:
         """
         tensors = leaves(message)
         self.check(tensors)
-        if self.is_large:
-            chunks, offered = list[Block](), dict[int, int]()
-            for k in self._order:
-                t, part = tensors[k], self.parts[k]
-                if k == self._first_vector:
-                    offered = dict(enumerate(known[: len(list(part.chunk_sizes()))], len(chunks)))
+        if not self.is_large:
+            return _together(tensors, self.parts)
+        chunks: list[Block | Chunk] = [_together([t for t in tensors if not t.dim()], self._head)] * bool(self._head)
+        offered = dict[int, int]()
+        for k in self._first_chunks:
+            t, part = tensors[k], self.parts[k]
+            if k == self._first_vector:
+                offered = dict(enumerate(known[: len(list(part.chunk_sizes()))], len(chunks)))
+            if t.numel():
                 chunks += Vector.of(Vector.of(t if part.is_vector else t.reshape(-1)).to(part.sent_as)).blocks
-            return Parcel(chunks, self.bytes, offered, reusable)
-        pieces, end = [], 0
-        for t, part in zip(tensors, self.parts, strict=True):
-            pieces += [_PADDING[part.begin - end]] if end < part.begin else []
-            pieces.append(_bytes_of(t, part))
-            end = part.end
-        return pieces[0] if len(pieces) == 1 else torch.cat(pieces or _PADDING[:1])
+        return Parcel(chunks, self.bytes, offered, reusable)
 
     def unpack(self, data: Payload, device: torch.device | None = CPU, own: Tensor | None = None) -> Message:
         """The message in ``data``, in its memory if possible. Raises `Corrupt` if the chunks do not fit this form.
@@ -139,15 +132,14 @@ class Form:
         if isinstance(data, Parcel) != self.is_large:
             raise Corrupt(f"a payload of {data.numel():,} bytes that {'is not' if self.is_large else 'is'} in chunks")
         if isinstance(data, Parcel):
-            chunks, tensors = data.take(), [_PADDING[0]] * len(self.parts)
-            for k in self._order:
-                part = self.parts[k]
-                vector = _vector(part, chunks, own if k == self._first_vector else None)
-                tensors[k] = vector if device is None and part.is_long else _ordinary(vector, part, device or CPU)
+            chunks = data.take()
+            head = next(chunks, 0) if self._head else None
+            parts = {k: _vector(self.parts[k], chunks, own if k == self._first_vector else None) for k in self._first_chunks}
+            tensors = self._assembled(head, parts, device)
             if next(chunks, None) is not None:
                 raise Corrupt("a payload with more chunks than are due")
         else:
-            tensors = self._views(data if device is None or device == CPU else data.to(device))
+            tensors = _views(data if device is None or device == CPU else data.to(device), self.parts)
             if self.narrow:
                 tensors = [t.to(part.dtype) for t, part in zip(tensors, self.parts, strict=True)]
         return tensors[0] if isinstance(self.like, Tensor) else rebuild(self.like, tensors)
@@ -161,12 +153,25 @@ class Form:
         def arriving(part: Part, index: int, size: int) -> Block:
             return Block(Formula(lambda: _numbers(fetch(index), size, part), ()), size)
 
-        tensors: list[Tensor] = []
+        vectors = {}
+        for k, first in self._first_chunks.items():
+            part = self.parts[k]
+            arrivals = [arriving(part, index, size) for index, size in enumerate(part.chunk_sizes(), first)]
+            vectors[k] = Vector(arrivals, part.shape.numel(), part.dtype)
+        return rebuild(self.like, self._assembled(fetch(0) if self._head else None, vectors, None))
+
+    def _assembled(self, head: Chunk | None, vectors: dict[int, Vector], device: torch.device | None) -> list[Tensor]:
+        """The tensors of a parcel with this ``head``, and these numbers for its other parts. For ``device`` see `unpack`."""
+        if head is not None and (isinstance(head, int) or head.numel() != _length(self._head)):
+            raise Corrupt(f"a first chunk that does not have {_length(self._head):,} bytes")
+        scalars, tensors = iter(() if head is None else _views(head.to(device or CPU), self._head)), []
         for k, part in enumerate(self.parts):
-            sizes = enumerate(part.chunk_sizes(), self._first_chunks[k])
-            vector = Vector([arriving(part, index, size) for index, size in sizes], part.shape.numel(), part.dtype)
-            tensors.append(vector if part.is_long else _ordinary(vector, part, CPU))
-        return rebuild(self.like, tensors)
+            if not part.shape:
+                tensors.append(next(scalars))
+            else:
+                is_in_blocks = device is None and part.is_long
+                tensors.append(vectors[k] if is_in_blocks else dense(vectors[k], device or CPU).view(part.shape))
+        return tensors
 
     def sink(self, put: Callable[[int, Tensor], None]) -> Callable[[int, Tensor], bool]:
         """A `wire.Sink` that checks each chunk of the first tensor, a vector, and passes its numbers on to ``put``."""
@@ -182,15 +187,6 @@ class Form:
 
         return receive
 
-    def _views(self, data: Tensor) -> list[Tensor]:
-        """The tensors in ``data``, as views. This uses as few tensor operations as possible, because each one may have
-        to wait for another thread."""
-        views = []
-        for begin, end, _, dtype, shape in self.parts:
-            part = (data if end - begin == data.numel() else data[begin:end]).view(dtype)
-            views.append(part if part.shape == shape else part.view(shape))
-        return views
-
     def check(self, tensors: list[Tensor]) -> None:
         """Raise `Corrupt` unless the tensors have the shapes and dtypes of this form."""
         for t, (_, _, dtype, _, shape) in zip(tensors, self.parts, strict=False):
@@ -198,6 +194,37 @@ class Form:
                 raise Corrupt(f"a tensor {tuple(t.shape)} {t.dtype} where {tuple(shape)} {dtype} is due")
         if len(tensors) != len(self.parts):
             raise Corrupt(f"{len(tensors)} tensors where {len(self.parts)} are due")
+
+
+def _parts(tensors: list[Tensor], narrow: bool) -> list[Part]:
+    dtypes = [torch.bfloat16 if narrow and t.dim() and t.dtype is torch.float32 else t.dtype for t in tensors]
+    lengths = [t.numel() * dtype.itemsize for t, dtype in zip(tensors, dtypes, strict=True)]
+    rows = zip(accumulate(map(rounded_up, lengths), initial=0), lengths, tensors, dtypes, strict=False)
+    return [Part(begin, begin + length, t.dtype, dtype, t.shape) for begin, length, t, dtype in rows]
+
+
+def _length(parts: list[Part]) -> int:
+    return parts[-1].end if parts else 0
+
+
+def _together(tensors: list[Tensor], parts: list[Part]) -> Tensor:
+    """The bytes of ``tensors`` in one piece."""
+    pieces, end = [], 0
+    for t, part in zip(tensors, parts, strict=True):
+        pieces += [_PADDING[part.begin - end]] if end < part.begin else []
+        pieces.append(_bytes_of(t, part))
+        end = part.end
+    return pieces[0] if len(pieces) == 1 else torch.cat(pieces or _PADDING[:1])
+
+
+def _views(data: Tensor, parts: list[Part]) -> list[Tensor]:
+    """The reverse of `_together`, as views. This uses as few tensor operations as possible, because each one may have
+    to wait for another thread."""
+    views = []
+    for begin, end, _, dtype, shape in parts:
+        part = (data if end - begin == data.numel() else data[begin:end]).view(dtype)
+        views.append(part if part.shape == shape else part.view(shape))
+    return views
 
 
 def _bytes_of(t: Tensor, part: Part) -> Tensor:
@@ -231,12 +258,6 @@ def _numbers(chunk: Tensor, size: int, part: Part) -> Tensor:
     _require_size(chunk, size, part)
     values = chunk.view(part.sent_as)
     return values if part.sent_as is part.dtype else _widened(values, part.dtype)
-
-
-def _ordinary(vector: Vector, part: Part, device: torch.device) -> Tensor:
-    """``vector`` as an ordinary tensor in the shape of ``part``."""
-    is_there = device == CPU and len(vector.blocks) == 1 and not vector.blocks[0].borrows and not part.is_vector
-    return (export(vector.blocks[0]) if is_there else dense(vector, device)).view(part.shape)
 
 
 def _widened(values: Tensor, dtype: torch.dtype) -> Tensor:

@@ -13,6 +13,7 @@ from ...kernels.home import views
 
 PART = 1 << 20
 """The most bytes of a frozen parameter or a buffer that are copied, hashed or sent at once."""
+_Bytes = ctypes.c_ubyte * (1 << 48)  # one type for all lengths, since making one takes long
 
 
 def as_bytes(t: Tensor) -> Tensor:
@@ -31,9 +32,9 @@ def aligned_bytes(values: Tensor) -> Tensor:
 
 def view(data: Tensor) -> memoryview:
     """The memory of ``data``, ``uint8 Tensor[n]``, for reading and writing. It keeps the tensor alive."""
-    array = (ctypes.c_ubyte * data.numel()).from_address(data.data_ptr())
+    array = _Bytes.from_address(data.data_ptr())
     array.owner = data  # type: ignore[attr-defined]
-    return memoryview(array).cast("B")
+    return memoryview(array).cast("B")[: data.numel()]
 
 
 def offsets(size: int) -> range:

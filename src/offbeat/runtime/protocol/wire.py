@@ -242,8 +242,8 @@ class Decoder:
 
     def _begin_chunk(self, header: Header) -> None:
         chunks = self.chunks
-        if chunks is None or header.length > min(self.due, 8 * blocks.BLOCK):
-            raise Corrupt(f"a chunk of {header.length:,} bytes where {min(self.due, 8 * blocks.BLOCK):,} are due")
+        if chunks is None or header.length > (most := min(self.due, 8 * max(blocks.BLOCK, MAX_TENSORS))):
+            raise Corrupt(f"a chunk of {header.length:,} bytes where {0 if chunks is None else most:,} are due")
         if len(chunks) > MAX_TENSORS + self.header.length // blocks.BLOCK:
             raise Corrupt(f"more than {len(chunks):,} chunks for {self.header.length:,} bytes")
         if header.place == Place.KNOWN:
@@ -279,5 +279,6 @@ def checksum(data: Tensor) -> int:
     if data.numel() <= MAX_CRC:
         return zlib.crc32(view(data))
     words = data.numel() & -8
-    rest: list[int] = data[words:].tolist()
-    return (int(data[:words].view(torch.int64).sum()) + sum(rest)) & WORD_MASK
+    if words == data.numel():
+        return int(data.view(torch.int64).sum()) & WORD_MASK
+    return (int(data[:words].view(torch.int64).sum()) + sum(view(data)[words:])) & WORD_MASK

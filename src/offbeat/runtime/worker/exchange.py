@@ -281,7 +281,8 @@ class RemoteServer(Exchange):
             if isinstance(self.method, ClockedMethod):
                 push.lengths = vector_lengths(msg)
                 form = form.with_lengths(push.lengths)
-            with self._translated_errors(), self.network.locked():
+            # A script that trains on takes its snapshot next, which would wait for the encoding. It sends afterwards.
+            with self._translated_errors(), self.network.locked() if self._incoming is None else self.network.lock:
                 link.send(report)
                 link.send(push, payload := form.pack(part))
                 self._sent = payload if isinstance(payload, Parcel) else None
