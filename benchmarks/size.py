@@ -66,20 +66,21 @@ CASES = [
     Case(ob.methods.SlowMo(period=PERIOD), 3.25, 2.25, POST_LOCAL),
     Case(ob.methods.DecoupledDiLoCo(), 1.75, 1.0, POST_LOCAL, 1.0),
     *(Case(kind(), 3.25, 2.25) for kind in (ob.methods.SGP, ob.methods.DPSGD, ob.methods.ADPSGD)),
-    *(
-        Case(kind(lr=LR), 0.25, 2.25)
-        for kind in (ob.methods.DanaZero, ob.methods.DanaGA, ob.methods.GapAware, ob.methods.GEM)
-    ),
+    *(Case(kind(lr=LR), 0.25, 2.25) for kind in (ob.methods.DanaZero, ob.methods.GapAware, ob.methods.GEM)),
+    Case(ob.methods.DanaGA(lr=LR), 0.25, 2.25, DDP, 2.5),
 ]
 EACH_KIND = "AllReduce", "DiLoCo", "DecoupledDiLoCo", "DanaZero"
 """The methods that are also measured with other sizes and more workers."""
 AUTOMATIC = {
     Launched("no method named", "ours_stack.py", "adamw"): 2.25,
     replace(Launched.of(ob.methods.AddedMoves(bits=32)), name="dense"): 2.25,
-    replace(Launched.of(ob.methods.AddedMoves(bits=2, overlap=True)), name="2 bits, overlapped"): 3.25,
+    replace(Launched.of(ob.methods.AddedMoves(bits=2, overlap=True)), name="2 bits, overlapped"): 2.5,
 }
 """The automatic mode, also with its choices fixed, and the aims for the memory of a worker."""
 AUTOMATIC_ROUNDS = 25
+EACH_STEP = replace(
+    Launched.of(ob.methods.AddedMoves(seconds=1e-3)), name="the automatic mode with one step in a round"
+)
 
 
 @dataclass(frozen=True)
@@ -168,6 +169,15 @@ def automatic(choice: Choice) -> Iterator[Row]:
         yield Row(f"{system.name} / {DDP.name}", "x", (ours.seconds / theirs.seconds,), group, note, less=True)
 
 
+def each_step(choice: Choice) -> Iterator[Row]:
+    """The automatic mode at 100 M parameters with two workers, if it must exchange as often as DDP."""
+    parameters = choice.parameters(100)
+    ours, theirs = (cost(system, parameters, ROUNDS) for system in (EACH_STEP, DDP))
+    note = ours.failure or theirs.failure or f"{ours.seconds:.1f} s, {len(ours.bits)} messages"
+    group = f"{title(parameters)}: {ROUNDS * PERIOD} steps, each with an exchange"
+    yield Row(f"{EACH_STEP.name} / {DDP.name}", "x", (ours.seconds / theirs.seconds,), group, note, 1.4, True)
+
+
 def exchanges(choice: Choice) -> Iterator[Row]:
     """One exchange at 100 M parameters: of two peers with an outer step, and of one worker with its server over TCP."""
     parameters, cases = choice.parameters(100), choice.cases()
@@ -175,7 +185,7 @@ def exchanges(choice: Choice) -> Iterator[Row]:
     served = [Launched.of(case.method, 1, "tcp") for case in cases if isinstance(case.method, ob.GradientServer)]
     for systems, bare, aim, kind in (
         (outer and [*outer, TORCHFT_DILOCO], BARE_DILOCO, 1.5, "an outer step"),
-        (served, BARE_GLOO, 1.2, "an exchange over TCP"),
+        (served, BARE_GLOO, 2.0, "an exchange over TCP"),
     ):
         if not systems:
             continue
@@ -216,6 +226,7 @@ def workers(choice: Choice) -> Iterator[Row]:
 PARTS: dict[str, Callable[[Choice], Iterator[Row] | list[Row]]] = {
     "methods": methods,
     "automatic": automatic,
+    "each-step": each_step,
     "exchanges": exchanges,
     "small": of_size(10),
     "large": of_size(300),

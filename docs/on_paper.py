@@ -1,56 +1,66 @@
 """The table of large runs in ``predict.md``: ``python -m docs.on_paper``.
 
-It measures what an exchange of SparseLoCo costs this machine for each parameter, and simulates the times of the runs.
+It measures what a round of the automatic mode costs this machine for each parameter, and simulates the times of the runs.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from itertools import product
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 
 import offbeat as ob
+from offbeat.core.pacing import Bottleneck
 from offbeat.core.server import ParameterServer
 from offbeat.kernels.vector import Vector, settle
 from offbeat.kernels.visits import transaction
-from offbeat.runtime.protocol.needs import Needs, amount
 from offbeat.simulator.simulation import Simulation
 
-BILLIONS, LEARNERS, GIGABITS = (1, 7, 70), (8, 64), (0.1, 1, 10)
-STEP, PERIOD, LATENCY = 8.0, 30, 0.025
-"""The seconds of a step, the steps of a round, and the seconds of one way."""
-HOST_GIGABITS, CORES = 10, 16
-"""The host's link; and for a second estimate, cores that would share the chunks of a message."""
-MEASURED = 1 << 22
-"""Parameters of the model whose exchange is measured."""
-SPARSE = ob.SparseLoCo(ob.SGD(1.0), period=PERIOD, overtime=PERIOD)
+CASES = [(billions, workers, gigabits) for billions in (1, 7) for workers in (2, 8) for gigabits in (0.1, 1, 10)]
+CASES += [(1, 32, 1), (7, 32, 1)]
+"""Billions of parameters, workers, and Gbit/s of their links."""
+STEP, STEPS, LATENCY = 8.0, 1000, 0.025
+"""The seconds of a step, the steps of each worker, and the seconds of one way."""
+PERIOD = 30
+"""Steps in a round of DiLoCo."""
+HOST_GIGABITS, COPY_RATE = 10, 12e9
+"""The host's link, and the bytes per second between a GPU and main memory."""
+MEASURED = 1 << 24
+"""Parameters of the model whose round is measured."""
 
 
 class Costs(NamedTuple):
     """Processor seconds for each parameter."""
 
-    learner: float  # of one exchange
-    host: float  # of one message, with its part of the merge
+    worker: float  # of one exchange
+    host: float  # of one message, with its part of the round's update
 
 
-def measured(learners: int, size: int = MEASURED) -> Costs:
-    """The least costs in three rounds, with vectors in blocks as in a real run. Eight different messages take turns."""
-    server = ParameterServer.start(SPARSE, Vector.of(torch.randn(size)), transaction)
-    w, *_ = [SPARSE.init(server.join(k)) for k in range(learners)]
-    others = [SPARSE.push(w._replace(x=Vector.of(torch.randn(size)))) for _ in range(8)]
+def measured(workers: int, bits: float, size: int = MEASURED) -> Costs:
+    """The least costs in four rounds with messages of at most ``bits``, with vectors in blocks as in a real run."""
+    method = ob.methods.AddedMoves(ob.SGD(1.0), seconds=STEP, bits=bits)
+    server = ParameterServer.start(method, Vector.of(torch.randn(size)), transaction)
+    w, *_ = [method.init(server.join(k)) for k in range(workers)]
     rounds = []
-    for _ in range(3):
-        w = w._replace(x=Vector.of(torch.randn(size)))
-        pushing, msg = _timed(SPARSE.push, w)
-        pulling, w = _timed(SPARSE.pull_after, w, msg, None)
-        visits = [_timed(server.visit, k, others[k % 8] if k else msg) for k in range(learners)]
-        merging, _ = _timed(settle, server.state)
-        arriving, w = _timed(SPARSE.arrived, w, visits[-1][1][0])
-        rounds.append((pushing + pulling + arriving, (sum(seconds for seconds, _ in visits) + merging) / learners))
+    for number in range(1, 5):
+        settle(w := method.spent(method.local(w, Vector.of(torch.randn(size))), STEP, 0.0))
+        pushing, msg = _timed(method.push, w)
+        pulling, w = _timed(method.pull_after, w, msg, None)
+        serving, (replies, _) = _timed(_round, server, msg, number * STEP)
+        arriving, w = _timed(method.arrived, w, replies[0])
+        rounds.append((pushing + pulling + arriving, serving / workers))
     return Costs(*(min(column) / size for column in zip(*rounds, strict=True)))
+
+
+def _round(server: ParameterServer, msg: Any, seconds: float) -> tuple[dict[int, Any], Any]:
+    """The replies and the state after a round in which each worker has sent ``msg`` at the time ``seconds``."""
+    replies = server.elapse(seconds)
+    for worker in list(server.own):
+        replies |= server.visit(worker, msg)
+    return replies | server.elapse(seconds), server.state
 
 
 def _timed(handler: Callable[..., Any], *args: Any) -> tuple[float, Any]:
@@ -59,45 +69,51 @@ def _timed(handler: Callable[..., Any], *args: Any) -> tuple[float, Any]:
     return time.process_time() - began, result
 
 
-def simulated(method: ob.Method, size: int, learners: int, gigabits: float, costs: Costs | None = None) -> Simulation:
-    """A few rounds of ``method``. With ``costs``, a learner's gradients and its exchanges take turns."""
+def simulated(
+    method: ob.Method, size: int, workers: int, gigabits: float, steps: int, costs: Costs | None = None
+) -> ob.Trace:
+    """A run with so many ``steps`` for each worker. With ``costs``, a second core of each worker does its exchanges."""
     network = ob.Network(LATENCY, gigabits * 1e9 / 8, server=HOST_GIGABITS * 1e9 / 8)
-    machines = None
-    if costs is not None:
-        machines = ob.Machines(1, 1, handling=costs.learner * size, service=costs.host * size)
-    cluster = ob.Cluster(learners, ob.Fixed(STEP), network=network, machines=machines)
-    steps = getattr(method, "period", 1) + getattr(method, "overtime", 0)
-    simulation = Simulation(method, ob.tasks.TimeOnly(size), cluster, learners * (3 * steps + 2))
-    simulation.run()
-    return simulation
+    machines = costs and ob.Machines(2, 1, handling=costs.worker * size, service=costs.host * size)
+    cluster = ob.Cluster(workers, ob.Fixed(STEP), network=network, machines=machines)
+    return Simulation(method, ob.tasks.TimeOnly(size), cluster, workers * steps).run().trace
 
 
-def cycle(simulation: Simulation) -> tuple[float, float]:
-    """The steps and the seconds from a learner's second message to its third, as means over the learners."""
+def cycle(trace: ob.Trace) -> tuple[float, float]:
+    """The mean steps and seconds between two messages of a worker. The first half of its messages and the last one are
+    left out, since the plan is still settling, or the run is ending."""
     sent: dict[int, list[tuple[int, float]]] = {}
-    for event in simulation.trace:
+    for event in trace:
         if event.sent:
             sent.setdefault(event.worker, []).append((event.step, event.seconds))
-    steps, seconds = torch.tensor([own[1:3] for own in sent.values()]).diff(dim=1).mean((0, 1)).tolist()
+    gaps = [torch.tensor(own[(len(own) - 2) // 2 : -1], dtype=torch.float64).diff(dim=0) for own in sent.values()]
+    steps, seconds = torch.cat(gaps).mean(0).tolist()
     return steps, seconds
 
 
-def row(size: int, learners: int, gigabits: float, costs: Costs) -> list[str]:
-    """The share of their time that learners compute with each method, and what is busiest in a round of SparseLoCo."""
-    dense = [
-        cycle(simulated(method, size, learners, gigabits)) for method in (ob.AllReduce(), ob.DiLoCo(period=PERIOD))
-    ]
-    steps, seconds = sparse = cycle(simulated(SPARSE, size, learners, gigabits, costs))
-    reply = 8 * (learners - 1) * SPARSE.packed(size) / 1e9  # gigabits
-    busy = {
-        "a learner's link": reply / gigabits,
-        "the host's link": learners * reply / HOST_GIGABITS,
-        "a learner's processor": costs.learner * size,
-        "the host's processor": learners * costs.host * size,
-    }
-    busiest = max(busy, key=busy.__getitem__)
-    shares = [_percent(STEP * taken / lasted) for taken, lasted in (*dense, sparse)]
-    return [*shares, f"{steps:.0f}", f"{busiest}, {_percent(busy[busiest] / seconds)}"]
+def last(trace: ob.Trace, figure: str) -> float:
+    """The last value of one of the method's figures."""
+    values = trace.column(figure)
+    return float(values[values.isfinite()][-1])
+
+
+def row(
+    size: int, workers: int, gigabits: float, costs_with: Callable[[float], Costs], steps: int = STEPS
+) -> list[str]:
+    """The share of their time that workers compute with each method, and the plan of the automatic mode.
+
+    ``costs_with`` returns the costs with so many bits. A first run, with those of 2 bits, finds the code.
+    """
+    others = (ob.AllReduce(), 5), (ob.DiLoCo(period=PERIOD), 4 * PERIOD)
+    cycles = [cycle(simulated(method, size, workers, gigabits, count)) for method, count in others]
+    bits = 2.0
+    for _ in range(2):
+        trace = simulated(ob.Automatic(), size, workers, gigabits, steps, costs_with(1.01 * bits))
+        bits = last(trace, "bits")
+    taken, seconds = cycle(trace)
+    cycles.append((taken, seconds + 2 * 4 * size / COPY_RATE))
+    limit = Bottleneck(int(last(trace, "bottleneck"))).name.lower()
+    return [*(_percent(STEP * count / lasted) for count, lasted in cycles), f"{taken:.0f}", f"{bits:.2g}", limit]
 
 
 def _percent(share: float) -> str:
@@ -106,20 +122,20 @@ def _percent(share: float) -> str:
 
 def main() -> None:
     torch.set_num_threads(1)
-    costs = {learners: measured(learners) for learners in LEARNERS}
-    for learners, (learner, host) in costs.items():
-        print(f"{learners} learners: {1e9 * learner:.1f} ns at a learner, {1e9 * host:.1f} ns for each at the host")
-    for size in (billions * 10**9 for billions in BILLIONS):
-        message, needs = SPARSE.packed(size), Needs.of(SPARSE, size, torch.float32, 8 * size)
-        print(f"a message has {amount(message)}, the log {amount(SPARSE.log * message)}; {needs.describe(64)}")
-    titles = "all-reduce", "DiLoCo", "SparseLoCo", "its steps", "its busiest part", f"on {CORES} cores", "then busiest"
-    print(f"\n| parameters | learners | Gbit/s | {' | '.join(titles)} |")
-    print("|---:" * 7 + "|---|---:|---|")
-    for billions, learners, gigabits in product(BILLIONS, LEARNERS, GIGABITS):
-        case = billions * 10**9, learners, gigabits
-        *_, share, _, busiest = row(*case, Costs(*(cost / CORES for cost in costs[learners])))
-        cells = *row(*case, costs[learners]), share, busiest
-        print(f"| {billions} B | {learners} | {gigabits:g} | {' | '.join(cells)} |", flush=True)
+    known: dict[tuple[int, float], Costs] = {}
+
+    def costs(workers: int, bits: float) -> Costs:
+        if (key := (workers, round(bits, 2))) not in known:
+            known[key] = measured(workers, max(bits, 0.31))
+        return known[key]
+
+    titles = "all-reduce", "DiLoCo", "automatic mode", "its steps in a round", "its bits", "its bottleneck"
+    print(f"| parameters | workers | Gbit/s | {' | '.join(titles)} |\n{'|---:' * 8}|---|")
+    for billions, workers, gigabits in CASES:
+        cells = row(billions * 10**9, workers, gigabits, partial(costs, workers))
+        print(f"| {billions} B | {workers} | {gigabits:g} | {' | '.join(cells)} |", flush=True)
+    for (workers, bits), (worker, host) in sorted(known.items()):
+        print(f"{workers} workers, {bits:.2g} bits: {1e9 * worker:.1f} ns at a worker, {1e9 * host:.1f} ns at the host")
 
 
 if __name__ == "__main__":

@@ -146,7 +146,13 @@ EACH_CODE = pytest.mark.parametrize(
 
 
 @settings(max_examples=60, deadline=None, database=None, derandomize=True)
-@given(CODES, st.integers(9, 400) | st.integers(4090, 4200), st.integers(0, 99), st.sampled_from([1e-12, 1.0, 1e12]), st.sampled_from([0, 0.9]))
+@given(
+    CODES,
+    st.integers(9, 400) | st.integers(4090, 4200),
+    st.integers(0, 99),
+    st.sampled_from([1e-12, 1.0, 1e12]),
+    st.sampled_from([0, 0.9]),
+)
 def test_kernels_decode_the_bits_of_the_code_and_encode_as_well_as_it(code, n, seed, scale, zeros):
     x = scale * random(seed, n) * (torch.rand(n, generator=torch.Generator().manual_seed(seed)) >= zeros)
     data, plain = dense(encoded(code, Vector.of(x))), encoded(code, x)

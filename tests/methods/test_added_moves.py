@@ -139,6 +139,26 @@ def test_messages_are_dense_while_all_workers_share_memory_with_the_server():
     assert rungs_of_rounds(server, states) == {0}
 
 
+def test_a_large_model_begins_with_a_code_and_overlap_if_other_machines_are_invited(monkeypatch):
+    def first_orders(invites):
+        server = ParameterServer.start(ob.AddedMoves(), Slope().x0())
+        orders = server.join(0, is_near=True, invites=invites).orders
+        return int(orders.rung), int(orders.overlap)
+
+    assert first_orders(invites=True) == (0, 0)
+    monkeypatch.setattr(added_moves, "LARGE", 1)
+    assert first_orders(invites=False) == (0, 0)
+    assert first_orders(invites=True) == (added_moves.FIRST_RUNG, added_moves.FIRST_OVERLAP)
+
+
+def test_a_worker_whose_guests_never_come_ends_with_its_own_model(monkeypatch):
+    monkeypatch.setattr(added_moves, "LARGE", 1)
+    server = ParameterServer.start(ob.AddedMoves(overlap=False), Slope().x0())
+    states = {0: server.method.init(server.join(0, is_near=True, invites=True))}
+    assert rungs_of_rounds(server, states, 2) == {added_moves.FIRST_RUNG, 0}
+    assert torch.equal(server.x(), states[0].x)
+
+
 def test_a_warm_up_is_not_taken_for_an_edit():
     """The second moves are far longer than the first ones. If they were averaged, half of each would be lost."""
     rule = ob.SGD(1.0 * ob.Warmup(100))

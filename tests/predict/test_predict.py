@@ -574,13 +574,14 @@ def test_the_replies_of_sparse_messages_saturate_the_wire_of_the_server(monkeypa
 
 
 def test_the_table_of_large_runs_agrees_with_the_formulas() -> None:
-    """The link of each of two learners carries one message up, and then one down."""
+    """The link of each of two workers carries one message up, and then one down."""
     from docs import on_paper
 
-    size, step = 70 * 10**9, on_paper.STEP
-    ring, message = 4 * size / 1.25e6, on_paper.SPARSE.packed(size) / 1.25e6
-    *shares, steps, busiest = on_paper.row(size, 2, 0.01, on_paper.Costs(0.0, 0.0))
-    due = step / (step + ring), 30 * step / (30 * step + ring), 60 * step / (29 * step + 2 * message)
+    size, step = 7 * 10**9, on_paper.STEP
+    *shares, steps, bits, bottleneck = on_paper.row(size, 2, 0.1, lambda bits: on_paper.Costs(1e-12, 1e-12), 300)
+    ring, exchange = 32 * size / 1e8, 2 * float(bits) * size / 1e8
+    due = step / (step + ring), 30 * step / (30 * step + ring), 1.0
     assert [float(share.removesuffix(" %")) / 100 for share in shares] == pytest.approx(due, rel=0.2)
-    assert (steps, busiest) == ("60", "a learner's link, 47 %")
-    assert min(on_paper.measured(2, 5000)) > 0
+    assert float(steps) * step == pytest.approx(2.5 * exchange, rel=0.2)
+    assert bottleneck == "bandwidth"
+    assert min(on_paper.measured(2, 2, 5000)) > 0

@@ -15,7 +15,7 @@ TRACE_1 = "offbeat trace 1"
 """It has no lines of traffic, and no last messages of workers. It is read as it is."""
 COMPARISON = "offbeat comparison 1"
 SNAPSHOT = "offbeat snapshot 4"
-PROTOCOL = "offbeat protocol 4"
+PROTOCOL = "offbeat protocol 5"
 
 
 class OtherVersion(ValueError):

@@ -67,6 +67,10 @@ class ClockedMethod(ServerMethod):
         """`admit` for a worker that shares memory with the server, so that the size of its messages hardly matters."""
         return self.admit(s)
 
+    def admit_inviting(self, s: Any) -> tuple[Any, Any, Any]:
+        """`admit_near` in a run that has invited other machines, which may join before this worker's first message."""
+        return self.admit_near(s)
+
     def reply_unpacker(self, w: Any, msg: Message) -> Callable[[Message], Message]:
         """A pure function that prepares the reply to ``msg``, which `push` has made from ``w``. `arrived` takes its
         result in place of the reply, and then has less to do. An engine may call it while the worker trains, so it

@@ -112,16 +112,18 @@ class ParameterServer:
         method = method.for_model(len(x), shapes)
         return cls(method, method.init_server(x), handler=handler)
 
-    def join(self, worker: int, held: int | None = None, is_near: bool = False) -> Message:
+    def join(self, worker: int, held: int | None = None, is_near: bool = False, invites: bool = False) -> Message:
         """Add ``worker`` and return its first reply, which is `ServerMethod.shortened` if it has the version ``held``.
-        For ``is_near`` see `ClockedMethod.admit_near`.
+        For ``is_near`` and ``invites`` see `ClockedMethod.admit_near` and `ClockedMethod.admit_inviting`.
 
         Raises ``ValueError`` if the first worker's states contain anything else than tensors: snapshots would keep the
         first value of a Python number.
         """
         if worker in self.own:
             raise ValueError(f"worker {worker} has already joined: it must leave before it joins again")
-        admit = self.method.admit_near if is_near and isinstance(self.method, ClockedMethod) else self.method.admit
+        admit = self.method.admit
+        if is_near and isinstance(self.method, ClockedMethod):
+            admit = self.method.admit_inviting if invites else self.method.admit_near
         state, own, reply = admit(self.state)
         if not self.own:
             for name, tree in ("s", state), ("own", own), ("reply", reply):

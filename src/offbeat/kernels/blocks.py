@@ -11,6 +11,7 @@ Blocks are in main memory, and are computed there (`batch`). `devices` has what 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
@@ -92,7 +93,8 @@ def joined(spans: list[Span], size: int, dtype: torch.dtype) -> Block:
     return Block(Formula(Gather(tuple(span[1:] for span in spans), dtype), tuple(span[0] for span in spans)), size)
 
 
-class Gather(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Gather:
     """Joins the numbers in one of ``ranges`` of each input, as the ``compute`` of a formula."""
 
     ranges: tuple[tuple[int, int], ...]

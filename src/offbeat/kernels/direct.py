@@ -70,5 +70,9 @@ class Direct:
         start, stop, k = first, first + other.numel(), bisect_right(starts, first) - 1
         while start < stop:
             end = min(stop, starts[k + 1])
-            yield self._addresses[k] + (start - starts[k]) * width, other.data_ptr() + (start - first) * width, end - start
+            yield (
+                self._addresses[k] + (start - starts[k]) * width,
+                other.data_ptr() + (start - first) * width,
+                end - start,
+            )
             start, k = end, k + 1

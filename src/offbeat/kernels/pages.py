@@ -13,7 +13,8 @@ import contextlib
 import mmap
 import sys
 import weakref
-from collections import defaultdict
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor
@@ -27,6 +28,7 @@ MADV_HUGEPAGE, MADV_WIPEONFORK = 14, 18
 """Advice for Linux. Python has no name for the second, and some of its builds have none for the first."""
 
 _free: defaultdict[int, list[tuple[mmap.mmap, int]]] = defaultdict(list)  # by size: slabs and offsets; the newest last
+_places: Counter[int] = Counter()  # by size: how many there are, free or not
 
 
 class _Lease(weakref.ref[memoryview]):
@@ -48,19 +50,35 @@ def _end(lease: _Lease, leases: dict[int, _Lease] = _leases) -> None:  # globals
 def empty(size: int, dtype: torch.dtype) -> Tensor:
     """An uninitialised tensor ``[size]`` in main memory."""
     length = size * dtype.itemsize
-    if not SMALL < length <= SLAB or not hasattr(mmap, "MAP_ANONYMOUS"):
+    if not _is_pooled(length):
         return torch.empty(size, dtype=dtype, device="cpu")
-    room = max(mmap.PAGESIZE, 1 << (length - 1).bit_length())
-    free = _free[room]
-    try:
-        slab, offset = free.pop()
-    except IndexError:
-        slab, offset = _new_slab(), 0
-        free += [(slab, other) for other in range(SLAB - room, 0, -room)]
+    free = _free[room := _room(length)]
+    while True:  # another thread may take the new places first
+        try:
+            slab, offset = free.pop()
+            break
+        except IndexError:
+            _add_slab(room)
     memory = memoryview(slab)[offset : offset + length]  # referred to only by the tensor's storage
     lease = _Lease(memory, _end)
     lease.free, lease.place, _leases[id(lease)] = free, (slab, offset), lease
     return torch.frombuffer(memory, dtype=dtype)
+
+
+def warming(length: int, count: int) -> Iterator[None]:
+    """Have the system supply the pages for ``count`` tensors of ``length`` bytes, those in use included, one in each step.
+    The first write to a page takes several times as long as a later one."""
+    if not _is_pooled(length):
+        return
+    free = _free[room := _room(length)]
+    while _places[room] < count:
+        _add_slab(room)
+    for place in reversed(free[_places[room] - count :]):
+        with contextlib.suppress(ValueError):  # it is in use by now
+            free.remove(place)
+            torch.frombuffer(place[0], dtype=torch.uint8, offset=place[1], count=length)[:: mmap.PAGESIZE] = 0
+            free.append(place)
+        yield
 
 
 def trim() -> None:
@@ -75,10 +93,19 @@ def trim() -> None:
         free[:0] = reversed(taken)
 
 
-def _new_slab() -> mmap.mmap:
+def _is_pooled(length: int) -> bool:
+    return SMALL < length <= SLAB and hasattr(mmap, "MAP_ANONYMOUS")
+
+
+def _room(length: int) -> int:
+    return max(mmap.PAGESIZE, 1 << (length - 1).bit_length())
+
+
+def _add_slab(room: int) -> None:
     slab = mmap.mmap(-1, SLAB, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if sys.platform == "linux":
         for advice in MADV_HUGEPAGE, MADV_WIPEONFORK:
             with contextlib.suppress(OSError):  # the kernel lacks it
                 slab.madvise(advice)
-    return slab
+    _places[room] += SLAB // room
+    _free[room][:0] = [(slab, offset) for offset in range(SLAB - room, -1, -room)]

@@ -39,7 +39,7 @@ CODES: tuple[tuple[Code, float, float], ...] = (
 )
 """The compression levels (rungs) from 1 on, each with its `Rung.cost` and `Rung.effort`. Rung 0 is uncompressed."""
 RUNGS = 1 + len(CODES)
-FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
+FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 16
 """Until an exchange has been timed, messages use `FIRST_RUNG` (ternary). With `LARGE` parameters or more, that exchange
 may take long, so workers keep training meanwhile, with minibatches for `FIRST_OVERLAP` steps."""
 INNER, SAFE_RATE = 1 / 4, 1.5
@@ -396,9 +396,13 @@ class AddedMoves(ClockedMethod):
     def admit_near(self, s: Hub) -> tuple[Hub, Member, Update]:
         return self._admit(s, is_near=True)
 
-    def _admit(self, s: Hub, is_near: bool) -> tuple[Hub, Member, Update]:
+    def admit_inviting(self, s: Hub) -> tuple[Hub, Member, Update]:
+        # after a dense message it would wait for a dense reply, and hold up the first rounds of the others
+        return self._admit(s, is_near=True, keeps_rung=len(s.x) >= LARGE and not s.timetable.version)
+
+    def _admit(self, s: Hub, is_near: bool, keeps_rung: bool = False) -> tuple[Hub, Member, Update]:
         timetable, place = s.timetable.joined(is_near)
-        if self.bits is None and not timetable.far:  # a code would only cost time and memory
+        if self.bits is None and not (timetable.far or keeps_rung):  # a code would only cost time and memory
             timetable = timetable.with_rung(0)
         elif timetable.far == 1 and not is_near and not timetable.best_rung:  # nothing is known about its link
             timetable = timetable.with_rung(self._first_rung(s.x))

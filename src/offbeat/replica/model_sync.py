@@ -18,8 +18,8 @@ from ..core.clocked import ClockedMethod
 from ..core.gossip import PairGossipMethod, PushGossipMethod
 from ..core.method import only_sends_gradients
 from ..core.periodic import PeriodicMethod
-from ..kernels import background, pages
-from ..kernels.vector import vectors
+from ..kernels import background, blocks, pages
+from ..kernels.vector import is_large, vectors
 from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
 from ..runtime.worker.driver import Driver
@@ -54,6 +54,10 @@ class ModelSync:
         self._stepped_at: int | None = None  # its `exchanges` when the present step began
         self.load()
         pages.trim()
+        if isinstance(worker.terms.method, ClockedMethod) and worker.terms.has_several and is_large(len(worker.x)):
+            # the first round needs memory for the server's model and for a snapshot, while the script waits
+            length, count = blocks.BLOCK * worker.x.dtype.itemsize, 2 * (len(worker.x) // blocks.BLOCK)
+            background.submit(background.Job(pages.warming(length, count)))
 
     def load(self, keep_gradients: bool = False) -> None:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""

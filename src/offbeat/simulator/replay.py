@@ -110,7 +110,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
         server.state = server.state._replace(timetable=EarlierTimetable.of(server.state.timetable))
     workers: dict[int, _ReplayedWorker] = {}
     steps: dict[int, int] = {}
-    replayed, is_near = Trace({**trace.header, "engine": "replay"}), False
+    replayed, is_near, invites = Trace({**trace.header, "engine": "replay"}), False, False
 
     def deliver(replies: dict[int, Any]) -> None:
         for worker, reply in replies.items():
@@ -148,8 +148,8 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
                     ) from None
             if watch:
                 watch(event)
-        elif isinstance(entry, Operations) and entry.operations == [["near"]]:
-            is_near = True  # the worker that joins next
+        elif isinstance(entry, Operations) and entry.operations[0] == ["near"]:
+            is_near, invites = True, ["invites"] in entry.operations  # the worker that joins next
         elif isinstance(entry, Operations):  # a last message
             deliver(server.elapse(entry.operations[0][1]))
             deliver(server.hand_in(entry.worker, next(workers[entry.worker].last_messages)))
@@ -157,7 +157,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             replayed.note(entry)
             deliver(server.elapse(entry.seconds))
             if entry.what == "joined":
-                state, is_near = method.init(server.join(entry.worker, is_near=is_near)), False
+                state, is_near = method.init(server.join(entry.worker, None, is_near, invites)), False
                 seed = int(trace.header.get("seed", 0))
                 workers[entry.worker] = _ReplayedWorker(method, entry.worker, state, steps.get(entry.worker, 0), seed)
             elif entry.what in ("left", "crashed"):

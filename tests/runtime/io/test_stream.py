@@ -6,7 +6,7 @@ import errno
 import random
 import socket
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import pytest
@@ -237,15 +237,14 @@ def test_a_sender_keeps_a_chunk_only_until_it_has_arrived(connect: Connect) -> N
     host, worker, _ = ends = connect()
     made, alive = list[weakref.ref[Tensor]](), list[int]()
 
-    class Computed(Parcel):
-        def take(self) -> Iterator[Tensor]:
-            for _ in range(96):
-                alive.append(sum(chunk() is not None for chunk in made))
-                made.append(weakref.ref(chunk := DATA[:MIB]))
-                yield chunk
+    def taken(chunk: Tensor) -> None:
+        alive.append(sum(earlier() is not None for earlier in made))
+        made.append(weakref.ref(chunk))
 
+    parcel = Parcel((DATA[:MIB] for _ in range(96)), 96 * MIB)
+    parcel.on_taken = taken
     worker.max_payload, worker.links[0].sinks[f.Model] = 96 * MIB, lambda index, chunk: True
-    host.links[0].send(f.Model(), Computed([], 96 * MIB))
+    host.links[0].send(f.Model(), parcel)
     ends.until(lambda: worker.frames and not host.links[0].is_transferring)
     assert max(alive) < 48, "those in the buffers of the kernel"
     assert sum(chunk() is not None for chunk in made) == 0

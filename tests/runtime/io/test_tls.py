@@ -91,12 +91,8 @@ def test_a_large_payload_is_encrypted_chunk_by_chunk(make_endpoint: Callable[...
     size, count, taken, arrived = 1 << 20, 96, list[int](), list[int]()
     chunk = torch.randint(256, (size,), dtype=torch.uint8)
 
-    class Counted(Parcel):
-        def take(self) -> Iterator[torch.Tensor]:
-            for k in range(count):
-                taken.append(k - len(arrived))
-                yield chunk
-
+    parcel = Parcel([chunk] * count, size * count)
+    parcel.on_taken = lambda chunk: taken.append(len(taken) - len(arrived))
     a, b = make_endpoint(max_payload=size * count), make_endpoint()
     a.network.encrypted = True
     b.network.dial(f"tls://127.0.0.1:{a.network.listen('127.0.0.1', 0, a).port}", "the other", b)
@@ -104,12 +100,13 @@ def test_a_large_payload_is_encrypted_chunk_by_chunk(make_endpoint: Callable[...
     a.links[0].sinks[Model] = lambda index, data: arrived.append(torch.equal(data, chunk)) or True
     tracemalloc.start()
     try:
-        b.links[0].send(Model(), Counted([], size * count))
+        b.links[0].send(Model(), parcel)
         serve_until(a, b, condition=lambda: a.frames)
         assert tracemalloc.get_traced_memory()[1] < size
     finally:
         tracemalloc.stop()
     assert arrived == [True] * count
+    assert len(taken) == count
     assert max(taken) < count / 2, "chunks under way, which the kernel's buffers hold"
 
 

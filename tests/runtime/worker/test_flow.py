@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ import offbeat as ob
 from offbeat.kernels import background
 from offbeat.kernels.blocks import Block, Formula
 from offbeat.kernels.vector import Vector, dense, peeked
+from offbeat.runtime.host import host
 from offbeat.runtime.io.incoming import Incoming
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
@@ -188,3 +191,23 @@ def test_an_exchange_that_breaks_off_leaves_no_part_of_it_in_a_model(broken, pai
     assert script.worker.joins == 2
     torch.testing.assert_close(dense(run.x()), whole, rtol=0.01, atol=0)
     assert torch.equal(script.weight.data, dense(run.x()))
+
+
+def test_a_large_snapshot_waits_for_the_start_of_a_round_but_not_for_ever(pair, monkeypatch):
+    run, due = pair()[0].server, time.monotonic()
+    monkeypatch.setattr("offbeat.runtime.protocol.server.JUST_NOW", -1.0)
+    assert run._is_time_to_save(due), "it is small"
+    monkeypatch.setattr(host, "BRIEF", 0.0)
+    assert not run._is_time_to_save(time.monotonic())
+    assert run._is_time_to_save(due - host.INTERVAL)
+    monkeypatch.setattr("offbeat.runtime.protocol.server.JUST_NOW", math.inf)
+    assert run._is_time_to_save(time.monotonic())
+
+
+def test_scalars_and_short_vectors_arrive_before_long_ones():
+    message = X, torch.tensor(3.0), X[:5], torch.tensor(4, dtype=torch.int64)
+    form = Form.of(message)
+    chunks, fetched = list(form.pack(message).take()), []
+    arriving = form.unpack_arriving(lambda index: (fetched.append(index), chunks[index])[1])
+    assert sorted(fetched) == [0, 1]
+    assert all(torch.equal(dense(ours), theirs) for ours, theirs in zip(arriving, message, strict=True))

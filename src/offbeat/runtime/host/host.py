@@ -63,6 +63,8 @@ INTERVAL, COST_FACTOR = 30.0, 20.0
 """Unless `RunConfig.every` is given, snapshots are `INTERVAL` seconds apart, or `COST_FACTOR` times their duration."""
 COPY_RATE = 5e8
 """Bytes per second at which a snapshot is expected to enter the file system's cache: see `Host.save`."""
+BRIEF = 0.1
+"""Seconds for which a snapshot may keep messages waiting at any time."""
 MODEL_PATIENCE = 2.0
 """Seconds for which a coordinator that is asked to stop waits for the models of its peers, or its grace if longer."""
 
@@ -185,7 +187,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                     self._record_traffic()
             self._go_back_if_due()
             self.flush()
-            if self.snapshot_requested or (time.monotonic() >= snapshot_due and self.has_model_since(snapshot_due)):
+            if self.snapshot_requested or self._is_time_to_save(snapshot_due):
                 self.snapshot_requested = False
                 if self.machine.finished:  # the others may end meanwhile, and a launcher must then wait for this host
                     self.ending = "writing a snapshot"
@@ -197,6 +199,19 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _is_relaying(self) -> bool:
         """Whether peers depend on this host's port. One that leaves may need it to hand its state over."""
         return self.config.relay or bool(self.network.relay.splices)
+
+    def _is_time_to_save(self, due: float) -> bool:
+        """Whether to write the snapshot that is ``due``. A large one keeps messages waiting, so it waits for the start of
+        a round, when none is under way."""
+        if (now := time.monotonic()) < due:
+            return False
+        with self.lock:
+            machine = self.machine
+            if isinstance(machine, ServerMachine) and not self.config.every and now < due + INTERVAL:
+                machine.now = self.network.now()
+                if machine.expects_messages and machine.state_bytes > BRIEF * COPY_RATE:
+                    return False
+        return self.has_model_since(due)
 
     def _save_regularly(self) -> float:
         """Write a snapshot. Returns when the next one is due."""

@@ -5,6 +5,10 @@ closes a pair for good after a timeout, and opens ports without authentication. 
 the `reactor` itself. A thread per connection, or ``asyncio`` next to the script's thread, would cost a hand-over for
 each message.
 
+**No thread that serves connections runs a kernel.** A `feed` gives a connection the chunks of a payload as another thread
+computes them, and a thread of its own unpacks an `incoming` one. While the holder of the reactor's lock calls a handler,
+a `stand_in` sends what is queued, and signs of life.
+
 **On one machine**, processes connect through Unix sockets on Linux, and by TCP on macOS. Shared memory is about as fast,
 because a payload has to be copied in and out of it too. CUDA IPC is not used, because its memory is valid only while
 its owner lives.

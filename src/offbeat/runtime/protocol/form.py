@@ -134,7 +134,9 @@ class Form:
         if isinstance(data, Parcel):
             chunks = data.take()
             head = next(chunks, 0) if self._head else None
-            parts = {k: _vector(self.parts[k], chunks, own if k == self._first_vector else None) for k in self._first_chunks}
+            parts = {
+                k: _vector(self.parts[k], chunks, own if k == self._first_vector else None) for k in self._first_chunks
+            }
             tensors = self._assembled(head, parts, device)
             if next(chunks, None) is not None:
                 raise Corrupt("a payload with more chunks than are due")

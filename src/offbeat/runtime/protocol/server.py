@@ -48,6 +48,8 @@ from .sessions import Session, State
 
 GAP_SAMPLE = 1 << 16
 """Parameters of a large model at which the gap is measured."""
+JUST_NOW = 0.5
+"""Seconds after the last reply of a round in which no message of the next one is expected."""
 
 
 class VisitForms(NamedTuple):
@@ -144,6 +146,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._kept = 0.0
         """Bytes of the messages since the last `Store`; infinite after a reply. While workers wait for the end of a round,
         short messages are kept, and then merged in one pass."""
+        self._replied = -math.inf  # when the last reply was sent
         self._askers: deque[WorkerSession] = deque()  # those whose `AskSums` is not answered
         self._summing: tuple[WorkerSession, float] | None = None  # the one that was answered last, and when
         self._history = epoch, 0  # see `Reply.history`
@@ -215,9 +218,10 @@ class ServerMachine(HostMachine[WorkerSession]):
         version = held[1] if held and held[0] == self._history else 0 if known == self._first_blocks else None
         session.grant, session.reply_form, session.computed = None, session.forms.first_reply, self.computed
         self._send_replies(self.server.elapse(self.seconds))
+        invites = self.config.has_invitation
         if is_near := session.is_local and isinstance(self.server.method, ClockedMethod):
-            self.records.trace(Operations(session.worker, session.incarnation, [["near"]]))
-        self._send_reply(session, self.server.join(session.worker, version, is_near), known)
+            self.records.trace(Operations(session.worker, session.incarnation, [["near"]] + [["invites"]] * invites))
+        self._send_reply(session, self.server.join(session.worker, version, is_near, invites), known)
 
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
         assert self.server is not None
@@ -414,6 +418,13 @@ class ServerMachine(HostMachine[WorkerSession]):
         return costs.figures()
 
     @property
+    def expects_messages(self) -> bool:
+        """Whether workers that train in timed rounds may send their messages soon: no round has just ended."""
+        if self.server is None or not isinstance(self.server.method, ClockedMethod) or not self.sessions:
+            return False
+        return bool(self.server.waiting) or self.now - self._replied > JUST_NOW
+
+    @property
     def deadline(self) -> float:
         return min(super().deadline, self._due)
 
@@ -481,7 +492,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         session.state, session.reply_bytes = State.COMPUTING, payload.numel()
         grant, session.grant = session.grant, None
         step = self.records.steps.get(session.worker, 0)
-        self._kept = math.inf
+        self._kept, self._replied = math.inf, self.now
         self._send(session, f.Reply(step, server.version, grant or Grant(), lengths, self._history), payload)
 
     def content(self) -> Callable[[], dict[str, Any]]:

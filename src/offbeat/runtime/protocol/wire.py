@@ -24,7 +24,7 @@ NOTHING = torch.empty(0, dtype=torch.uint8)
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 """The dtypes that the vector of a model may have. Frames and snapshots contain an index into this tuple."""
 
-MAGIC = b"obt4"
+MAGIC = b"obt5"
 """The first bytes of a header."""
 _HEADER = struct.Struct("<4sBxxxIIQQ")
 SIZE = _HEADER.size + 4
