@@ -16,8 +16,8 @@ from offbeat.core.pacing import Bottleneck, Choice, Exchange, Pace, Planner
 from offbeat.core.server import ParameterServer
 from offbeat.methods.added_moves import FIRST_RUNG, LARGE, _rungs
 
-ENCODE, DECODE = (0.75, 1.0, 1.0, 4.0, 4.0), (0.75, 0.4, 0.4, 0.5, 0.5)
-"""Nanoseconds per parameter, for each rung."""
+ENCODE, DECODE = (0.75, 1.5, 1.0, 4.0, 4.0), (0.75, 0.9, 0.4, 0.5, 0.5)
+"""Nanoseconds per parameter, for each rung. Most of those for 4 bits are for copying and encrypting their bytes."""
 SEEDS = range(10)
 
 

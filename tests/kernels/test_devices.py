@@ -63,6 +63,8 @@ def test_a_pass_waits_once_for_each_piece_and_holds_two_buffers_each_way(monkeyp
         return buffer
 
     monkeypatch.setattr(devices, "pinned", counted)
+    monkeypatch.setattr("offbeat.kernels.batch.ROWS", 1)  # as with real sizes, a batch is a small part of a piece
+    monkeypatch.setattr("offbeat.kernels.cores.available", lambda: 1)
     assert asked(lambda: dense(home.lend())) == {"launches": PIECES + 1, "waits": PIECES + 1}
     assert asked(lambda: home.write(Vector.of(random(1, D)))) == {"launches": PIECES, "waits": PIECES}
     assert max(most) == 2

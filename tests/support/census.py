@@ -6,7 +6,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import pytest
@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from offbeat.kernels import blocks, devices, pages
+from offbeat.kernels.background import Job
 from offbeat.kernels.vector import Vector
 from offbeat.runtime.io.connection import Connection
 
@@ -81,24 +82,38 @@ def use_small_blocks(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     monkeypatch.setattr(blocks, "BLOCK", size)
     monkeypatch.setattr(blocks, "LARGE", 4 * size)
     monkeypatch.setattr(devices, "PIECE", 2)
+    for name in "kernels.batch.ROWS", "kernels.direct.ROWS", "kernels.cores.BATCH":  # a real model has far more blocks
+        monkeypatch.setattr(f"offbeat.{name}", 1)
+    monkeypatch.setattr("offbeat.runtime.io.feed.AHEAD", 2)
     monkeypatch.setattr(pages, "SMALL", pages.SLAB)
     monkeypatch.setattr("offbeat.runtime.host.host.MIN_STAGING", 0)
     monkeypatch.setattr("offbeat.runtime.io.staging.SLOW", float("inf"))  # on a busy machine, any connection is slow
     monkeypatch.setattr("offbeat.model.block_parameters.COLUMNS", 3)
+    monkeypatch.setattr("offbeat.model.vitals.ELEMENTS", size // 16)
     monkeypatch.setattr("offbeat.runtime.protocol.server.GAP_SAMPLE", size // 4)
 
 
 def count_new_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let each thread belong to the party that starts it."""
-    start = threading.Thread.start
+    """Let each thread belong to the party that starts it, and each job to the one that makes it."""
+    start, make, step = threading.Thread.start, Job.__init__, Job.step
+
+    def make_counted(job: Any, *args: Any) -> None:
+        make(job, *args)
+        job.census = getattr(_party, "census", None)
+
+    def step_counted(job: Any) -> None:
+        with job.census.counting() if job.census and not getattr(_party, "census", None) else nullcontext():
+            step(job)
 
     def start_counted(thread: threading.Thread) -> None:
         census, run = getattr(_party, "census", None), thread.run
-        if census is not None:
+        if census is not None and thread.name != "offbeat's computations":  # all parties share that one
             thread.run = census.counting()(run)  # type: ignore[method-assign]
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start_counted)
+    monkeypatch.setattr(Job, "__init__", make_counted)
+    monkeypatch.setattr(Job, "step", step_counted)
 
 
 def all_connections(monkeypatch: pytest.MonkeyPatch) -> list[Connection]:

@@ -16,7 +16,6 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.core import compression
-from offbeat.methods import added_moves
 from offbeat.names import read
 from offbeat.runtime.host.host import Host, machine_kind
 from offbeat.runtime.io.connection import Connection
@@ -160,6 +159,7 @@ def test_sparse_messages_take_no_copy_beyond_the_start_and_the_error(
 ) -> None:
     monkeypatch.setattr(compression, "CHUNK", D // BLOCKS)
     method = methods.SparseLoCo(period=2, overlap=overlap, overtime=0, code=methods.SparseBins(16, block=512), log=4)
+    method.code.decode(method.code.encode(torch.randn(512)), 512, torch.float32)  # its tables are made once
     monkeypatch.setattr(Host, "_write_last", lambda *_: None)  # the file of so small a model is made in memory
     links = all_connections(monkeypatch)
     plain, parties, host, run = count(start_run, method, workers)
@@ -180,7 +180,8 @@ def test_added_moves_take_two_copies_at_most(
 ) -> None:
     """The host has its point, what it owes, its velocity, and two messages. `M` is too small to ignore its sketches."""
     monkeypatch.setattr(compression, "CHUNK", D // BLOCKS)
-    monkeypatch.setattr(added_moves, "SKETCH", 31)
+    for module in "methods.added_moves", "core.sketch", "kernels.coded":
+        monkeypatch.setattr(f"offbeat.{module}.SKETCH", 31)
     monkeypatch.setattr(Host, "_write_last", lambda *_: None)
     plain, parties, host, _ = count(start_run, methods.AddedMoves(seconds=1e-6, bits=bits, overlap=overlap))
     assert host.peak["cpu"] / M <= 5 + SLACK

@@ -59,7 +59,7 @@ class Rung(NamedTuple):
 
     bytes: int  # of a message
     cost: float  # the fraction of extra minibatches that its errors cost, per additional worker
-    effort: float  # nanoseconds to encode and decode a parameter on a typical core; only the ratios matter
+    effort: float  # nanoseconds to code, copy and encrypt a parameter on a typical core; only the ratios matter
 
 
 class Bottleneck(IntEnum):
@@ -95,8 +95,7 @@ class Exchange(NamedTuple):
 
     @property
     def effort(self) -> float:
-        """The seconds of links and processors together. More bytes are not free while a link seems to wait for the
-        processors, because these also copy and encrypt them."""
+        """The seconds of links and processors together."""
         return self.wire + self.worker + self.host
 
     @property
@@ -120,7 +119,7 @@ class Exchange(NamedTuple):
         wire, worker = self.wire * new.bytes / old.bytes, self.worker * new.effort / old.effort
         host = self.host * (HOST_EFFORT + new.effort) / (HOST_EFFORT + old.effort)
         other = Exchange(0.0, wire, worker, host, self.blocked, rung, self.timed)
-        growth = other.effort / self.effort if self.effort else 1.0
+        growth = other.busy / self.busy if self.busy else 1.0
         return other._replace(seconds=self.latency + growth * (self.seconds - self.latency))
 
     def slowed(self, factor: float) -> Exchange:

@@ -32,16 +32,18 @@ from .sparse_loco import SparseBins
 from .ternary import Ternary
 
 CODES: tuple[tuple[Code, float, float], ...] = (
-    (Levels(4), 0.002, 1.4),
+    (Levels(4), 0.002, 2.4),
     (Ternary(), 0.016, 1.4),
     (SparseBins(512), 0.15, 4.5),
     (SparseBins(128), 0.35, 4.5),
 )
 """The compression levels (rungs) from 1 on, each with its `Rung.cost` and `Rung.effort`. Rung 0 is uncompressed."""
 RUNGS = 1 + len(CODES)
-FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 16
+FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
 """Until an exchange has been timed, messages use `FIRST_RUNG` (ternary). With `LARGE` parameters or more, that exchange
-may take long, so workers keep training meanwhile, with minibatches for `FIRST_OVERLAP` steps."""
+may take long, so workers keep training meanwhile, and `FIRST_OVERLAP` steps are expected."""
+OVERRUN = 3
+"""A worker waits for its reply after this multiple of the steps that were expected until then."""
 INNER, SAFE_RATE = 1 / 4, 1.5
 """The workers' learning rate supplies the gain G up to `SAFE_RATE`, or G ** `INNER` if that is larger. The server's
 momentum supplies the rest."""
@@ -316,7 +318,7 @@ class AddedMoves(ClockedMethod):
     def action(self, w: Mover) -> Action:
         orders, done = w.orders, w.effort
         if w.awaits:
-            return "wait" if done.is_hurried or float(done.steps) >= 3 * float(orders.overlap) else "overlap"
+            return "wait" if done.is_hurried or float(done.steps) >= OVERRUN * float(orders.overlap) else "overlap"
         if done.is_hurried:
             return "push" if done.steps else "step"
         steps, seconds = float(done.fresh_steps), float(done.fresh_seconds)
@@ -326,7 +328,7 @@ class AddedMoves(ClockedMethod):
     def ahead(self, w: Mover) -> Ahead:
         steps, overlap = int(w.orders.steps), int(w.orders.overlap)
         rest = max(0, steps - int(w.effort.fresh_steps))
-        return Ahead(rest, math.ceil(1.5 * overlap), steps + overlap, 1 / float(w.orders.stride))
+        return Ahead(rest, OVERRUN * overlap, steps + overlap, 1 / float(w.orders.stride))
 
     def push(self, w: Mover) -> Move:
         rung, none, mark = w.orders.rung, _no_bytes(w.x), w.sent.taken_from(w.mark)
@@ -505,12 +507,9 @@ class AddedMoves(ClockedMethod):
 
     def measure(self, s: Hub, own: Member, msg: Move) -> dict[str, Tensor]:
         timetable, zero = s.timetable, count(s.x)
-        if (
-            own.is_timed and not timetable.row(int(own.row)).exchange
-        ):  # its first one: the user need not wait for a plan
-            timetable = self._next_round(
-                s._replace(timetable=timetable.arrived(int(own.row), _arrival(s, own, msg))[0])
-            )
+        if own.is_timed and not timetable.row(int(own.row)).exchange:  # the user need not wait for the next plan
+            timetable, _ = timetable.arrived(int(own.row), _arrival(s, own, msg))
+            timetable = self._next_round(s._replace(timetable=timetable))
         rungs, rung = _rungs(len(s.x), s.x.dtype), int(timetable.rung)
         longest = timetable.longest(rungs)
         return {

@@ -21,7 +21,7 @@ from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
 from ..kernels.devices import Reading
 from ..launcher.hosting import host
-from ..model.block_parameters import parameters_of
+from ..model.block_parameters import BlockParameters, parameters_of
 from ..model.layout import unwrapped_name
 from ..model.vitals import VitalsGauge
 from ..names import read
@@ -396,7 +396,10 @@ class Replica(Optimizer):
         evaluations = itertools.count()
 
         def require_finite(loss: Loss | None = None) -> None:
-            if self.ranks.any(not self.flat.has_finite_gradients()):
+            is_on_device = isinstance(self.flat, BlockParameters) and self.flat.home.device.type != "cpu"
+            with contextlib.nullcontext() if is_on_device else self.worker.waiting():  # a device still computes
+                is_finite = self.flat.has_finite_gradients()
+            if self.ranks.any(not is_finite):
                 raise _NotFinite(loss)
 
         def checked_closure() -> Loss:

@@ -21,7 +21,7 @@ DELAY_COST, OVERLAP_DELAY, OVERLAP_ROUNDS, FEW_OTHERS = 0.008, 2.0, 2.5, 0.25
 ALONE_COST, ALONE_SECONDS, ALONE_DENSE = 0.01, 300.0, 5.0
 TRIAL_SECONDS, TRIAL_SHARE = 1.0, 0.02
 SLACK, STALE, QUEUE, COARSER = 0.15, 0.4, 2.5, 1.01
-RUNGS, FIRST_OVERLAP = 5, 8
+RUNGS = 5
 
 
 def is_earlier(trace: Trace) -> bool:
@@ -49,7 +49,7 @@ class EarlierTimetable(Timetable):
 
     def overlap(self, row: Row, guess: int) -> int:
         if not (row.is_planned and self.worth):
-            return guess and FIRST_OVERLAP
+            return guess
         return math.ceil(max(row.exchange / row.step, 1)) if self.overlaps else 0
 
     @staticmethod

@@ -61,10 +61,11 @@ class AccountedRun(Run):
     def _step(self, driver: Driver, process: Process, lease: Lease) -> None:
         minibatch = lease.minibatch + lease.number * (self.gradients // max(1, self.passes))
         move, key = direction(minibatch, self.moving, torch.float64), (driver.terms.worker, minibatch)
+        tempo = driver.node.method.tempo(driver.node.state)
         if self.habits.random() < self.edits and driver.accept_edit(driver.x + move, driver.x):
-            self.steps[key], move = Step(1.0, is_edit=True), 0 * move
+            self.steps[key], move = Step(1.0, True, tempo.size), 0 * move
         else:
-            self.steps[key] = Step(driver.node.method.tempo(driver.node.state).rate)
+            self.steps[key] = Step(tempo.rate, False, tempo.size)
         driver.step(-move, loss_of(minibatch))
         if self.habits.random() < self.evaluations:
             driver.master()

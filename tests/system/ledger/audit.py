@@ -49,6 +49,7 @@ class Step(NamedTuple):
 
     length: float  # by which its weights have moved in the worker's model
     is_edit: bool = False  # whether the script has moved them itself
+    size: float = 1.0  # n of the orders under which it was taken
 
 
 @dataclass
@@ -193,7 +194,8 @@ class Audit:
     def _shares(self, k: int) -> list[tuple[float, float]]:
         """The ranges in which the law puts the share of the message ``k`` that is in the model.
 
-        Its orders are from a round between its worker's last message and itself, which the trace does not name.
+        Its orders are those of its last step. If all its steps overlapped an exchange, the orders are from a round
+        between its worker's last message and itself, which the trace does not name.
         """
         message = self.messages[k]
         averaged = [(1 / n, 1 / n) for n in range(1, message.present + 1)]
@@ -201,7 +203,8 @@ class Audit:
             return averaged
         since = self.messages[message.previous :]
         boost = 1 / (1 - max(later.momentum for later in since))
-        added = [(1 / each.size, boost / each.size) for each in since[: k + 1 - message.previous]]
+        orders = self.steps[message.worker, message.minibatches[-1]], *since[: k + 1 - message.previous]
+        added = [(1 / each.size, boost / each.size) for each in orders]
         stay = (each for each in self.messages[: k + 1] if each.stay == message.stay)
         has_edited = any(self.steps[each.worker, i].is_edit for each in stay for i in each.minibatches)
         return added + averaged * has_edited

@@ -43,8 +43,13 @@ class Computations:
         memory of an earlier one."""
         if (incoming := self._incoming.get(link)) is not None:
             incoming.expect_no_more()
+        return self.is_storing or (incoming is not None and incoming.is_busy)
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether a `store` has not ended."""
         self._collect()
-        return bool(self._storing) or (incoming is not None and incoming.is_busy)
+        return bool(self._storing)
 
     def finish(self, link: Link, payload: Payload | None = None) -> None:
         """End the unpacking at ``link``, and give its result to ``payload`` if that has arrived."""

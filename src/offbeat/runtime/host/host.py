@@ -112,6 +112,10 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self._abandoned: Tensor | None = None  # the model [d] before the run went back, while that may be undone
         self.computations = Computations(self.network.wake)
         self.network.staging.is_computing = self.computations.delay
+        # a coordinator has room for one model besides its own
+        self.network.staging.is_full = lambda: (
+            self.computations.is_storing and isinstance(self.machine, CoordinatorMachine)
+        )
         self.threads: list[threading.Thread] = []
         self.reception: Reception | None = None  # see `invite`
         self.is_final = False  # whether the run counts as over for its guests: see `finish`

@@ -41,6 +41,8 @@ class Staging:
         self.entrance, self.exit = Gate(), Gate()  # before a payload is received, and before its owner gets it
         self.is_computing: Callable[[object], bool] = lambda link: False
         """Whether the complete payload of a connection must wait for a computation of its owner."""
+        self.is_full: Callable[[], bool] = lambda: False
+        """Whether the owner still has the memory of an earlier payload, and no room for another one."""
         self.receiving: dict[object, int] = {}  # bytes, by connection
         self.sending: dict[object, int] = {}  # bytes that are not sent yet, by connection
         self.waiting: dict[object, None] = {}  # connections that were not admitted, the first one first
@@ -51,7 +53,8 @@ class Staging:
     def admit(self, link: object, length: int) -> bool:
         """Whether ``link`` may begin to receive ``length`` bytes now. Connections are admitted in turn."""
         self.waiting[link] = None
-        if next(iter(self.waiting)) is not link or not self.entrance.is_open or not self._fits(link, length):
+        is_next = next(iter(self.waiting)) is link and self.entrance.is_open
+        if not is_next or self.is_full() or not self._fits(link, length):
             return False
         del self.waiting[link]
         self.receiving[link], self._began[link] = length, time.monotonic()
