@@ -79,7 +79,7 @@ AUTOMATIC = {
 """The automatic mode, also with its choices fixed, and the aims for the memory of a worker."""
 AUTOMATIC_ROUNDS = 25
 EACH_STEP = replace(
-    Launched.of(ob.methods.AddedMoves(seconds=1e-3)), name="the automatic mode with one step in a round"
+    Launched.of(ob.methods.AddedMoves(seconds=1e-3, overlap=False)), name="the automatic mode with one step in a round"
 )
 
 

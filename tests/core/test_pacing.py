@@ -16,8 +16,8 @@ from offbeat.core.pacing import Bottleneck, Choice, Exchange, Pace, Planner
 from offbeat.core.server import ParameterServer
 from offbeat.methods.added_moves import FIRST_RUNG, LARGE, _rungs
 
-ENCODE, DECODE = (0.75, 1.5, 1.0, 4.0, 4.0), (0.75, 0.9, 0.4, 0.5, 0.5)
-"""Nanoseconds per parameter, for each rung. Most of those for 4 bits are for copying and encrypting their bytes."""
+ENCODE, DECODE = (2.0, 1.5, 1.0, 4.0, 4.0), (2.0, 0.9, 0.4, 0.5, 0.5)
+"""Nanoseconds per parameter, for each rung. The first two are mostly for copying and encrypting bytes."""
 SEEDS = range(10)
 
 
@@ -139,6 +139,16 @@ def test_a_few_packets_that_seem_to_take_no_time_do_not_lead_back_to_dense_messa
         choice = Planner([Pace(setup.step, usual)] * 2, setup.rungs, 100.0).choice(choice)
         rungs.append(choice.rung)
     assert 0 not in rungs[1:]
+
+
+@pytest.mark.parametrize(
+    ("millions", "step", "workers", "is_coded"),
+    [(100, 0.1, 2, True), (100, 1e3, 2, False), (100, 0.1, 1, False), (1, 1e-3, 2, False)],
+)
+def test_on_one_machine_only_a_large_model_whose_workers_wait_gets_a_code(millions, step, workers, is_coded):
+    setup, dense = Setup(millions, step, math.inf), Choice(0, False)
+    pace = Pace(step, Exchange().updated(setup.measured(dense, True, lambda: 1.0), setup.rungs, 10.0), is_near=True)
+    assert bool(Planner([pace] * workers, setup.rungs, 100.0).choice(dense).rung) == is_coded
 
 
 def test_a_worker_on_the_hosts_machine_does_not_make_dense_messages_look_cheap():

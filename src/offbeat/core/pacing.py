@@ -40,9 +40,11 @@ COARSER = 1.01
 """The factor by which each stronger compression level must raise the worth in order to be chosen."""
 MARGIN, DOUBT = 1.005, 1.4
 """Compression and overlap change only for a plan that is better by the factor `MARGIN`, and would be so too if the
-links were `DOUBT` times slower or faster than measured."""
+exchanges were `DOUBT` times slower or faster than measured."""
 SETTLING, FIRST_DOUBT = 2, 1.15
 """`DOUBT` is smaller for the first `SETTLING` timed exchanges, so that what has to change does so early."""
+REFINING = 1.03
+"""`MARGIN` for a finer code after these. A small gain is not worth longer exchanges, which are only predicted."""
 SAFE_RUNG = 2
 """No plan moves to a finer rung than this, whose errors cost little, if a worker's exchange would outlast the round or
 is unknown. That would shut the worker out, and keep its link busy for nothing."""
@@ -50,6 +52,8 @@ NEWEST, OUTLIER = 0.25, 3.0
 """A measurement has at least the weight `NEWEST` in the usual time, and counts as at most `OUTLIER` times that time."""
 FEW_PACKETS = 1 << 16
 """A message of fewer bytes may pass in one burst, so that it seems to take no time even on a slow link."""
+HEAVY = 20_000_000
+"""The bytes of a dense message from which a code may pay even on one machine, since copies take longer than coding."""
 HOST_EFFORT = 2.0
 """The host's processor time in a round that does not depend on the compression, in the units of `Rung.effort`."""
 
@@ -123,8 +127,8 @@ class Exchange(NamedTuple):
         return other._replace(seconds=self.latency + growth * (self.seconds - self.latency))
 
     def slowed(self, factor: float) -> Exchange:
-        """The exchange over a link that is slower by this ``factor``."""
-        return self._replace(seconds=factor * self.seconds, wire=factor * self.wire)
+        """The exchange with a link and processors that are slower by this ``factor``."""
+        return Exchange._make((*(factor * seconds for seconds in self[:4]), *self[4:]))
 
     def updated(self, new: Exchange, rungs: Sequence[Rung], step: float) -> Exchange:
         """These usual times after the measurement ``new``, for a worker whose steps take ``step`` seconds.
@@ -246,6 +250,11 @@ class Planner(NamedTuple):
         """Whether an exchange has been timed."""
         return any(pace.exchange.timed for pace in self.paces)
 
+    @property
+    def may_code_nearby(self) -> bool:
+        """Whether messages may have a code although no link carries them."""
+        return len(self.paces) > 1 and self.rungs[0].bytes >= HEAVY
+
     def choice(self, present: Choice, is_exact: bool = False) -> Choice:
         """The next choice of a run that has made the ``present`` one. ``is_exact`` means that the run has had only one
         worker, so that with uncompressed messages it ends with exactly that worker's model."""
@@ -259,8 +268,13 @@ class Planner(NamedTuple):
         if present not in scores:
             return max(scores, key=scores.__getitem__)
         far = [pace for pace in self.paces if not pace.is_near]
-        doubt = DOUBT if max(pace.exchange.timed for pace in far or self.paces) > SETTLING else FIRST_DOUBT
-        rivals = [choice for choice, score in scores.items() if score > MARGIN * scores[present]]
+        has_settled = max(pace.exchange.timed for pace in far or self.paces) > SETTLING
+        doubt, refining = (DOUBT, REFINING) if has_settled else (FIRST_DOUBT, MARGIN)
+        rivals = [
+            choice
+            for choice, score in scores.items()
+            if score > (refining if 0 < choice.rung < present.rung else MARGIN) * scores[present]
+        ]
         for factor in (doubt, 1 / doubt) if rivals else ():
             other = self._replace(paces=[pace._replace(exchange=pace.exchange.slowed(factor)) for pace in self.paces])
             to_beat = MARGIN * other._score(other._rough(present))
@@ -295,7 +309,9 @@ class Planner(NamedTuple):
     def _choices(self, rung: int, is_exact: bool) -> list[Choice]:
         """What a run that now uses ``rung`` may choose from. A near worker's times say nothing about the links."""
         rungs, is_alone = [rung], len(self.paces) == 1
-        if not self.fixed.keeps_rung and any(pace.exchange.timed for pace in self.paces if not pace.is_near):
+        knows_links = any(pace.exchange.timed for pace in self.paces if not pace.is_near)
+        has_no_links = all(pace.is_near for pace in self.paces) and not self.has_untimed
+        if not self.fixed.keeps_rung and (knows_links or (has_no_links and self.may_code_nearby)):
             finest = min(rung, SAFE_RUNG) if self.has_untimed else 0
             stays_exact = is_exact and is_alone and self._exchanges(0)[0] <= ALONE_DENSE
             rungs = [finest] if stays_exact else list(range(finest, len(self.rungs)))

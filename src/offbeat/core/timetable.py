@@ -235,7 +235,8 @@ class Timetable(NamedTuple):
         paces = [Pace(row.step, exchange, bool(row.is_near)) for row, exchange in rows]
         is_untimed = any(each[0] and not self._is_timed(each) for each in table)
         planner = Planner(paces, rungs, float(self.now - self.changed), fixed, float(self.minibatches), is_untimed)
-        present = Choice(int(self.rung) if self.far or fixed.keeps_rung else 0, bool(self.overlaps))
+        may_code = self.far or fixed.keeps_rung or planner.may_code_nearby
+        present = Choice(int(self.rung) if may_code else 0, bool(self.overlaps))
         plan = planner.plan(planner.choice(present, is_exact), planner.minibatches - position)
         return plan, planner.is_measured, self
 

@@ -38,6 +38,7 @@ CODES: tuple[tuple[Code, float, float], ...] = (
     (SparseBins(128), 0.35, 4.5),
 )
 """The compression levels (rungs) from 1 on, each with its `Rung.cost` and `Rung.effort`. Rung 0 is uncompressed."""
+DENSE_EFFORT = 4.0
 RUNGS = 1 + len(CODES)
 FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
 """Until an exchange has been timed, messages use `FIRST_RUNG` (ternary). With `LARGE` parameters or more, that exchange
@@ -262,7 +263,7 @@ class AddedMoves(ClockedMethod):
     """Length of a round in seconds, above 0; None: chosen from the measured times of steps and exchanges."""
     bits: float | None = None
     """Maximum bits per parameter in a message, at least 0.31: 32 is uncompressed, 5 and 2 are quantized, and 1 or less
-    is sparse. None: chosen from the speed of the link, and uncompressed on one machine."""
+    is sparse. None: chosen from the speeds of the link and of the processors."""
     overlap: bool | None = None
     """Whether workers keep training while their messages are in transit; None: they do if that is faster."""
     scale: float = 1.0
@@ -404,7 +405,7 @@ class AddedMoves(ClockedMethod):
 
     def _admit(self, s: Hub, is_near: bool, keeps_rung: bool = False) -> tuple[Hub, Member, Update]:
         timetable, place = s.timetable.joined(is_near)
-        if self.bits is None and not (timetable.far or keeps_rung):  # a code would only cost time and memory
+        if self.bits is None and not (timetable.far or keeps_rung):  # on one machine a code has to prove its use
             timetable = timetable.with_rung(0)
         elif timetable.far == 1 and not is_near and not timetable.best_rung:  # nothing is known about its link
             timetable = timetable.with_rung(self._first_rung(s.x))
@@ -579,7 +580,7 @@ def _code(rung: int) -> Code:
 @lru_cache(maxsize=16)
 def _rungs(d: int, dtype: torch.dtype) -> tuple[Rung, ...]:
     """The rungs for a model [d], while each has fewer bytes than the one before. A tiny model has only rung 0."""
-    rungs = [Rung(d * dtype.itemsize, 0.0, 1.5)]
+    rungs = [Rung(d * dtype.itemsize, 0.0, DENSE_EFFORT)]
     for code, cost, effort in CODES if d >= 256 else ():
         if (size := encoded_size(code, d)) >= rungs[-1].bytes:
             break
