@@ -72,7 +72,7 @@ CASES = [
 EACH_KIND = "AllReduce", "DiLoCo", "DecoupledDiLoCo", "DanaZero"
 """The methods that are also measured with other sizes and more workers."""
 AUTOMATIC = {
-    Launched("no method named", "ours_stack.py", "adamw"): 2.25,
+    Launched("no method named", "ours_stack.py", "adamw"): 2.5,
     replace(Launched.of(ob.methods.AddedMoves(bits=32)), name="dense"): 2.25,
     replace(Launched.of(ob.methods.AddedMoves(bits=2, overlap=True)), name="2 bits, overlapped"): 2.5,
 }
