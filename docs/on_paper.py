@@ -20,15 +20,14 @@ from offbeat.kernels.visits import transaction
 from offbeat.simulator.simulation import Simulation
 
 CASES = [(billions, workers, gigabits) for billions in (1, 7) for workers in (2, 8) for gigabits in (0.1, 1, 10)]
-CASES += [(1, 32, 1), (7, 32, 1)]
 """Billions of parameters, workers, and Gbit/s of their links."""
-STEP, STEPS, LATENCY = 8.0, 1000, 0.025
+STEP, STEPS, LATENCY = 8.0, 400, 0.025
 """The seconds of a step, the steps of each worker, and the seconds of one way."""
 PERIOD = 30
 """Steps in a round of DiLoCo."""
 HOST_GIGABITS, COPY_RATE = 10, 12e9
 """The host's link, and the bytes per second between a GPU and main memory."""
-MEASURED = 1 << 24
+MEASURED = 1 << 23
 """Parameters of the model whose round is measured."""
 
 
@@ -102,12 +101,12 @@ def row(
 ) -> list[str]:
     """The share of their time that workers compute with each method, and the plan of the automatic mode.
 
-    ``costs_with`` returns the costs with so many bits. A first run, with those of 2 bits, finds the code.
+    ``costs_with`` returns the costs with so many bits. Those of 2 bits also stand for 4 bits, and find the code.
     """
     others = (ob.AllReduce(), 5), (ob.DiLoCo(period=PERIOD), 4 * PERIOD)
     cycles = [cycle(simulated(method, size, workers, gigabits, count)) for method, count in others]
-    bits = 2.0
-    for _ in range(2):
+    trace = simulated(ob.Automatic(), size, workers, gigabits, steps, costs_with(2.0))
+    if not 1 < (bits := last(trace, "bits")) < 5:
         trace = simulated(ob.Automatic(), size, workers, gigabits, steps, costs_with(1.01 * bits))
         bits = last(trace, "bits")
     taken, seconds = cycle(trace)
