@@ -143,7 +143,7 @@ def test_the_pace_benchmark_takes_its_figures_from_the_trace() -> None:
 def test_all_scripts_exist_and_are_used() -> None:
     scripts = {automatic.SCRIPT, pace.SCRIPT, straggler.DDP.script}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
-    shared = {"finetuner.py", "stack.py", "torchft_manager.py"}
+    shared = {"many_tensors.py", "finetuner.py", "stack.py", "torchft_manager.py"}
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}
 
 
