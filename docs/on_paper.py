@@ -71,7 +71,7 @@ def _timed(handler: Callable[..., Any], *args: Any) -> tuple[float, Any]:
 def simulated(
     method: ob.Method, size: int, workers: int, gigabits: float, steps: int, costs: Costs | None = None
 ) -> ob.Trace:
-    """A run with so many ``steps`` for each worker. With ``costs``, a second core of each worker does its exchanges."""
+    """A run in which each worker takes ``steps`` steps. With ``costs``, its exchanges run on a second core."""
     network = ob.Network(LATENCY, gigabits * 1e9 / 8, server=HOST_GIGABITS * 1e9 / 8)
     machines = costs and ob.Machines(2, 1, handling=costs.worker * size, service=costs.host * size)
     cluster = ob.Cluster(workers, ob.Fixed(STEP), network=network, machines=machines)
@@ -101,7 +101,8 @@ def row(
 ) -> list[str]:
     """The share of their time that workers compute with each method, and the plan of the automatic mode.
 
-    ``costs_with`` returns the costs with so many bits. Those of 2 bits also stand for 4 bits, and find the code.
+    ``costs_with(bits)`` returns the processor times of a code. A first run assumes those of 2 bits, which are close to
+    those of 4 bits. It is repeated with the right ones if it chooses sparse or dense messages.
     """
     others = (ob.AllReduce(), 5), (ob.DiLoCo(period=PERIOD), 4 * PERIOD)
     cycles = [cycle(simulated(method, size, workers, gigabits, count)) for method, count in others]

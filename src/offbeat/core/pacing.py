@@ -229,7 +229,7 @@ def smoothed(usual: float, measured: float) -> float:
 
 
 def delay_cost(minibatches: float) -> float:
-    """`DELAY_COST` for a run of so many ``minibatches``; 0: unknown."""
+    """`DELAY_COST` for a run whose length is ``minibatches``, or 0 if that is unknown."""
     return DELAY_COST * math.sqrt(SHORT_RUN / min(max(minibatches, SHORT_RUN), LONG_RUN))
 
 
