@@ -38,7 +38,8 @@ def test_the_packages_of_an_extra_are_pinned(extra: str) -> None:
 
 def test_the_citation_and_the_changelog_name_this_version() -> None:
     assert f"\nversion: {ob.__version__}\n" in read_text("CITATION.cff")
-    assert read_text("CHANGELOG.md").split("## ")[1].startswith(ob.__version__)
+    headings = re.findall(r"^## (\S+)", read_text("CHANGELOG.md"), re.M)
+    assert headings[headings[0] == "Unreleased"] == ob.__version__
 
 
 def test_pre_commit_hooks_use_the_pinned_versions() -> None:

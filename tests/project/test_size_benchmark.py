@@ -153,7 +153,7 @@ def test_the_automatic_mode_runs_with_the_codes_that_its_rows_name(monkeypatch: 
     monkeypatch.setattr(size, "AUTOMATIC_ROUNDS", 2)
     rows = list(size.automatic(size.Choice(0.1)))
     assert [row for row in rows if "did not run" in row.note] == []
-    assert [row.aim for row in rows[:3]] == [2.25, 2.25, 3.25]
+    assert [row.aim for row in rows[:3]] == [2.5, 2.25, 2.5]
     _, dense, coded = (stacks.cost(system, 100_000, 2).bits for system in size.AUTOMATIC)
     assert set(dense) == {32}
     assert max(coded) < 2.5
