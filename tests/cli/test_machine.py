@@ -56,6 +56,6 @@ def test_a_program_is_known_by_its_text_in_any_place_and_with_any_line_ends() ->
         for words in (["train.py"], ["-m", "package.train"], ["-m", "package"])
     )
     assert not module.differences(script, "pc")
-    assert (module.arguments, len(package.differences(script, "pc"))) == (["--lr", "1"], 1)
+    assert ([each.label for each in module.options], len(package.differences(script, "pc"))) == (["--lr"], 1)
     with pytest.raises(ValueError, match=r"-m package\.other: there is no such module"):
         machine.introduce(None, 1, ["-m", "package.other"])

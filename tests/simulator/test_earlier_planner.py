@@ -6,7 +6,7 @@ import pytest
 
 import offbeat as ob
 from offbeat.core.clocked import Costs
-from offbeat.simulator.earlier_planner import is_earlier
+from offbeat.simulator.earlier_moves import is_earlier
 from offbeat.simulator.replay import replay
 
 

@@ -16,7 +16,7 @@ from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import Closed, DeadlinePassed, Opened, Received
 from offbeat.runtime.protocol.frames import Corrupt
 from offbeat.runtime.protocol.leases import Grant, LeaseRequest
-from offbeat.runtime.protocol.seats import Program
+from offbeat.runtime.protocol.seats import Program, options_of
 from offbeat.runtime.protocol.wire import NOTHING, Decoder, Place
 from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
 
@@ -34,8 +34,8 @@ EXAMPLES = (
     f.AveragePart(1, 0), f.PartsLost(), f.AskMean(1, 0, 0), f.Mean(1, "a", [0, 1]),
     f.AskSums(), f.Sums([1.0]), f.AwaitEnd(1, "now"), f.EndReached(1.0, 30.0), f.EndRound(3, 0.5), f.RoundOver([0, 1]),
     f.AskRelay(0, "it", 1, 1), f.Call(1, 1), f.TakeCall(0, "it", 1, 1), f.Relayed(),
-    f.Guest("pc", 1, Program("1.0", "train.py", "digest", ["--lr", "1"])), f.News("pc", 1, 30.0, "{}"), f.AskResult(0),
-    f.ResultPart(b"part"),
+    f.Guest("pc", 1, Program("1.0", "train.py", "digest", options_of(["--lr", "1"]))), f.News("pc", 1, 30.0, "{}"), f.AskResult(0),
+    f.ResultPart(b"part"), f.SetValues(True),
 )  # fmt: skip
 """One valid frame of each kind."""
 assert [type(frame) for frame in EXAMPLES] == list(f.KINDS)

@@ -19,12 +19,13 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.core.tree import leaves, rebuild
+from offbeat.runtime.host import snapshot
 from offbeat.runtime.worker.worker import Worker
 from tests.support.runs import ForkServer, Processes, time_limit, wait_until
 from tests.system.disaster import accounted
 from tests.system.disaster.schedule import unmeasured
 from tests.system.ledger.accounts import SIZE, STRIDE
-from tests.system.ledger.audit import Audit, Fault
+from tests.system.ledger.audit import Fault
 from tests.system.ledger.real import AccountedRun, Plan, fork_server_for, violations
 
 CHUNK = 12
@@ -68,30 +69,17 @@ def test_the_ledger_holds_in_disasters(first: int) -> None:
     assert not {seed: found for seed in range(first, first + CHUNK) if (found := accounted.play(seed))}
 
 
-# faults that the automatic mode has
+# the ends of runs and of stays
 
 
-class Found(Exception):
-    """The ledger shows the fault that a test is about."""
+@pytest.mark.parametrize("in_blocks", cases([False], range(2)))
+def test_a_compressed_run_has_its_last_round_in_the_model(machine: Machine, in_blocks: int) -> None:
+    plan = Plan(bits=0.31, seconds=30.0, in_blocks=bool(in_blocks))
+    audit = AccountedRun(machine(plan), plan).play()
+    assert not audit.violations()
+    assert audit.weights[:, : plan.moving].unique().tolist() == [1.0]
 
 
-def known_fault(reason: str) -> pytest.MarkDecorator:
-    return pytest.mark.xfail(strict=True, raises=Found, reason=reason)
-
-
-def require_no_fault(audit: Audit, fault: Fault) -> None:
-    assert not audit.violations(known=frozenset({fault}))
-    if found := audit.violations(known=frozenset()):
-        raise Found(*found)
-
-
-@known_fault("what a code has held back waits for a round that never comes")
-def test_a_compressed_run_has_its_last_round_in_the_model(machine: Machine) -> None:
-    plan = Plan(bits=0.31, seconds=30.0)
-    require_no_fault(AccountedRun(machine(plan), plan).play(), Fault.HELD_BACK)
-
-
-@known_fault("a lone worker sends its model, and the server drops it if another worker has ended a round since")
 def test_the_round_of_a_lone_worker_counts_if_another_one_joins_during_it(machine: Machine) -> None:
     plan = Plan(workers=2, late=(1,), seconds=0.3)
     run = AccountedRun(machine(plan), plan)
@@ -100,11 +88,10 @@ def test_the_round_of_a_lone_worker_counts_if_another_one_joins_during_it(machin
     run.join()
     run.gate.allow(5, [1])
     wait_until(lambda: run.gate.passed() == 15, "the steps of the second worker")
-    require_no_fault(run.play(), Fault.LONE_ROUND)
+    assert not run.play().violations()
 
 
 @pytest.mark.matrix(shown="system/test_ledger.py::test_the_ledger_holds_on_real_processes")
-@known_fault("a lone worker sends its model, which replaces the move of a worker that has come and gone since")
 def test_the_round_of_a_lone_worker_keeps_the_move_of_a_visitor(machine: Machine) -> None:
     plan = Plan(workers=2, late=(1,), seconds=30.0)
     run = AccountedRun(machine(plan), plan)
@@ -119,34 +106,30 @@ def test_the_round_of_a_lone_worker_keeps_the_move_of_a_visitor(machine: Machine
     run.gate.open()
     run.wait_for("worker 0 has left")
     (run.processes.folder / "join-1").touch()
-    require_no_fault(run.play(), Fault.OVERWRITTEN)
+    assert not run.play().violations()
 
 
 @pytest.mark.matrix(shown="system/test_ledger.py::test_the_ledger_holds_on_real_processes")
-@known_fault("a host without a snapshot begins with the present blocks of a worker, and repeats their minibatches")
-def test_a_run_that_begins_anew_has_each_minibatch_once(machine: Machine) -> None:
+def test_a_host_that_dies_before_its_first_snapshot_is_due_has_each_minibatch_once(machine: Machine) -> None:
     plan = Plan(in_blocks=True, every=1000.0)
     run = AccountedRun(machine(plan), plan)
     run.gate.allow(10, [0])
     wait_until(lambda: run.gate.passed() == 10, "ten steps")
+    wait_until(lambda: snapshot.list_snapshots(run.folder / "snapshots"), "the snapshot of the first model")
     os.kill(run.pid("server"), signal.SIGKILL)
-    if found := run.play().violations(known=frozenset()):
-        raise Found(*found)
+    assert not run.play().violations()
 
 
-@known_fault("a worker that gets SIGTERM does not send its round, and is cut off before that ends")
-def test_the_steps_before_ctrl_c_are_in_the_model(machine: Machine) -> None:
-    plan = Plan(seconds=30.0)
-    processes = machine(plan)
-    processes.environment["OFFBEAT_GRACE"] = "4"
-    run = AccountedRun(processes, plan)
+@pytest.mark.parametrize("bits", [32, pytest.param(0.31, marks=pytest.mark.matrix)])
+def test_the_steps_before_ctrl_c_are_in_the_model(machine: Machine, bits: float) -> None:
+    plan = Plan(seconds=30.0, bits=bits)
+    run = AccountedRun(machine(plan), plan)
     run.gate.allow(21, [0])
     wait_until(lambda: run.gate.passed() == 21, "20 steps")
     run.stop()
     audit = run.audit()
-    assert not audit.violations(known=frozenset())
-    if missing := set(range(20)) - set(audit.counted):
-        raise Found(f"the model lacks the minibatches {sorted(missing)}")
+    assert not audit.violations()
+    assert set(range(20)) <= set(audit.counted)
 
 
 # the ledger can fail

@@ -8,6 +8,7 @@ lines go to the standard error, by `Unconfigured`.
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +23,27 @@ SIMULATOR = logging.getLogger("offbeat.simulator")
 
 STAMPED = "%(asctime)s offbeat: %(message)s"
 """The format of the lines of commands for several machines, with the time of day."""
+_CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+
+
+def printable(text: str) -> str:
+    """``text`` with escapes in place of what a terminal would obey, and of surrogates, which stand for bytes that are
+    not UTF-8. Tabs and line feeds stay."""
+    try:
+        text = text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
+    except UnicodeEncodeError:  # other surrogates, as JSON may have
+        text = text.encode("utf-8", "backslashreplace").decode()
+    return _CONTROLS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def _make_printable(record: logging.LogRecord) -> bool:
+    """A line may quote another machine, and a script may send it to any handler."""
+    record.msg, record.args = printable(record.getMessage()), None
+    return True
+
+
+for _logger in SERVER, WORKER, LAUNCH:
+    _logger.addFilter(_make_printable)
 
 
 class Lines(logging.StreamHandler[TextIO]):

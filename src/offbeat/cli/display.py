@@ -19,7 +19,9 @@ from rich.live import Live
 from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
+from rich.text import Text
 
+from .._base.log import printable
 from .._base.work import Names, Work, percent, times
 
 if TYPE_CHECKING:
@@ -32,6 +34,9 @@ class Output(Console):
     Rich would end the process, and so kill a run.
     """
 
+    def render_str(self, text: str, **options: Any) -> Text:
+        return super().render_str(printable(text), **options)  # it may come from another machine
+
     def on_broken_pipe(self) -> None:
         self.quiet = True
         with open(os.devnull, "w") as nowhere:  # for the rest of the buffer, which Python writes at its exit
@@ -43,13 +48,8 @@ err = Output(stderr=True, highlight=False, soft_wrap=True)
 
 
 def shown(value: object) -> str:
-    """``value``, such as a path, as text for the terminal. Markup and bytes that are not UTF-8 are escaped."""
+    """``value``, such as a path, as text for the terminal. Markup is escaped, and see `printable`."""
     return escape(printable(str(value)))
-
-
-def printable(text: str) -> str:
-    """``text`` with escapes in place of surrogates, which stand for bytes that are not UTF-8."""
-    return text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 
 def table(titles: Sequence[str], lines: Sequence[Sequence[str]], right: Sequence[int] | None = None) -> Table:

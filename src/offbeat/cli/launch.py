@@ -56,10 +56,9 @@ class LaunchCommand(Command):
     """Settings of the method chosen with --method."""
     data: Annotated[Any, arg(name="task")]
     """Settings of the task chosen with --task."""
-    method: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: the script's, or dana-zero)")] = (
-        None
-    )
-    """The training method: a name from `offbeat methods`, or an expression such as "SlowMo(SGP(), period=8)"."""
+    method: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: the script's)")] = None
+    """The training method: a name from `offbeat methods`, or an expression such as "SlowMo(SGP(), period=8)". A script
+    that passes an optimizer and names no method uses the automatic mode. Otherwise the default is dana-zero."""
     task: TaskName = "digits"
     on: Literal["here", "ray"] = "here"
     """Where to run the script: on this machine, or on the Ray cluster that it belongs to. With Ray, every node needs

@@ -16,9 +16,9 @@ import torch
 
 from .. import __version__
 from .._base.cpus import cpus
+from .._base.log import printable
 from ..runtime.protocol.frames import Guest
-from ..runtime.protocol.seats import MAX_WORKERS, NAME, Program
-from .display import printable
+from ..runtime.protocol.seats import MAX_WORKERS, NAME, Program, options_of
 
 
 def introduce(name: str | None, workers: int, script: Sequence[str], own: Sequence[str] = ()) -> Guest:
@@ -31,8 +31,8 @@ def introduce(name: str | None, workers: int, script: Sequence[str], own: Sequen
         raise ValueError(f"--workers {workers}: a machine can have at most {MAX_WORKERS:,}")
     title, file = (script[1], _module_file(script[1])) if script[0] == "-m" else (Path(script[0]).name, Path(script[0]))
     version = f"{__version__} ({_digest(sorted(Path(__file__).parents[1].rglob('*.py')))[:8]})"
-    arguments = [printable(word) for word in script[1 + (script[0] == "-m") :]]
-    return Guest(name, workers, Program(version, printable(title), _digest([file]), arguments), list(own))
+    options = options_of([printable(word) for word in script[1 + (script[0] == "-m") :]])
+    return Guest(name, workers, Program(version, printable(title), _digest([file]), options), list(own))
 
 
 def _digest(files: Sequence[Path]) -> str:

@@ -15,6 +15,8 @@ from .method import Message, ServerMethod
 
 Action = Literal["step", "overlap", "push", "wait"]
 """What a worker does next: take a step; take a step and then look for its reply; send its message; wait for the reply."""
+Applied = Literal["all", "part", "none"]
+"""How much of a worker's steps its server has: see `ClockedMethod.applied`."""
 
 
 class Ahead(NamedTuple):
@@ -89,6 +91,23 @@ class ClockedMethod(ServerMethod):
     def informed(self, s: Any, own: Any, costs: Costs) -> Any:
         """The shared state with the ``costs`` of the worker whose message is served next."""
         return s
+
+    def applied(self, own: Any) -> Applied:
+        """What `serve` has applied of the steps in this worker's last message.
+
+        With "none" their minibatches do not count as used, and are leased again. With "part" a code has held the rest
+        back for later messages, and the run reports it if these never come.
+        """
+        return "all"
+
+    def settling(self, w: Any, is_read: bool) -> Any:
+        """The state of a worker whose pass has ended, and which has the result of its round. If its `action` is "push",
+        a message without steps follows, to exchange what codes have held back. ``is_read``: the script asks for that."""
+        return w
+
+    def is_settled(self, w: Any) -> bool:
+        """Whether the worker has nothing left to send. One that leaves sends messages until then: see `parting`."""
+        return self.is_sent(w)
 
     @abstractmethod
     def action(self, w: Any) -> Action:

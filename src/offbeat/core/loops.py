@@ -222,12 +222,17 @@ def hurried_loop(method: ClockedMethod, node: Node) -> Loop:
     return loop(method, node)
 
 
+def settling_loop(method: ClockedMethod, node: Node, is_read: bool) -> Loop:
+    """Replaces a `hurried_loop` that is waiting for a gradient: see `ClockedMethod.settling`."""
+    node.state = method.settling(node.state, is_read)
+    return loop(method, node)
+
+
 def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Message]:
-    """What a worker sends when its loop has ended, if the method `hands_in`. ``free``: see `Gradient.free`."""
-    if isinstance(method, ClockedMethod):
-        free = method.is_sent(node.state)  # the script may have changed the parameters after its last step
-    for _ in range(method.fragments - free):  # no step has followed the message of the last one
-        node.state = method.parting(node.state)
+    """What a worker sends when it leaves, if the method `hands_in`. ``free``: see `Gradient.free`."""
+    due = method.fragments - free  # no step has followed the message of the last one
+    while not method.is_settled(node.state) if isinstance(method, ClockedMethod) else due > 0:
+        node.state, due = method.parting(node.state), due - 1
         yield (msg := method.push(node.state))
         node.state = method.pull_after(node.state, msg, None)
         del msg

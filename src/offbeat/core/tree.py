@@ -64,6 +64,11 @@ def unused(x: Tensor) -> Tensor:
     return _zeros(x.shape, x.dtype, x.device)
 
 
+def is_unused(t: Tensor) -> bool:
+    """Whether ``t`` is a result of `unused`."""
+    return type(t) is Tensor and t.dim() == 1 and not t.stride(0)
+
+
 @lru_cache(maxsize=64)  # with a tiny model, making it at each visit is a noticeable part of a step
 def _zeros(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Tensor:
     return torch.zeros((), dtype=dtype, device=device).expand(shape)

@@ -20,12 +20,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ..core.clocked import Action, Ahead, ClockedMethod, Costs
+from ..core.clocked import Action, Ahead, Applied, ClockedMethod, Costs
 from ..core.compression import CHUNK, Code, Malformed, decoded, encoded, encoded_size
 from ..core.descent import SGD, Rule, Tempo, axpy, count
 from ..core.pacing import Fixed, Rung
 from ..core.sketch import SKETCH, sketch
 from ..core.timetable import Arrival, Row, Timetable
+from ..core.tree import unused
 from ..core.values import require, require_kind
 from .compressed import Levels
 from .sparse_loco import SparseBins
@@ -58,6 +59,9 @@ JUMP, SAFE_MOMENTUM = 5.0, 0.5
 its weights, such a move is treated as an edit."""
 LOG = 16
 """The maximum number of updates that the server keeps for workers that have not received them."""
+SETTLING_SECONDS, SETTLING_SHARE = 0.25, 0.01
+"""A pass that no script is known to read is settled if a dense exchange takes at most these seconds longer than one in
+the code, or this share of the time since the last one."""
 
 
 class Orders(NamedTuple):
@@ -73,6 +77,8 @@ class Orders(NamedTuple):
     overlap: Tensor  # steps that are expected from the message to its reply; 0: the worker waits
     rung: Tensor  # of the message
     is_alone: Tensor  # whether a dense message should contain the model itself, which avoids rounding
+    is_unsettled: Tensor  # whether codes keep updates out of this worker's model, or its own out of the run's
+    settles: Tensor  # whether a pass that ends now is to be settled
 
 
 class Effort(NamedTuple):
@@ -85,6 +91,9 @@ class Effort(NamedTuple):
     fresh_seconds: Tensor
     edits: Tensor  # by the script
     is_hurried: Tensor  # see `ClockedMethod.hurried`
+    is_last: Tensor  # whether the worker leaves, and gets no reply
+    settles: Tensor  # whether all workers are to get the whole update of this round
+    is_read: Tensor  # whether its script has asked for that
 
 
 class Packed(NamedTuple):
@@ -108,6 +117,7 @@ class Mover(NamedTuple):
     awaits: Tensor  # whether a reply is due, 0-dim
     orders: Orders
     effort: Effort
+    last_rung: Tensor  # of its last message; above 0, `x` has moves that the code has held back. 0-dim
 
 
 class Move(NamedTuple):
@@ -120,7 +130,8 @@ class Move(NamedTuple):
     effort: Effort
 
     def unpacked(self, x: Tensor) -> UnpackedMove:
-        """The message for a server at ``x`` [d]. Raises `Malformed`."""
+        """The message of a worker whose `Mover.mark` was ``x`` [d], which matters only if it `is_model`. Raises
+        `Malformed`."""
         if self.rung:
             move = decoded(_code(int(self.rung.nan_to_num())), self.packed, x)
         else:
@@ -167,7 +178,7 @@ class UnpackedUpdate(NamedTuple):
 
 
 class Member(NamedTuple):
-    """What the server keeps for a worker; 0-dim each, except the sketch."""
+    """What the server keeps for a worker; 0-dim each, except the sketch and the mark."""
 
     row: Tensor  # its place in `Timetable.roster`
     orders: Orders  # its last ones
@@ -182,6 +193,8 @@ class Member(NamedTuple):
     length: Tensor  # the usual length of its moves, at the script's learning rate
     steps: Tensor  # in its last move
     edits: Tensor  # that its script has made
+    is_leaving: Tensor  # then it gets no reply, and its last messages follow the same orders
+    mark: Tensor  # `Mover.mark` if it `is_alone`, else `unused` [d]; `Hub.x` until another worker has moved that
 
 
 class Changes(NamedTuple):
@@ -217,7 +230,10 @@ class Hub(NamedTuple):
     changes: Changes  # of the present round
     agreement: Tensor  # c, 0-dim
     compared: Tensor  # rounds in which it was measured, 0-dim
-    was_own: Tensor  # whether the last round had one worker, whose move was applied unchanged, 0-dim
+    was_own: Tensor  # whether the last message was from the only worker, whose model has all that is owed, 0-dim
+    settles: Tensor  # whether the update of this round is to have no code, 0-dim
+    settled: Tensor  # when the last such round ended, in seconds of the run, 0-dim
+    is_read: Tensor  # whether a script has asked for the model after a pass, 0-dim
 
     @property
     def gain(self) -> float:
@@ -252,7 +268,8 @@ class AddedMoves(ClockedMethod):
     worker's update counts in the round in which it arrives. Whatever compression drops from a worker's update stays in
     the worker's model, and whatever it drops from the server's update stays at the server, until a later round.
     Weight decay is part of the inner rule. Evaluation uses the server's model. Schedules count the gradients of all
-    workers. A worker whose script has ended sends a last message. One that crashes loses its steps of the round.
+    workers. A worker that leaves sends its round, and then all that compression has held back. The server adds its own
+    remainder when the last one has left. A worker that crashes loses its steps of the round, and its remainder.
     """
 
     in_place = passes_gradient = True
@@ -263,7 +280,7 @@ class AddedMoves(ClockedMethod):
     """Length of a round in seconds, above 0; None: chosen from the measured times of steps and exchanges."""
     bits: float | None = None
     """Maximum bits per parameter in a message, at least 0.31: 32 is uncompressed, 5 and 2 are quantized, and 1 or less
-    is sparse. None: chosen from the speeds of the link and of the processors."""
+    is sparse. None: chosen from the speeds of the link and of the processors. Messages that settle have more."""
     overlap: bool | None = None
     """Whether workers keep training while their messages are in transit; None: they do if that is faster."""
     scale: float = 1.0
@@ -284,7 +301,7 @@ class AddedMoves(ClockedMethod):
     def init(self, start: Update) -> Mover:
         x, zero = start.x, count(start.x)
         effort = Effort(*[zero] * len(Effort._fields))
-        return Mover(x, self.rule.init(x), x, x, _nothing(x), zero + 1, zero, start.orders, effort)
+        return Mover(x, self.rule.init(x), x, x, _nothing(x), zero + 1, zero, start.orders, effort, zero)
 
     def params(self, w: Mover) -> Tensor:
         return w.x
@@ -316,12 +333,29 @@ class AddedMoves(ClockedMethod):
     def is_sent(self, w: Mover) -> bool:
         return not (w.effort.steps or w.effort.edits)
 
+    def settling(self, w: Mover, is_read: bool) -> Mover:
+        if not (self.is_sent(w) and w.orders.is_unsettled and (is_read or w.orders.settles)):
+            return w
+        zero = count(w.x)
+        effort = w.effort._replace(is_hurried=zero + 1, settles=zero + 1, is_read=zero + is_read)
+        return w._replace(orders=w.orders._replace(rung=zero), effort=effort)
+
+    def is_settled(self, w: Mover) -> bool:
+        return self.is_sent(w) and not w.last_rung
+
+    def parting(self, w: Mover) -> Mover:
+        # The short messages go first, in case the worker is cut off: its round, the remainder in 4 bits, the rest.
+        zero = count(w.x)
+        rung = zero if w.orders.settles else w.orders.rung if w.effort.steps else zero + (w.last_rung > 1)
+        effort = w.effort._replace(is_hurried=zero + 1, is_last=zero + 1)
+        return w._replace(orders=w.orders._replace(rung=rung), effort=effort)
+
     def action(self, w: Mover) -> Action:
         orders, done = w.orders, w.effort
         if w.awaits:
             return "wait" if done.is_hurried or float(done.steps) >= OVERRUN * float(orders.overlap) else "overlap"
         if done.is_hurried:
-            return "push" if done.steps else "step"
+            return "push" if done.steps or done.settles else "step"
         steps, seconds = float(done.fresh_steps), float(done.fresh_seconds)
         is_over = steps and (seconds + seconds / steps > float(orders.seconds) or steps >= 2 * float(orders.steps))
         return "push" if is_over else "step"
@@ -335,20 +369,19 @@ class AddedMoves(ClockedMethod):
         rung, none, mark = w.orders.rung, _no_bytes(w.x), w.sent.taken_from(w.mark)
         if rung:
             return Move(w.x.new_zeros(0), encoded(_code(int(rung)), mark - w.x), rung, count(w.x), w.effort)
-        is_model = w.orders.is_alone * (1 - w.awaits)
-        return Move(w.x if is_model else mark - w.x, none, rung, is_model, w.effort)
+        return Move(w.x if w.orders.is_alone else mark - w.x, none, rung, w.orders.is_alone, w.effort)
 
     def pull(self, w: Mover, reply: Update | None) -> Mover:
         return self.pull_after(w, self.push(w), reply)
 
     def pull_after(self, w: Mover, msg: Move, reply: Update | None) -> Mover:
         zero = count(w.x)
-        effort = w.effort._replace(steps=zero, computed=zero, waited=zero, edits=zero)
+        effort = w.effort._replace(steps=zero, computed=zero, waited=zero, edits=zero, settles=zero, is_read=zero)
         if msg.rung:
             w = w._replace(mark=w.sent.taken_from(w.mark), sent=Packed(msg.packed, msg.rung))
         else:
             w = w._replace(base=w.x, mark=w.x, sent=_nothing(w.x), has_base=zero)
-        w = w._replace(awaits=zero + 1, effort=effort)
+        w = w._replace(awaits=zero + 1, effort=effort, last_rung=msg.rung)
         return w if reply is None else self.arrived(w, reply)
 
     def reply_unpacker(self, w: Mover, msg: Move) -> Callable[[Update], Update | UnpackedUpdate]:
@@ -370,7 +403,7 @@ class AddedMoves(ClockedMethod):
             x = w.x + (base - w.sent.taken_from(w.mark) if change is None else change)
         effort = w.effort._replace(fresh_steps=zero, fresh_seconds=zero)
         orders = reply.orders._replace(position=reply.orders.position + reply.orders.stride * effort.steps)
-        return Mover(x, w.rule, base, base, _nothing(x), zero + 1, zero, orders, effort)
+        return Mover(x, w.rule, base, base, _nothing(x), zero + 1, zero, orders, effort, w.last_rung)
 
     def held(self, w: Mover) -> tuple[int, Tensor] | None:
         return (int(w.orders.version), w.base) if w.has_base else None
@@ -384,7 +417,7 @@ class AddedMoves(ClockedMethod):
         zero, zeros = count(x), torch.zeros_like(x)
         timetable = Timetable.first(zero, self._first_rung(x))
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero + FIRST_AGREEMENT, zero, zero)
+        return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero + FIRST_AGREEMENT, *[zero] * 5)
 
     def _first_rung(self, x: Tensor) -> int:
         """The rung for a model ``x`` [d] until a link is timed."""
@@ -410,15 +443,17 @@ class AddedMoves(ClockedMethod):
         elif timetable.far == 1 and not is_near and not timetable.best_rung:  # nothing is known about its link
             timetable = timetable.with_rung(self._first_rung(s.x))
         s, zero = s._replace(timetable=timetable), count(s.x)
-        orders, blank = self._orders(s, Row()), torch.zeros_like(s.changes.new)
-        own = Member(zero + place, orders, zero, zero, timetable.now, zero, zero - 1, zero, zero, blank, *[zero] * 3)
-        return s, own, _whole(s.x, orders)
+        orders, moves = self._orders(s, Row(), False), (torch.zeros_like(s.changes.new), zero, zero, zero)
+        times = timetable.now, zero, zero - 1, zero
+        return s, Member(zero + place, orders, zero, zero, *times, zero, *moves, zero, _mark(s)), _whole(s.x, orders)
 
     def shortened(self, s: Hub, reply: Update, version: int) -> Update:
         return _update(s, reply.orders, version)
 
     def leave(self, s: Hub, own: Member) -> Hub:
-        return s._replace(timetable=s.timetable.left(int(own.row)))
+        s = s._replace(timetable=s.timetable.left(int(own.row)))
+        is_owing = len(s.log[-1]) and not s.was_own
+        return self._ended(s) if is_owing and not s.timetable.present else s
 
     def informed(self, s: Hub, own: Member, costs: Costs) -> Hub:
         return s._replace(timetable=s.timetable.informed(int(own.row), costs))
@@ -428,17 +463,29 @@ class AddedMoves(ClockedMethod):
         return lambda msg: msg if msg.is_model else msg.unpacked(like)
 
     def serve(self, s: Hub, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, Member, Update]:
-        arrival, version = _arrival(s, own, msg), s.timetable.version
-        if msg.is_model and (arrival.is_late or s.timetable.is_alone):
-            x, zeros = _dense(s.x, msg), torch.zeros_like(s.x)
-            s = s if arrival.is_late else s._replace(x=x, owed=zeros)  # if late, the point at which it began is gone
-            msg = UnpackedMove(torch.zeros_like(own.sketch), zeros, msg.rung, count(x), msg.effort)
-        own = own._replace(edits=own.edits + (msg.effort.edits > 0))
-        s, own = _added(s, own, msg.unpacked(s.x), arrival.steps, arrival.is_late)
+        arrival, version, zero, effort = _arrival(s, own, msg), s.timetable.version, count(s.x), msg.effort
+        is_own = _is_only_source(s, own)
+        settles = bool(s.settles or effort.settles or (is_own and (msg.is_model or effort.is_last)))
+        s = s._replace(was_own=zero + is_own, settles=zero + settles, is_read=zero + bool(s.is_read or effort.is_read))
+        s, msg = self._as_move(s, own, msg)
+        mark = own.mark - msg.dense if effort.is_last and msg.rung and own.orders.is_alone else own.mark
+        s, own = _added(s, own._replace(edits=own.edits + (effort.edits > 0)), msg, arrival.steps, arrival.is_late)
         timetable, waits = s.timetable.arrived(int(own.row), arrival)
         s = s._replace(timetable=timetable, position=s.position + arrival.steps)
-        own = own._replace(round=version, release=version + waits, has_base=count(s.x) + bool(msg.rung))
+        own = own._replace(round=version, release=version + waits, has_base=zero + bool(msg.rung))
+        own = own._replace(is_leaving=zero + bool(effort.is_last), mark=mark)
         return s, own, _update(s, own.orders, int(version))  # `refresh` makes the reply that is sent
+
+    def _as_move(self, s: Hub, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, UnpackedMove]:
+        """The move in ``msg``, and the state to add it to. The model of the only worker replaces the server's."""
+        if not msg.is_model:
+            return s, msg.unpacked(s.x)
+        if not own.orders.is_alone:
+            raise Malformed("its model, where a move is due")
+        return _replaced(s, own, msg) if s.was_own else (s, msg.unpacked(own.mark))
+
+    def applied(self, own: Member) -> Applied:
+        return "part" if own.has_base else "all"
 
     def due(self, s: Hub) -> float:
         return s.timetable.due
@@ -452,28 +499,36 @@ class AddedMoves(ClockedMethod):
 
     def _ended(self, s: Hub) -> Hub:
         """``s`` after the end of its round."""
-        was_own, zero, zeros = s.timetable.is_alone and s.timetable.messages == 1, count(s.x), torch.zeros_like(s.x)
+        zero, zeros = count(s.x), torch.zeros_like(s.x)
         if (c := s.changes.agreement()) is not None:
             # the first moves have none before them, so they also agree on a steady slope, and count for one round only
             s = s._replace(agreement=(s.agreement + c) / 2 if s.compared > 1 else zero + c, compared=s.compared + 1)
-        s = s._replace(timetable=self._next_round(s), changes=_no_changes(zero), was_own=zero + was_own)
-        s = _published(s, int(s.timetable.rung))
-        owed, momentum = zeros if was_own else s.owed, s.momentum  # the only worker keeps what the code has dropped
+        s = s._replace(timetable=self._next_round(s), changes=_no_changes(zero))
+        if self._settles(s):
+            s = _published(s._replace(settles=zero, settled=s.timetable.now), 0)
+        else:
+            s = _published(s, int(s.timetable.rung))
+        owed, momentum = zeros if s.was_own else s.owed, s.momentum  # the only worker keeps what the code has dropped
         if not momentum:
             return s._replace(owed=owed, velocity=zeros)
         velocity = momentum * s.velocity
         return s._replace(owed=axpy(momentum, velocity, owed), velocity=velocity)
+
+    def _settles(self, s: Hub) -> bool:
+        """Whether the update of the round that ends has all that is owed."""
+        return bool(s.settles or not (s.timetable.present or s.was_own))
 
     def _next_round(self, s: Hub) -> Timetable:
         fixed = Fixed(self.seconds, self.overlap, self.bits is not None)
         return s.timetable.next_round(_rungs(len(s.x), s.x.dtype), fixed, not s.compared, float(s.position))
 
     def ready(self, s: Hub, own: Member, clock: int, slowest: int) -> bool:
-        return bool(s.timetable.version >= own.release)
+        return bool(s.timetable.version >= own.release and not own.is_leaving)
 
     def refresh(self, s: Hub, own: Member, reply: Update) -> tuple[Member, Update]:
         timetable, zero, held = s.timetable, count(s.x), int(own.orders.version)
-        orders, version = self._orders(s, timetable.row(int(own.row))), int(timetable.version)
+        is_unsettled = not s.was_own and bool(own.has_base or len(s.log[-1]))
+        orders, version = self._orders(s, timetable.row(int(own.row)), is_unsettled), int(timetable.version)
         is_own = bool(s.was_own and held == own.round == version - 1)
         has_sent_model = is_own and own.orders.is_alone and not own.has_base
         reply = _update(s, orders, version if has_sent_model else held if own.has_base else -1)
@@ -483,10 +538,11 @@ class AddedMoves(ClockedMethod):
             momentum=zero + s.momentum,
             replied=timetable.began if own.release > own.round else timetable.now,
             is_timed=zero + (not orders.rung or not len(reply.x)),
+            mark=_mark(s),
         )
         return own, reply._replace(is_own=zero + is_own)
 
-    def _orders(self, s: Hub, row: Row) -> Orders:
+    def _orders(self, s: Hub, row: Row, is_unsettled: bool) -> Orders:
         """The orders for a worker with this ``row``. One that is not in the plan takes a single step, to time it."""
         timetable, is_alone = s.timetable, s.timetable.is_alone
         if self.overlap is False or (is_alone and not timetable.rung):
@@ -503,8 +559,17 @@ class AddedMoves(ClockedMethod):
             overlap,
             float(timetable.rung),
             is_alone,
+            is_unsettled,
+            is_unsettled and self._can_afford_settling(s),
         )
         return Orders(timetable.version, s.position, *s.position.new_tensor(numbers))
+
+    def _can_afford_settling(self, s: Hub) -> bool:
+        """Whether a dense exchange is worth its time after a pass that ends now."""
+        rungs = _rungs(len(s.x), s.x.dtype)
+        longest, since = s.timetable.longest(rungs), float(s.timetable.now - s.settled)
+        delay = longest.at(rungs, 0).seconds - longest.seconds
+        return bool(s.is_read) or delay <= max(SETTLING_SECONDS, SETTLING_SHARE * since)
 
     def measure(self, s: Hub, own: Member, msg: Move) -> dict[str, Tensor]:
         timetable, zero = s.timetable, count(s.x)
@@ -516,6 +581,8 @@ class AddedMoves(ClockedMethod):
         return {
             "gain": zero + self.scale * s.gain,
             "size": timetable.size,
+            "ordered_size": own.orders.size,
+            "momentum": zero + s.momentum,
             "round": timetable.seconds,
             "bits": zero + 8 * rungs[rung].bytes / len(s.x),
             "exchange": zero + timetable.row(int(own.row)).exchange,
@@ -530,7 +597,7 @@ class AddedMoves(ClockedMethod):
 
 
 def _arrival(s: Hub, own: Member, msg: Move | UnpackedMove) -> Arrival:
-    steps, computed, waited, _, fresh, _, is_hurried = (max(0.0, float(number)) for number in msg.effort)
+    steps, computed, waited, _, fresh, _, is_hurried, *_ = (max(0.0, float(number)) for number in msg.effort)
     rung, is_late = int(own.orders.rung) if own.is_timed else None, bool(own.orders.version < s.timetable.version)
     rungs = _rungs(len(s.x), s.x.dtype)
     return Arrival(steps, computed, waited, fresh, float(own.replied), rung, is_late, bool(is_hurried), rungs)
@@ -539,23 +606,46 @@ def _arrival(s: Hub, own: Member, msg: Move | UnpackedMove) -> Arrival:
 # moves
 
 
+def _mark(s: Hub) -> Tensor:
+    """`Member.mark` for a worker that gets its orders now."""
+    return s.x if s.timetable.is_alone else unused(s.x)
+
+
+def _is_only_source(s: Hub, own: Member) -> bool:
+    """Whether the worker of ``own`` is alone, and its model has all that the server's state has."""
+    timetable = s.timetable
+    is_next = own.orders.version == timetable.version or (s.was_own and own.round == timetable.version - 1)
+    return bool(timetable.is_alone and is_next and not timetable.messages and (s.was_own or not len(s.log[-1])))
+
+
+def _replaced(s: Hub, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, UnpackedMove]:
+    """``s`` with the model in ``msg``, and a move of 0 in the place of ``msg``."""
+    zeros = torch.zeros_like(s.x)
+    nothing = UnpackedMove(torch.zeros_like(own.sketch), zeros, msg.rung, count(zeros), msg.effort)
+    return s._replace(x=_dense(s.x, msg), owed=zeros), nothing
+
+
 def _added(s: Hub, own: Member, msg: UnpackedMove, steps: float, is_late: bool) -> tuple[Hub, Member]:
     """The states after adding a worker's move of ``steps`` steps. Edits and first moves are averaged.
 
     A move that ``is_late`` started from other parameters than the rest of this round, so it says nothing about
-    oscillation.
+    oscillation. Nor does one without steps or edits: it has what a code has held back of earlier ones.
     """
     move, summary = msg.dense, msg.sketch / own.orders.rate
     length, usual = float(summary.norm()), float(own.length) * max(1.0, steps / max(1.0, float(own.steps)))
-    is_jump = 0 < JUMP * usual < length
-    is_edit = not steps or (is_jump and bool(own.edits))  # a warm-up makes moves jump too
-    if is_edit or not own.weight:
+    is_jump = bool(steps) and 0 < JUMP * usual < length
+    is_edit = bool(own.edits and is_jump if steps else msg.effort.edits)  # a warm-up makes moves jump too
+    if is_edit:  # others that have made it may have left since
+        s = s._replace(owed=axpy(1 / max(s.timetable.present, float(own.orders.size)), move, s.owed))
+    elif not own.weight:
         s = s._replace(owed=axpy(1 / s.timetable.present, move, s.owed))
     else:
         weight, momentum = float(own.weight), float(own.momentum)
         momentum = 0.0 if is_jump and momentum > SAFE_MOMENTUM else momentum
         velocity = axpy(weight, move, s.velocity) if momentum else s.velocity
         s = s._replace(owed=axpy(weight * (1 + momentum), move, s.owed), velocity=velocity)
+    if not steps:
+        return s, own
     if not is_edit:
         s = s if is_late else s._replace(changes=s.changes.add(summary, steps * own.sketch))
         own = own._replace(sketch=summary / steps)

@@ -35,8 +35,8 @@ class BlockParameters(Parameters):
 
     def __init__(self, module: nn.Module) -> None:
         self._describe(module)
-        self.home = Home(self._tensor, self._sizes, self.dtype)
-        self.held = self.home.lend()
+        self.home = Home(self._tensor, self.sizes, self.dtype)
+        self.held, self.has_copy = self.home.lend(), False
         self._masters: Home | None = None  # see `exact_home`
         self._gradients: Home | None = None  # of the last `gradient`, until they are dropped
         self._fingerprints: Tensor | None = None  # at the last write; None: changes are not tracked
@@ -51,6 +51,10 @@ class BlockParameters(Parameters):
         return self._masters is not None or not self._rounds
 
     @property
+    def is_watched(self) -> bool:
+        return self._fingerprints is not None
+
+    @property
     def _rounds(self) -> bool:
         return any(dtype is not self.dtype for dtype, _ in self._places)
 
@@ -62,12 +66,12 @@ class BlockParameters(Parameters):
         return self._masters or self.home
 
     def read(self) -> Tensor:
-        self.held = self.home.lend()
+        self.held, self.has_copy = self.home.lend(), False
         return self.held
 
     def write(self, x: Tensor, state: Any = ()) -> None:
         """Write ``x`` [d] into the parameters. The vectors of ``state`` are computed in the same pass."""
-        self.held = x
+        self.held, self.has_copy = x, True
         self.home.write(Vector.of(x), state)
         self._watch(True)
 
@@ -82,7 +86,7 @@ class BlockParameters(Parameters):
         With ``watch=False``, `touched` does not detect later edits.
         """
         assert isinstance(x, Vector)
-        self.held = x
+        self.held, self.has_copy = x, self._masters is not None
         (self._masters or self.home).write(x, state, move=True)
         if self._masters is not None:
             self.home.write(x)
@@ -107,15 +111,15 @@ class BlockParameters(Parameters):
         return list(compress(self.names, changed))
 
     def parts(self, x: Tensor) -> list[Tensor]:
-        pieces = zip(torch.split(x, self._sizes), self._places, self._shapes, strict=True)
+        pieces = zip(torch.split(x, self.sizes), self._places, self._shapes, strict=True)
         return [torch.empty(len(t), dtype=dtype, device=at).copy_(t).view(shape) for t, (dtype, at), shape in pieces]
 
     def gradient(self) -> Tensor:
-        rows = zip(self._dense_gradients(), self._places, self._sizes, strict=True)
+        rows = zip(self._dense_gradients(), self._places, self.sizes, strict=True)
         gradients = [
             torch.zeros((), dtype=dtype, device=at).expand(size) if g is None else g for g, (dtype, at), size in rows
         ]
-        self._gradients = Home(gradients.__getitem__, self._sizes, self.dtype)
+        self._gradients = Home(gradients.__getitem__, self.sizes, self.dtype)
         return self._gradients.lend()
 
     def unscaled_gradient(self, scale: float) -> Tensor:
@@ -133,7 +137,7 @@ class BlockParameters(Parameters):
 
     @torch.no_grad()
     def put_gradient(self, g: Tensor) -> None:
-        Home(self._gradient_targets().__getitem__, self._sizes, self.dtype).write(Vector.of(g))
+        Home(self._gradient_targets().__getitem__, self.sizes, self.dtype).write(Vector.of(g))
 
     def spend_gradients(self) -> None:
         self.home.sync()

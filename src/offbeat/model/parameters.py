@@ -40,12 +40,14 @@ class Parameters:
 
     held: Tensor
     """The vector that was read or written last, ``Tensor[d]``; must not be changed in place."""
+    has_copy = True
+    """Whether `held` has memory of its own, and so does not change with the parameters."""
     keeps_gradients = False
     """Whether the tensors of the gradients stay the same from step to step, and the script clears them."""
 
     def __init__(self, module: nn.Module) -> None:
         self._describe(module)
-        self._bytes = [size * self.dtype.itemsize for size in self._sizes]
+        self._bytes = [size * self.dtype.itemsize for size in self.sizes]
         self._mapped = os.name == "posix" and self.whole
         self.read()
 
@@ -59,12 +61,17 @@ class Parameters:
         """The dtype of the vector."""
         self._places = [(part.dtype, part.device) for part in self._local()]
         self._shapes = [part.shape for part in self._local()]
-        self._sizes = [shape.numel() for shape in self._shapes]
+        self.sizes = [shape.numel() for shape in self._shapes]
 
     @property
     def source(self) -> Tensor | Home:
         """The parameters as `entry.enter` takes them."""
         return self.held
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether `touched` finds changes."""
+        return True
 
     def read(self) -> Tensor:
         """The parameters, in new memory. [d]"""
@@ -84,7 +91,7 @@ class Parameters:
         return [part.clone() for part in self._views(x)]
 
     def _views(self, x: Tensor) -> list[Tensor]:
-        return [t.view(shape) for t, shape in zip(torch.split(x, self._sizes), self._shapes, strict=True)]
+        return [t.view(shape) for t, shape in zip(torch.split(x, self.sizes), self._shapes, strict=True)]
 
     def hold(self, x: Tensor) -> None:
         """`write` ``x``, unless it is the tensor that was read or written last."""
@@ -112,7 +119,7 @@ class Parameters:
         parts = self._local()
         if not self._mapped and torch.equal(_flat(parts), x):
             return []
-        old = torch.split(x, self._sizes)
+        old = torch.split(x, self.sizes)
         return [name for name, a, b in zip(self.names, parts, old, strict=True) if not _same(a.reshape(-1), b)]
 
     def _check_places(self) -> None:
@@ -128,7 +135,7 @@ class Parameters:
 
     def gradient(self) -> Tensor:
         """The gradients after ``backward()``, 0 for a parameter without one. [d]"""
-        pairs = zip(self._dense_gradients(), self._sizes, strict=True)
+        pairs = zip(self._dense_gradients(), self.sizes, strict=True)
         return _flat([torch.zeros(size, dtype=self.dtype) if g is None else g for g, size in pairs])
 
     def unscaled_gradient(self, scale: float) -> Tensor:

@@ -1,6 +1,7 @@
 """Makes a worker leave its run cleanly, however its script ends.
 
-An `ExitGuard` is registered with the process before the worker joins, until it has left. It acts on these events:
+An `ExitGuard` is registered with the process before the worker joins, until it has left. Every way out ends in
+`ExitGuard.leave`: the script's own calls, and these events:
 
 - *The interpreter exits.* Python runs ``atexit`` functions in the main process, and `multiprocessing.util.Finalize`
   ones in children of ``multiprocessing``, so the guard is registered with both. In a forked child it does nothing.
@@ -40,7 +41,11 @@ from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
 
 if TYPE_CHECKING:
+    from ..runtime.protocol.values import Values
     from ..runtime.worker.driver import Driver
+
+READING = 5.0
+"""The most seconds for which a script that drops its replica waits until its last edits are read."""
 
 
 @dataclass(frozen=True)
@@ -88,8 +93,17 @@ class ExitGuard:
         """Whether a pass over the data is running or was interrupted; None before the first one."""
         self.epochs_left = 0
         """How many epochs of a loop over `Replica.epochs` have not begun."""
+        self.has_ranks = False
+        """Whether the worker has other ranks, which need not fail when this one does."""
+        self.is_stepping = False
+        """Whether the optimizer has begun a step that the worker has not counted yet."""
         self.forked = False
         """Whether this is a copy in a child process."""
+        self.last_values: Callable[[], Values | None] = lambda: None
+        """Returns the weights that the script has set since its last step."""
+        self.closers: list[Callable[[], None]] = []
+        """Called when the worker has left. Like `last_values`, they must not refer to its replica."""
+        self._has_read = _thread.allocate_lock()  # held while a thread has yet to read the model of a dropped replica
         self._left: Any = None  # a byte in shared memory for the loader's processes
         self._owner: weakref.ref[Any] | None = None
         self._membership: Hashable = None
@@ -142,18 +156,29 @@ class ExitGuard:
 
     def stepped(self) -> None:
         """Count a step. Errors and exit statuses from before it did not end the script, and are forgotten."""
-        self.steps += 1
+        self.steps, self.is_stepping = self.steps + 1, False
         self._seen, _process.status = _last_error(), None
 
     def leave(self, done: bool) -> None:
-        """Leave the run, unless the worker has left already. ``done``: whether its work is done."""
+        """Leave the run, unless the worker has left already: pass on the script's edits if its work is ``done``, send
+        the last steps, and report."""
         try:
-            if self.driver is not None:
-                if done and not self.driver.left and self._membership is not None:
-                    _process.done.add(self._membership)
-                self.driver.leave(done)
+            if (driver := self.driver) is not None:
+                with driver.lock:
+                    try:
+                        if done and not driver.left:
+                            if self._membership is not None:
+                                _process.done.add(self._membership)
+                            driver.values = self.last_values()
+                    finally:
+                        self._note_read()
+                        driver.leave(done)
         finally:
             self.forget()
+
+    def _note_read(self) -> None:
+        with contextlib.suppress(RuntimeError):  # nothing waits for it
+            self._has_read.release()
 
     def end(self, error: BaseException | None = None, is_certain: bool = True) -> None:
         """Leave the run as the script has ended: by ``error``, or by itself if that ``is_certain``."""
@@ -163,6 +188,7 @@ class ExitGuard:
             if not self.driver.left:
                 undone = self._script_end(error).undone
                 if undone:
+                    self.driver.is_intact = not (self.has_ranks or self.is_stepping)
                     self.log.warning(f"worker {self.driver.terms.worker} leaves before it is done: {undone}")
                 elif self.epochs_left and not is_certain:
                     self.driver.may_return = True
@@ -173,7 +199,10 @@ class ExitGuard:
                 self.leave(done=not undone)
 
     def forget(self) -> None:
-        """Unregister from the process."""
+        """Unregister from the process, and let go of the model."""
+        closers, self.closers, self.last_values = self.closers, [], lambda: None
+        for close in closers:
+            close()
         if self._left is not None:
             self._left.value = 1
         atexit.unregister(self._exit)
@@ -198,7 +227,9 @@ class ExitGuard:
         if self.driver is not None and not self.driver.left and not self.forked:
             key = object()
             _process.orphans[key] = self
+            self._has_read.acquire(blocking=False)
             _thread.start_new_thread(_process.release, (key,))  # takes no lock: the collector may run while any is held
+            self._has_read.acquire(timeout=READING)  # what the script does to its model from now on is not the run's
 
 
 class _Process:
@@ -255,6 +286,7 @@ class _Process:
         try:
             guard._exit()
         finally:
+            guard._note_read()
             del guard
             del self.orphans[key]
 
@@ -271,6 +303,12 @@ class _Process:
         for guard in list(self.guards):
             _thread.start_new_thread(self._leave, (guard, self.grace / 2))
         _wait(lambda: not self.guards, self.sigterm + 0.9 * self.grace)
+        for guard in list(self.guards):
+            if guard.driver is not None and guard.driver.sending:
+                guard.log.warning(
+                    f"worker {guard.driver.terms.worker} is cut off while it sends {guard.driver.sending}: set "
+                    f"OFFBEAT_GRACE to more than {self.grace:g} seconds to give it the time"
+                )
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):
                 stream.flush()
@@ -281,8 +319,13 @@ class _Process:
 
     @staticmethod
     def _leave(guard: ExitGuard, seconds: float) -> None:
-        worker = "a worker" if guard.driver is None else f"worker {guard.driver.terms.worker}"
-        guard.log.warning(f"{worker} leaves because of SIGTERM: it has taken no step within {seconds:g} s")
+        driver = guard.driver
+        if driver is None or not driver.left:
+            worker = "a worker" if driver is None else f"worker {driver.terms.worker}"
+            what = "it has taken no step" if driver is None or driver.may_leave else "its round has not ended"
+            guard.log.warning(f"{worker} leaves because of SIGTERM: {what} within {seconds:g} s")
+            if driver is not None:
+                driver.is_intact = not (guard.has_ranks or guard.is_stepping)
         guard.leave(done=False)
 
 

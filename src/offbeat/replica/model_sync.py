@@ -22,11 +22,13 @@ from ..kernels import background, blocks, pages
 from ..kernels.vector import is_large, vectors
 from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
+from ..runtime.protocol.values import Values
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.ranks import RankGroup
 from .buffers import BufferPolicy
 from .edits import cannot_follow
 from .exit import ExitGuard
+from .last_values import LastValues
 from .optim.optimizer import OptimizerBinding
 
 
@@ -50,6 +52,7 @@ class ModelSync:
         """Whether the worker has taken a step."""
         self.steps_itself = binding.custom
         """Whether the script may step the model while that holds the shipped parameters."""
+        self._last = LastValues(flat)
         self._joins = 0  # the worker's `joins` when its parameters were last written into the model
         self._stepped_at: int | None = None  # its `exchanges` when the present step began
         self.load()
@@ -63,8 +66,8 @@ class ModelSync:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
         worker, flat = self.worker, self.flat
         is_new = worker.x is not flat.held or self.shipped or not self.stepped
-        if isinstance(flat, BlockParameters) and self._has_only_stepped(flat):
-            flat.move_in(worker.x, watch=False)
+        if isinstance(flat, BlockParameters) and self._has_only_stepped(flat) and not self._needs_copy:
+            flat.move_in(worker.x, watch=self._watches)
         elif isinstance(flat, BlockParameters):
             with worker.exclusive():
                 self._load_blocks(flat)
@@ -79,6 +82,17 @@ class ModelSync:
             if is_new:
                 self.move_masters()
         self.shipped, self._joins, self._stepped_at = False, worker.joins, None
+        self._last.mark()
+
+    @property
+    def _watches(self) -> bool:
+        """Whether edits after this step are looked for: after the first one, and if the script is known to make them."""
+        return self.guard.steps == 1 or self._last.is_constrained
+
+    @property
+    def _needs_copy(self) -> bool:
+        """Whether a constraint may follow for the last time, so that the run must learn which weights it sets."""
+        return self._last.is_constrained and self.worker.may_be_last
 
     def move_masters(self) -> None:
         """Give the model's weights to the optimizers that keep master weights."""
@@ -95,12 +109,12 @@ class ModelSync:
     def _load_blocks(self, flat: BlockParameters) -> None:
         """Write the parameters and compute the rest of the state, both block by block."""
         worker = self.worker
-        is_moved = self._may_move_in(flat) and worker.replace_point(flat.alias(worker.x))
+        is_moved = self._may_move_in(flat) and not self._needs_copy and worker.replace_point(flat.alias(worker.x))
         later = [t for t in vectors(worker.deferred()) if t.depth and not t.is_deferred and t is not worker.x]
         rest = [t for t in vectors(worker.node.state) if not any(t is other for other in later)]
         if is_moved:
             # an edit is a part of the optimizer's next step, but that step may never come
-            watch = self.binding.direct is None or worker.needs_step_for_edit
+            watch = self.binding.direct is None or worker.needs_step_for_edit or self._watches
             flat.move_in(worker.x, [t for t in rest if t is not worker.x], watch)
         else:
             flat.write(worker.x, rest)
@@ -119,8 +133,14 @@ class ModelSync:
         # a round begins at the last average, which a newcomer gets after the optimizer has stepped
         return rule.in_place and not (rule.direct and isinstance(method, PeriodicMethod) and self.worker.free)
 
+    def before_step(self) -> None:
+        """Look for edits since the last step, before an optimizer changes the parameters."""
+        if self.stepped and not (self.shipped or self.steps_itself):
+            self._last.before_step(compares=self.guard.steps == 1)
+
     def begin_step(self) -> None:
         """Record that the worker takes a step. The script's edits have been passed on."""
+        self._last.forget()
         for masters in self.binding.masters if self.binding.direct is not None or self.stepped else ():
             masters.after_step()
         if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
@@ -137,7 +157,7 @@ class ModelSync:
         Gradients that no step has used yet stay, as with any optimizer, unless the worker has joined again since.
         """
         if self.shipped and self._joins == self.worker.joins:
-            self.pass_edits()
+            self.keep_edits()
         if self.shipped or self._joins != self.worker.joins:
             self.load(keep_gradients=self._joins == self.worker.joins)
             pages.trim()
@@ -152,21 +172,50 @@ class ModelSync:
             return self.worker.x
         return x
 
-    def show_shipped(self) -> None:
+    def show_shipped(self, ends_pass: bool = False) -> None:
         """Write the run's current parameters into the model, and apply the policy for its buffers."""
-        self.pass_edits()
+        self.keep_edits()
         own, x = self.worker.x, self.worker.master()
+        if ends_pass and self.worker.settle(is_read=False):
+            x = self.worker.x
         moved = self.ranks.any(not torch.equal(x, own))
         del own  # else it would be copied out of the model
-        if not isinstance(self.flat, BlockParameters):
-            self.flat.write(x)
-        elif x is not self.flat.held:
+        self._show(x, moved)
+
+    def show_settled(self) -> None:
+        """After a pass, add what compression has held back to the shipped parameters, because the script reads them."""
+        with self.guard.driving():
+            if not self._last.is_changed and self.worker.settle(is_read=True):
+                self._show(self.worker.x, True)
+
+    def _show(self, x: Tensor, moved: bool) -> None:
+        flat = self.flat
+        if not isinstance(flat, BlockParameters):
+            flat.write(x)
+        elif x is self.worker.x and isinstance(self.worker.terms.method, ClockedMethod):
+            with self.worker.exclusive():  # the state needs a copy anyway, against which edits are measured
+                flat.write(x)
+        elif x is not flat.held:
             with self.worker.exclusive():  # a step of the script's own is measured against a copy
-                (self.flat.write if self.steps_itself else self.flat.move_in)(self.flat.alias(x))
+                (flat.write if self.steps_itself else flat.move_in)(flat.alias(x))
         if self.steps_itself:
             self.move_masters()
         self.shipped = True
+        self._last.mark()
         self.buffers.apply(self.worker.terms.worker, moved)
+
+    def keep_edits(self) -> None:
+        """`pass_edits` where no step may follow. If none does, the run's result gets the edited weights as they are."""
+        if self.stepped or self.shipped:
+            self._last.collect(self.shipped)
+        self.pass_edits()
+        self._last.mark()
+
+    def last_values(self) -> Values | None:
+        """The weights that the script has set since its last step. They are not passed on to the method."""
+        if self.stepped or self.shipped:
+            self._last.collect(self.shipped)
+        return self._last.take()
 
     def pass_edits(self) -> None:
         """Pass the script's changes of the model on to the method. Raises ``RuntimeError`` if it cannot use them."""

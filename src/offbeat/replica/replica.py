@@ -197,6 +197,7 @@ class Replica(Optimizer):
             hello["default"] = repr(default)
         show_by_default()
         self._guard = ExitGuard(WORKER)
+        self._guard.has_ranks = self.ranks.size > 1
         try:
             host(rendezvous, failed, interrupted)
             self.worker = enter(
@@ -228,6 +229,8 @@ class Replica(Optimizer):
         stepping = self._binding.optimizers if rendezvous.servers or isinstance(method, ClockedMethod) else ()
         binding = self._binding
         self._adjustments = [Adjustment(one, self.passes, lambda: binding.direct is not None) for one in stepping]
+        self._guard.last_values = self._sync.last_values
+        self._guard.closers += [monitor.close, *(adjustment.close for adjustment in self._adjustments)]
         self._gauge = VitalsGauge(self.flat.tensors) if watchdog and rendezvous.servers else None
         self._rendezvous = rendezvous
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it
@@ -297,7 +300,8 @@ class Replica(Optimizer):
                 "model, call replica.finish() first",
             )
         with contextlib.suppress(RuntimeError) if self._sync.shipped else contextlib.nullcontext():
-            self._sync.pass_edits()  # after a pass, a model that belongs to the server stays as it is
+            self._sync.keep_edits()  # after a pass, a model that belongs to the server stays as it is
+        self._settle()
         x = self.flat.read() if self.worker.left else self._sync.master()
         parts = {id(p): part for p, part in zip(self.flat.tensors, self.flat.parts(x), strict=True)}
         state = {}
@@ -336,6 +340,7 @@ class Replica(Optimizer):
             self._rates.before_step()
             self._share_groups()
             stepped = self._check()
+            self._sync.before_step()
         if stepped is not None and not binding.custom:
             raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
         if not self._sync.stepped:  # the script may have loaded the optimizer from a checkpoint
@@ -356,6 +361,7 @@ class Replica(Optimizer):
                 self._sync.show_own()
             elif self.worker.request.free and not binding.custom:
                 self._sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
+            self._guard.is_stepping = True
             number = _number(loss)  # the check of the gradients is the only wait for the device
             try:
                 result = None if skip else self._step_optimizer(rule, closure, scale)
@@ -484,7 +490,7 @@ class Replica(Optimizer):
                 sync.load(keep_gradients=self._keeps_gradients and gradient is None)
                 if ended and not passes.running:  # the pass ended before this step: its data were read ahead
                     sync.show_shipped()
-            if self.ranks.any(self._guard.terminating()) and self.worker.free:
+            if self.ranks.any(self._guard.terminating()) and self.worker.may_leave:
                 WORKER.info(f"worker {self.id} leaves because of SIGTERM")
                 self.leave(done=False)
                 raise SystemExit(self._guard.stop_status)
@@ -591,6 +597,8 @@ class Replica(Optimizer):
         if shows:
             with self._guard.driving():
                 sync.show_shipped()
+        else:
+            self._settle()
         try:
             yield
         finally:
@@ -601,6 +609,11 @@ class Replica(Optimizer):
                 sync.show_own()
                 for p, gradient in zip(self.flat.tensors, gradients, strict=True):
                     p.grad = gradient
+
+    def _settle(self) -> None:
+        """Complete the model that a pass has left, if the script reads it now."""
+        if self._sync.shipped and self.passes.ended and not (self.passes.running or self.worker.left):
+            self._sync.show_settled()
 
     def schedule(self, scheduler: S) -> S:
         """Make a ``torch.optim.lr_scheduler`` scheduler follow the progress of the whole run, and return it.
@@ -617,7 +630,8 @@ class Replica(Optimizer):
     def finish(self) -> None:
         """Finish training: leave the run, wait for the other workers, and load the final parameters into the model.
 
-        These are the parameters in ``model.pt``, which include the last steps of all workers. Call this after the last
+        These are the parameters in ``model.pt``: the last steps of all workers, and the weights that scripts have set
+        after them. Call this after the last
         pass, before you evaluate or save the final model. Raises ``ValueError`` if the worker has several ranks.
         """
         with self.finishing():
@@ -634,13 +648,16 @@ class Replica(Optimizer):
         with contextlib.closing(Result(self._sync, self.model, self._rendezvous)) as result:
             try:
                 if not self.worker.left:
-                    result.fetch(partial(self._leave, True, is_replaced=True))
+                    result.fetch(partial(self._guard.leave, True))
             finally:
                 self._buffers.close()
             yield result
 
     def leave(self, done: bool = True) -> None:
         """Leave the run. With ``done=False``, the run waits for a replacement of this worker.
+
+        However a worker leaves, a server gets its last steps. If it is done, the run's result also gets the weights that
+        the script has set after its last step.
 
         The model keeps its current weights, with one exception. If the method has no server, a worker that is done has
         to wait for the others anyway. So if it holds the run's current model, as it does after a pass, it gets the
@@ -653,7 +670,7 @@ class Replica(Optimizer):
         if done and self._lacks_steps_of_peers() and self.ranks.size == 1 and not self.flat.touched():
             self.finish()
         else:
-            self._leave(done)
+            self._guard.leave(done)
             self._buffers.close()
 
     def _lacks_steps_of_peers(self) -> bool:
@@ -665,24 +682,6 @@ class Replica(Optimizer):
             and self._sync.shipped
             and not (self.worker.left or self.passes.running)
         )
-
-    def _leave(self, done: bool, is_replaced: bool = False) -> None:
-        """Leave the run. ``is_replaced``: the model is to get the run's result."""
-        if done and not self.worker.left:
-            try:
-                self._sync.pass_edits()
-                is_lost = self.worker.would_lose_edit
-            except RuntimeError:  # the method cannot use the script's last changes
-                is_lost = True
-            if is_lost and (is_replaced or not self.passes.alone):
-                WORKER.warning(
-                    f"worker {self.id}: the weights that the script has set after its last step are not in the run's "
-                    "model.pt, which has the server's: set them after replica.finish(), and save them yourself"
-                )
-        self._guard.leave(done)
-        self._monitor.close()
-        for adjustment in self._adjustments:
-            adjustment.close()
 
     def __enter__(self) -> Self:
         return self

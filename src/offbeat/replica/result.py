@@ -12,6 +12,7 @@ from .._base.log import WORKER
 from ..core.method import ServerMethod
 from ..errors import LinkLost
 from ..kernels.home import Home
+from ..runtime.protocol.values import overlaid
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.describe import module_hello
 from ..runtime.worker.ending import Ending
@@ -31,7 +32,8 @@ class Result:
         """Call ``leave``, wait until no worker trains, and write the result into the model. Call `close` afterwards."""
         if not self.rendezvous.servers:
             leave()
-            self._write(self.sync.worker.master())
+            x, values = self.sync.worker.master(), self.sync.worker.values
+            self._write(x if values is None else overlaid(x, values.x))
             return
         lacking = "its model lacks the last steps of the run, which model.pt has"
         with self._connection(lacking):

@@ -39,6 +39,7 @@ BARS = 16
 TITLES = {
     "gain": "gain",
     "size": "all steps, relative to the fastest worker's",
+    "momentum": "momentum at the host",
     "round": "seconds per round",
     "bits": "bits per parameter",
     "planned": "workers that a round waits for",
@@ -51,8 +52,8 @@ TITLES = {
     "cost_host": "seconds of the host's computing",
 }
 """Titles of the figures of a method that has a gain."""
-NOT_DRAWN = ("bottleneck", "cost_minibatches")
-"""Figures of such a method that make no curve: a kind, and a constant."""
+NOT_DRAWN = ("bottleneck", "cost_minibatches", "ordered_size")
+"""Figures of such a method that make no curve of their own: a kind, a constant, and an earlier ``size``."""
 COMMON_TITLES = {"overdue": "share of steps during an exchange", "lr": "learning rate"}
 """Titles of the figures that an engine adds for any method."""
 

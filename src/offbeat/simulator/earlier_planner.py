@@ -15,18 +15,12 @@ from torch import Tensor
 
 from ..core.pacing import Choice, Fixed, Plan, Rung, Turn, smoothed
 from ..core.timetable import WIDTH, Arrival, Row, Timetable
-from ..trace import Trace
 
 DELAY_COST, OVERLAP_DELAY, OVERLAP_ROUNDS, FEW_OTHERS = 0.008, 2.0, 2.5, 0.25
 ALONE_COST, ALONE_SECONDS, ALONE_DENSE = 0.01, 300.0, 5.0
 TRIAL_SECONDS, TRIAL_SHARE = 1.0, 0.02
 SLACK, STALE, QUEUE, COARSER = 0.15, 0.4, 2.5, 1.01
 RUNGS = 5
-
-
-def is_earlier(trace: Trace) -> bool:
-    """Whether this planner has planned the run of ``trace``. It named no bottleneck."""
-    return "worth" in trace.columns and "bottleneck" not in trace.columns
 
 
 class EarlierTimetable(Timetable):

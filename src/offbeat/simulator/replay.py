@@ -33,6 +33,7 @@ from ..core.loops import (
     last_messages,
     loop,
     neighbour,
+    settling_loop,
     take_back,
 )
 from ..core.method import Message, Method, ServerMethod
@@ -41,7 +42,7 @@ from ..core.rates import Dial, M, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import leaves, rebuild
 from ..trace import Event, Incident, Operations, Trace
-from .earlier_planner import EarlierTimetable, is_earlier
+from .earlier_moves import EarlierMoves, is_earlier
 from .run import Run
 
 
@@ -54,7 +55,7 @@ class _ReplayedWorker:
         self.node = Node(worker, method, state, step, seed=seed)
         self.loop: Loop = loop(method, self.node)
         self.request: Any = next(self.loop)
-        self.reply: Any = None  # to its last `Post`
+        self.reply: Any = None  # to its last `Post`, until the loop has collected it
         self.last_messages = last_messages(method, self.node, free=False)  # the trace says how many it has sent
 
     def step(self, g: Tensor, event: Event) -> Message | None:
@@ -66,17 +67,40 @@ class _ReplayedWorker:
         self.node.clock(event.compute, event.waited)
         request = self.loop.send(g)
         if isinstance(request, Collect):
-            request = self.loop.send(None if event.extra.get("overdue") == 1 else self.reply)
+            request = self.loop.send(None if event.extra.get("overdue") == 1 else self._collected())
         if isinstance(self.method, ClockedMethod):
             if isinstance(request, Gradient) and event.sent > 0:  # its script has asked for the run's model
                 self.loop = hurried_loop(self.method, self.node)
                 request = next(self.loop)
             if isinstance(request, Collect):  # the reply is there, or the trace would have no message of this step
-                request = self.loop.send(self.reply)
+                request = self.loop.send(self._collected())
         self.request = self.loop.send(None) if isinstance(request, Post) else request
         if isinstance(request, Ask | Post):
             return request.msg
         return self.method.push(self.node.state) if event.sent > 0 else None
+
+    def settle(self) -> Message:
+        """The message without steps that follows a pass."""
+        assert isinstance(self.method, ClockedMethod)
+        self._use_reply()
+        self.loop = settling_loop(self.method, self.node, True)
+        post, self.request = next(self.loop), self.loop.send(None)
+        assert isinstance(post, Post)
+        return post.msg
+
+    def last_message(self) -> Message:
+        """The next message of a worker that leaves."""
+        if isinstance(self.method, ClockedMethod) and not isinstance(self.method, EarlierMoves):
+            self._use_reply()
+        return next(self.last_messages)
+
+    def _use_reply(self) -> None:
+        if (reply := self._collected()) is not None:
+            self.node.state = self.method.arrived(self.node.state, reply)
+
+    def _collected(self) -> Message:
+        reply, self.reply = self.reply, None
+        return reply
 
     def take(self, reply: Message) -> None:
         """Handle a reply of the server."""
@@ -104,10 +128,10 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
         problem = widened(problem)
     if not isinstance(method, ServerMethod):
         return _PeerReplay(trace, method, problem, watch).run()
-    server = ParameterServer.start(method, problem.x0(), shapes=shapes_of(problem))
+    server = ParameterServer.start(
+        EarlierMoves.of(method) if is_earlier(trace) else method, problem.x0(), shapes=shapes_of(problem)
+    )
     method = server.method
-    if hasattr(server.state, "timetable") and is_earlier(trace):
-        server.state = server.state._replace(timetable=EarlierTimetable.of(server.state.timetable))
     workers: dict[int, _ReplayedWorker] = {}
     steps: dict[int, int] = {}
     replayed, is_near, invites = Trace({**trace.header, "engine": "replay"}), False, False
@@ -150,9 +174,13 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
                 watch(event)
         elif isinstance(entry, Operations) and entry.operations[0] == ["near"]:
             is_near, invites = True, ["invites"] in entry.operations  # the worker that joins next
-        elif isinstance(entry, Operations):  # a last message
-            deliver(server.elapse(entry.operations[0][1]))
-            deliver(server.hand_in(entry.worker, next(workers[entry.worker].last_messages)))
+        elif isinstance(entry, Operations):
+            (name, seconds), worker = entry.operations[0], workers[entry.worker]
+            deliver(server.elapse(seconds))
+            if name == "settled":
+                deliver(server.visit(entry.worker, worker.settle()))
+            else:
+                deliver(server.hand_in(entry.worker, worker.last_message()))
         elif isinstance(entry, Incident):
             replayed.note(entry)
             deliver(server.elapse(entry.seconds))
@@ -163,7 +191,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             elif entry.what in ("left", "crashed"):
                 del workers[entry.worker]
                 deliver(server.leave(entry.worker))
-    x = server.x()
+    x = server.x() if isinstance(method, EarlierMoves) else server.result()
     return Run(x, replayed, replayed[-1].seconds if len(replayed) else 0.0, problem.evaluate(x))
 
 

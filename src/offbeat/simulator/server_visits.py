@@ -7,9 +7,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ..core.clocked import ClockedMethod, Costs
-from ..core.loops import SERVER, Collect, Gradient
+from ..core.loops import SERVER, Collect, Gradient, last_messages
 from ..core.method import Message
 from ..core.server import ParameterServer
+from ..trace import Operations, Trace
 from .population import ServerPopulation
 from .transport import Transport
 from .workers import Computed, SimulatedWorker, Transfer
@@ -54,6 +55,35 @@ class ServerVisits:
         """Send a message of a worker that does not wait for the reply."""
         worker.pending, worker.unserved, worker.owed = False, int(computed is not None), True
         self.send(worker, msg, computed)
+
+    def hand_in(self, worker: SimulatedWorker, trace: Trace, then: Callable[[], None]) -> None:
+        """Send the last messages of a worker of a `ClockedMethod`, which has its last reply, and ``then`` call this."""
+        node, method = worker.node, self.server.method
+        if worker.reply is not None:
+            node.state, worker.reply = method.arrived(node.state, worker.reply), None
+        messages, worker.waits = last_messages(method, node, True), None
+
+        def send() -> None:
+            if (msg := next(messages, None)) is None:
+                then()
+            else:
+                self.transport.send(node.id, SERVER, msg, arrive, msg)
+
+        def arrive(msg: Message) -> None:
+            if not worker.gone:
+                self.catch_up()
+                self.last = self.clock.now
+                trace.note(Operations(node.id, 0, [["handed in", self.last]]))
+                self.release(self.server.hand_in(node.id, msg))
+                self._update_gap()
+                send()
+
+        send()
+
+    def end(self) -> float:
+        """Let the server of a `ClockedMethod` complete its model. Returns when its last message was served."""
+        self.server.state = self.server.state_without_workers()
+        return self.last
 
     def release(self, replies: Mapping[int, Message]) -> None:
         """Send replies."""

@@ -337,7 +337,7 @@ class Simulation:
         """The result, once no event is left."""
         if self.granted < self.gradients:
             raise self._stuck_failure()
-        self.recorder.evaluate(self.visits.last if self.visits and isinstance(self.method, ClockedMethod) else 0.0)
+        self.recorder.evaluate(self.visits.end() if self.visits and isinstance(self.method, ClockedMethod) else 0.0)
         last = self.trace.evaluations[-1]
         self._record_traffic(last.seconds)
         if (verdict := self.pilot.verdict(last.seconds)) is not None:
@@ -489,11 +489,17 @@ class Simulation:
         if worker.leaving and request.free:
             if worker.owed:
                 return  # it leaves when the reply has arrived
-            self._remove(worker, "left")
+            if self.visits and isinstance(self.method, ClockedMethod):
+                self.visits.hand_in(worker, self.trace, lambda: self._remove(worker, "left"))
+            else:
+                self._remove(worker, "left")
         elif self.granted >= self.gradients:
-            if isinstance(self.method, ClockedMethod) and not request.free:  # it sends its last steps
-                worker.loop = hurried_loop(self.method, worker.node)
-                self._resume(worker, None)
+            if self.visits and isinstance(self.method, ClockedMethod):
+                if worker.owed or not request.free:  # it sends its last steps
+                    worker.loop = hurried_loop(self.method, worker.node)
+                    self._resume(worker, None)
+                else:
+                    self.visits.hand_in(worker, self.trace, lambda: None)
         else:
             now, number = self.clock.now, worker.node.id
             if self.rounds and request.free:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from offbeat.runtime.protocol.seats import Program, Seats
+from offbeat.runtime.protocol.seats import Program, Seats, options_of
 
-RUN = Program("1.0", "train.py", "digest", ["data", "--lr", "0.1", "--shift", "-1", "--fast"])
+RUN = Program("1.0", "train.py", "digest", options_of(["data", "--lr", "0.1", "--shift", "-1", "--fast"]))
 
 
 @pytest.mark.parametrize(
@@ -16,17 +16,26 @@ RUN = Program("1.0", "train.py", "digest", ["data", "--lr", "0.1", "--shift", "-
         (
             "data --lr 0.2 --shift -1 --fast",
             (),
-            "gets --lr 0.2 here and --lr 0.1 at pc: pass the same, or join with --may-differ lr",
+            "gets another value of --lr here than at pc: pass the same, or join with --may-differ lr",
         ),
         ("data --lr 0.2 --shift -1 --fast --more 3", ("lr", "more"), ""),
-        ("data --lr 0.1 --shift -2 --fast", ("lr", "1", "2"), "gets --shift -2 here and --shift -1 at pc"),
-        ("data --lr 0.1 --shift -1", (), "gets no --fast here and --fast at pc"),
-        ("other --lr 0.1 --shift -1 --fast", ("",), "gets other here and data at pc"),
+        ("data --lr 0.1 --shift -2 --fast", ("lr", "1", "2"), "gets another value of --shift here than at pc"),
+        ("data --lr 0.1 --shift -1", (), "gets no --fast here, but at pc"),
+        ("data --lr 0.1 --shift -1 --fast --more", (), "gets --more here and not at pc"),
+        ("other --lr 0.1 --shift -1 --fast", ("",), "gets other first arguments here than at pc"),
     ],
 )
 def test_arguments_are_compared_flag_by_flag(arguments: str, own: tuple[str, ...], said: str) -> None:
-    found = RUN._replace(arguments=arguments.split()).differences(RUN, "pc", own)
+    found = RUN._replace(options=options_of(arguments.split())).differences(RUN, "pc", own)
     assert [said in text for text in found] == [True] * bool(said)
+
+
+@pytest.mark.parametrize("arguments", ["SECRET", "--key SECRET", "--key=SECRET", "-kSECRET", "-k SECRET", "key=SECRET"])
+def test_no_value_of_an_argument_leaves_its_machine(arguments: str) -> None:
+    guest = RUN._replace(options=options_of(arguments.split()))
+    found = guest.differences(RUN, "pc") + RUN.differences(guest, "pc")
+    assert found
+    assert "SECRET" not in repr((guest, found))
 
 
 def test_version_and_text_count_and_the_name_of_the_script_does_not() -> None:

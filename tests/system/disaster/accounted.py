@@ -6,11 +6,13 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from random import Random
+from unittest import mock
 
 import torch
 
 import offbeat as ob
 from offbeat.kernels.vector import dense
+from offbeat.methods import added_moves
 from offbeat.runtime.protocol.leases import Lease
 from offbeat.runtime.worker.driver import Driver
 from tests.system.ledger.accounts import BITS, SIZE, STRIDE, direction, loss_of
@@ -34,7 +36,7 @@ class AccountedRun(Run):
         self.is_lossy = bits not in (None, 32)  # all connections of this world are within a machine
         self.workers, self.moving = rng.randint(1, 4), rng.randint(15, 40)
         self.passes = rng.choice([0, 1, 2, 3])
-        minibatches = self.moving + self.is_lossy * 3 * SETTLING * self.workers
+        minibatches = self.moving + self.is_lossy * rng.choice([0, 3 * SETTLING]) * self.workers
         self.gradients = minibatches + -minibatches % max(1, self.passes)
         bound = None if self.passes else self.gradients
         self.config = replace(self.config, method=self.method, gradients=bound, workers=self.workers)
@@ -42,13 +44,15 @@ class AccountedRun(Run):
         self.world.link_class = ByteLink if self.in_blocks or rng.random() < 0.2 else Link
         self.chunk_failures = rng.choice([0, 1, 2, 3]) * self.in_blocks
         self.edits, self.evaluations = rng.choice([0.0, 0.0, 0.1]), rng.choice([0.0, 0.1])  # the chance in each step
+        self.settling = rng.choice([-1e9, added_moves.SETTLING_SECONDS])  # as on a slow link, or as it is
         self.steps: dict[tuple[int, int], Step] = {}
 
     def play(self) -> list[str]:
-        with small_blocks(STRIDE) if self.in_blocks else nullcontext():
+        link = mock.patch.multiple(added_moves, SETTLING_SECONDS=self.settling, SETTLING_SHARE=min(0, self.settling))
+        with link, small_blocks(STRIDE) if self.in_blocks else nullcontext():
             self._play()
             if self.host.machine.over:
-                x, messages = dense(self.host.machine.x()), messages_of(self.host.entries)
+                x, messages = dense(self.host.machine.x()), messages_of(self.host.entries, self.is_lossy)
                 self.audit = Audit(x, messages, self.steps, self.moving, self.is_lossy)
                 self.violations += self.audit.violations()
                 if (counted := len(self.audit.counted)) != (used := self.host.machine.leases.used):
@@ -63,12 +67,13 @@ class AccountedRun(Run):
         move, key = direction(minibatch, self.moving, torch.float64), (driver.terms.worker, minibatch)
         tempo = driver.node.method.tempo(driver.node.state)
         if self.habits.random() < self.edits and driver.accept_edit(driver.x + move, driver.x):
-            self.steps[key], move = Step(1.0, True, tempo.size), 0 * move
+            self.steps[key], move = Step(1.0, True), 0 * move
         else:
-            self.steps[key] = Step(tempo.rate, False, tempo.size)
+            self.steps[key] = Step(tempo.rate)
         driver.step(-move, loss_of(minibatch))
         if self.habits.random() < self.evaluations:
             driver.master()
+            driver.settle(is_read=self.habits.random() < 0.3)
             process.sleep(self.habits.uniform(0.0, 10.0))
 
 

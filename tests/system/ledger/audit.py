@@ -1,7 +1,7 @@
 """Compares the final model of a run with the minibatches that its trace counts. It reads no state of the method.
 
 The law is that of `AddedMoves`. A minibatch moves its weights by the step s that its worker has taken. The server adds
-s / n, where n is the ``size`` of the round in which the worker got its orders, and its momentum then adds up to
+s / n, where n is the size of the round in which the worker got its orders, and its momentum then adds up to
 mu / (1 - mu) times as much. A first move, and one with an edit, may be divided by the number of workers instead.
 
 So without momentum, as with one worker or a gain of at most 1.5, the law is an equality. With momentum it is a range, in
@@ -14,13 +14,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from itertools import pairwise
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from offbeat.trace import Event, Incident
+from offbeat.trace import Event, Incident, Operations
 
 from .accounts import COPIES, STRIDE, minibatch_of
 
@@ -36,12 +35,6 @@ class Fault(Enum):
     WEIGHT = "do not have the weight that the law gives them"
     TORN = "are in the model in part"
     HELD_BACK = "lack what a code has held back"
-    LONE_ROUND = "are counted, but their message was dropped: its worker was alone until another one joined"
-    OVERWRITTEN = "are counted, but a worker that was alone before and after them has replaced the model"
-
-
-KNOWN = frozenset({Fault.HELD_BACK, Fault.LONE_ROUND, Fault.OVERWRITTEN})
-"""Faults that the automatic mode has. Drawn schedules pass over them, and each has a test that is expected to fail."""
 
 
 class Step(NamedTuple):
@@ -49,7 +42,6 @@ class Step(NamedTuple):
 
     length: float  # by which its weights have moved in the worker's model
     is_edit: bool = False  # whether the script has moved them itself
-    size: float = 1.0  # n of the orders under which it was taken
 
 
 @dataclass
@@ -61,38 +53,43 @@ class Message:
     previous: int | None  # the index of the last message of this stay
     began: int  # the number of all messages until then, or until the stay began
     present: int  # the most workers in the run since then
-    is_joined: bool  # whether another worker has joined this one, which was alone, since it had its orders
+    is_cut: bool = False  # whether the stay has ended in a crash, which takes with it what a code has held back
     minibatches: list[int] = field(default_factory=list)
-    size: float = 1.0
-    gain: float = 1.0
-
-    @property
-    def momentum(self) -> float:
-        """mu of the round in which it has arrived."""
-        return 1 - max(min(self.gain, 1.5), self.gain**0.25) / self.gain
+    size: float = 1.0  # n of its orders
+    momentum: float = 0.0  # mu of its round, or a bound for that of rounds without steps that have followed
 
 
-def messages_of(entries: Iterable[Any]) -> list[Message]:
+def messages_of(entries: Iterable[Any], is_lossy: bool) -> list[Message]:
     """The messages among the entries of a trace. The last gradient of each has the figures of its round."""
     messages: list[Message] = []
     following: dict[int, Message] = {}  # the next message of each worker that is in the run
     for stay, entry in enumerate(entries):
+        if is_lossy and messages and _may_settle(entry):
+            messages[-1].momentum = max(messages[-1].momentum, 1 - 1 / max(each.present for each in messages[-4:]))
         if isinstance(entry, Incident) and entry.what == "joined":
             for message in following.values():
-                message.is_joined |= len(following) == 1
                 message.present = max(message.present, len(following) + 1)
-            following[entry.worker] = Message(entry.worker, stay, None, len(messages), len(following) + 1, False)
+            following[entry.worker] = Message(entry.worker, stay, None, len(messages), len(following) + 1)
         elif isinstance(entry, Incident) and entry.what in ("left", "crashed"):
-            following.pop(entry.worker, None)
+            if (last := following.pop(entry.worker, None)) and entry.what == "crashed":
+                for message in messages:
+                    message.is_cut |= message.stay == last.stay
         elif isinstance(entry, Event):
             message = following[entry.worker]
             message.minibatches.append(minibatch_of(entry.loss))
             if entry.extra.get("size", 0) > 0:
-                message.size, message.gain = entry.extra["size"], entry.extra["gain"]
+                message.size, message.momentum = entry.extra["ordered_size"], entry.extra["momentum"]
                 messages.append(message)
                 k = len(messages)
-                following[entry.worker] = Message(entry.worker, message.stay, k - 1, k, len(following), False)
+                following[entry.worker] = Message(entry.worker, message.stay, k - 1, k, len(following))
     return messages
+
+
+def _may_settle(entry: Any) -> bool:
+    """Whether a round without steps may end at this entry of a trace."""
+    if isinstance(entry, Incident):
+        return entry.what in ("left", "crashed")
+    return isinstance(entry, Operations) and entry.operations[0][0] in ("handed in", "settled")
 
 
 @dataclass
@@ -128,23 +125,17 @@ class Audit:
             found.setdefault(fault, []).append(minibatch)
         return found
 
-    def violations(self, known: frozenset[Fault] = KNOWN) -> list[str]:
-        """A sentence for each fault that is not ``known``."""
+    def violations(self) -> list[str]:
+        """A sentence for each fault."""
         return [
             f"{len(found)} minibatches {fault.value}: "
             + ", ".join(f"{i} has {self.weights[:, i].tolist()}" for i in found[:3])
             for fault, found in self.findings().items()
-            if fault not in known
         ]
 
-    def _is_settled(self, k: int) -> bool:
-        """Whether the codes have had the rounds to send all of the message ``k``.
-
-        Its worker needs messages without a move. The server forgets what it holds back once a worker is left alone.
-        """
-        message, following = self.messages[k], self.messages[k : k + 2 * SETTLING]
-        is_left_alone = any(a.present > 1 and b.present == 1 for a, b in pairwise(following))
-        return self.idle[message.stay] >= SETTLING and not is_left_alone
+    def _may_lack(self, message: Message) -> bool:
+        """Whether a crash has taken a part of ``message``: its worker had too few messages without a move before."""
+        return message.is_cut and self.idle[message.stay] < SETTLING
 
     def _faults(self) -> Iterator[tuple[Fault, int]]:
         counts = Counter(self.counted)
@@ -168,10 +159,6 @@ class Audit:
         least, most = ((weights - self.rounding) / lengths).max(), ((weights + self.rounding) / lengths).min()
         if any(max(low, least) <= min(high, most) for low, high in self._shares(k)):
             return None
-        if message.is_joined and least <= 0 <= most:
-            return Fault.LONE_ROUND
-        if least <= 0 <= most and any(each.is_joined and each.began <= k for each in self.messages[k + 1 :]):
-            return Fault.OVERWRITTEN
         return Fault.WEIGHT if least <= most else Fault.TORN
 
     def _judge_coded(self, k: int, weights: Tensor, lengths: Tensor) -> Fault | None:
@@ -187,24 +174,18 @@ class Audit:
         is_even = bool((weights.amax(0) - weights.amin(0) <= noise).all())
         if is_even and bool(((low <= weights) & (weights <= high)).all()):
             return None
-        if not self._is_settled(k) and bool(((-noise <= weights) & (weights <= high + 2 * noise)).all()):
-            return Fault.HELD_BACK
+        if bool(((-noise <= weights) & (weights <= high + 2 * noise)).all()):
+            return None if self._may_lack(message) else Fault.HELD_BACK
         return Fault.WEIGHT if is_even else Fault.TORN
 
     def _shares(self, k: int) -> list[tuple[float, float]]:
-        """The ranges in which the law puts the share of the message ``k`` that is in the model.
-
-        Its orders are those of its last step. If all its steps overlapped an exchange, the orders are from a round
-        between its worker's last message and itself, which the trace does not name.
-        """
+        """The ranges in which the law puts the share of the message ``k`` that is in the model."""
         message = self.messages[k]
         averaged = [(1 / n, 1 / n) for n in range(1, message.present + 1)]
         if message.previous is None:
             return averaged
-        since = self.messages[message.previous :]
-        boost = 1 / (1 - max(later.momentum for later in since))
-        orders = self.steps[message.worker, message.minibatches[-1]], *since[: k + 1 - message.previous]
-        added = [(1 / each.size, boost / each.size) for each in orders]
+        boost = 1 / (1 - max(later.momentum for later in self.messages[message.previous :]))
+        added = [(1 / message.size, boost / message.size)]
         stay = (each for each in self.messages[: k + 1] if each.stay == message.stay)
         has_edited = any(self.steps[each.worker, i].is_edit for each in stay for i in each.minibatches)
         return added + averaged * has_edited

@@ -71,7 +71,7 @@ class Plan:
             in_blocks=(seed + seed // len(BITS)) % 2 == 1,
             dtype=rng.choice(["float32", "float64"]),
             epochs=rng.randint(1, 3),
-            minibatches=moving + is_lossy * 90 * workers,
+            minibatches=moving + is_lossy * rng.choice([0, 90]) * workers,
             moving=moving,
             edits=rng.choice([0.0, 0.0, 0.05]),
             evaluations=rng.choice([0.0, 0.03]),
@@ -117,8 +117,9 @@ class AccountedRun(Run):
             for line in file.read_text().splitlines() if file.exists() else ():
                 minibatch, *step = json.loads(line)
                 steps[worker, minibatch] = Step(*step)
-        messages = messages_of(ob.Trace.read(self.folder / "trace.jsonl").entries())
-        return Audit(load_model(self.folder), messages, steps, self.plan.moving, self.plan.bits not in (None, 32))
+        is_lossy = self.plan.bits not in (None, 32)
+        messages = messages_of(ob.Trace.read(self.folder / "trace.jsonl").entries(), is_lossy)
+        return Audit(load_model(self.folder), messages, steps, self.plan.moving, is_lossy)
 
     def take_steps(self, steps: int) -> None:
         """Let each worker take so many ``steps``. Returns while they do, or if the run has ended."""

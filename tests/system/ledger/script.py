@@ -23,9 +23,9 @@ optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 
 
 def note(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    node, length = replica.worker.node, 1.0 if is_edit else optimizer.param_groups[0]["lr"]
+    length = 1.0 if is_edit else optimizer.param_groups[0]["lr"]
     with open(f"steps-{worker}", "a") as file:
-        print(json.dumps([minibatch, length, is_edit, node.method.tempo(node.state).size]), file=file)
+        print(json.dumps([minibatch, length, is_edit]), file=file)
 
 
 optimizer.register_step_post_hook(note)

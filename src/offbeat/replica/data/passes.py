@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from ..._base.log import printable
 from ...runtime.protocol.leases import COUNTED, Grant, Key, Lease, LeaseRequest
 from ...runtime.worker.driver import Driver
 from ...runtime.worker.ranks import RankGroup
@@ -178,7 +179,7 @@ class Passes:
             grant = self.worker.request_leases(request)
         self.worker.learn_rates(grant.shared_rates)
         if grant.refused:
-            raise ValueError(grant.refused)
+            raise ValueError(printable(grant.refused))
         if grant.warning:
             self.warn_once(grant.warning, grant.warning)
         return grant

@@ -105,7 +105,7 @@ class Shard(Generic[T]):
         if state is not None:
             state.end()
         with guard.driving():
-            model.show_shipped()
+            model.show_shipped(ends_pass=not passes.running)
             passes.ended = True
         guard.unfinished = False
 

@@ -41,7 +41,8 @@ def export(folder: Path, model: Mapping[str, Tensor], description: ModelDescript
     """Write the tensors of the ``state_dict`` ``model`` that ``description`` names, and its configurations. The log
     says how to load them, or why there are none. Raises ``OSError``.
 
-    If a tensor is missing, nothing is written: ``from_pretrained`` would give it random values. Files that offbeat has
+    If a tensor is missing, nothing but an adapter is written: ``from_pretrained`` would give it random values.
+    Files that offbeat has
     not written are never replaced, such as those of a script that saves its model to the run's folder.
     """
     convention = CONVENTIONS[description.library]
@@ -55,6 +56,13 @@ def export(folder: Path, model: Mapping[str, Tensor], description: ModelDescript
         log.warning(f"no safetensors are written, because offbeat has not written {foreign[0]}: the result is model.pt")
         return
     names, converted = dict(description.names) or {key: key for key in model}, Converted(model, description.conversions)
+    if description.library == "peft" and (lacking := [name for name, key in names.items() if key not in model]):
+        log.warning(
+            f"the adapter's file lacks {', '.join(name[:200] for name in lacking[:3])}, which save_pretrained would "
+            "include, as it does embeddings that were resized. They are frozen, and the host does not have them: for a "
+            "complete file, call replica.finish() and then save_pretrained in the script"
+        )
+        names = {name: key for name, key in names.items() if name not in lacking}
     if obstacle := _obstacle(converted.outlines, names):
         remove_tensors(folder, convention.stem)  # of the run before it was resumed
         level = logging.INFO if description.library == "torch" else logging.WARNING

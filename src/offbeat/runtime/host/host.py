@@ -112,10 +112,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self._abandoned: Tensor | None = None  # the model [d] before the run went back, while that may be undone
         self.computations = Computations(self.network.wake)
         self.network.staging.is_computing = self.computations.delay
-        # a coordinator has room for one model besides its own
-        self.network.staging.is_full = lambda: (
-            self.computations.is_storing and isinstance(self.machine, CoordinatorMachine)
-        )
+        self.network.staging.held = lambda: self._last_payload if self.computations.is_storing else 0
+        self._last_payload = 0  # bytes
         self.threads: list[threading.Thread] = []
         self.reception: Reception | None = None  # see `invite`
         self.is_final = False  # whether the run counts as over for its guests: see `finish`
@@ -312,7 +310,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _handle_payload(self, event: Received) -> None:
         """Handle a frame, and count its payload unless it has become a part of a gradient's event."""
         steps, worker, size = self.machine.records.steps, self._worker_at(event.link), carried(event.payload)
-        before = steps.get(worker)
+        before, self._last_payload = steps.get(worker), event.payload.numel()
         self.computations.finish(event.link, event.payload)
         self.machine.computed = self.computations.seconds + self.network.computing.seconds
         super().handle(event)
@@ -569,7 +567,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def x(self) -> Tensor:
         """The run's current model. [d]"""
         with self.lock:
-            return self.machine.x()
+            return self.machine.result()
 
     def model(self) -> dict[str, Any]:
         """The content of the file ``model.pt``: the run's current model, or this host's part of it."""

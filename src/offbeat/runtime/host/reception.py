@@ -23,11 +23,13 @@ from ..io.reactor import Owner, Reactor
 from ..protocol import frames as f
 from ..protocol.description import ModelDescription
 from ..protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
-from ..protocol.seats import Seat, Seats
+from ..protocol.seats import Program, Seat, Seats
 from .model_file import MODEL
 
 SEATS = "machines.json"
 """The file in which a resumed run finds the numbers of each machine's workers."""
+PROGRAM = "program.json"
+"""The file in which it finds the first machine's `Program`, which has only digests."""
 PART = 1 << 19
 """The most bytes in a `ResultPart`."""
 
@@ -58,6 +60,7 @@ class Reception:
         self.refusals: list[str] = []  # of guests, for the host's terminal
         self.carried = Counter[int]()  # bytes of each worker's payloads, in both directions
         self._seats, self._first = Seats(), resident  # all programs are compared with that of the first machine
+        self._stored: Program | None = None  # see `resume`
         self._heard: dict[Link, float] = {}  # when each connection last had a sign of life
         self._opened: dict[Link, Opened] = {}  # those without a frame so far
         self._guests: dict[Link, Seat] = {}
@@ -65,7 +68,12 @@ class Reception:
             self._seats.take(resident.name, resident.workers, (), ()).is_checked = True
 
     def resume(self) -> None:
-        """Give the machines of the run in the folder their seats again. Without its file they get new ones."""
+        """Give the machines of the run in the folder their seats again. Without its file they get new ones.
+
+        A host without a machine of its own also takes the run's program, so that the first guest cannot replace it.
+        """
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            self._stored = msgspec.json.decode((self.folder / PROGRAM).read_bytes(), type=Program)
         with contextlib.suppress(OSError, msgspec.DecodeError):
             text = (self.folder / SEATS).read_bytes()
             self._seats.restore(msgspec.json.decode(text, type=dict[str, tuple[int, int]]))
@@ -123,9 +131,7 @@ class Reception:
     def _seat(self, link: Link, guest: f.Guest) -> Seat | None:
         """Give a seat to a guest that has just connected, or refuse it."""
         status = self.status()
-        if self._first is None or not (self.resident or self._guests or status["gradients"]):
-            self._first = guest  # a program that has come and gone without a step may have been a mistake
-        if found := guest.program.differences(self._first.program, self._first.name, guest.own):
+        if found := self._differences(guest, bool(status["gradients"])):
             what = "; ".join(each.rpartition(": ")[0].replace(" here ", " there ") for each in found)
             text = f"{guest.name} is refused: {what}"
             self.log.warning(text)
@@ -141,7 +147,19 @@ class Reception:
         self.log.info(f"{seat.name} is here, with worker {', '.join(map(str, seat.workers))}")
         with contextlib.suppress(OSError):  # the disk is full
             replace_text(self.folder / SEATS, dumps(self._seats.content()))
+            if guest is self._first:
+                replace_text(self.folder / PROGRAM, msgspec.json.encode(guest.program).decode())
         return seat
+
+    def _differences(self, guest: f.Guest, has_begun: bool) -> list[str]:
+        """`Program.differences` between a guest and the run. The first guest without any stands for the run."""
+        if self._first is None and self._stored is not None and has_begun:
+            stored = self._stored._replace(version=guest.program.version)  # all machines may have been upgraded since
+            if found := guest.program.differences(stored, "the run's start", guest.own):
+                return [f"{each}, or delete {PROGRAM} in the host's folder before it starts" for each in found]
+        if self._first is None or not (self.resident or self._guests or has_begun):
+            self._first = guest  # a program that has come and gone without a step may have been a mistake
+        return guest.program.differences(self._first.program, self._first.name, guest.own)
 
     def _close(self, link: Link, why: str = "", code: str = "lost") -> None:
         if why:

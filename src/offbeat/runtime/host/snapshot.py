@@ -5,6 +5,7 @@ the length of a description in 8 bytes, the description, and the bytes of the la
 as ``torch.save`` writes it, with a tensor on the meta device in the place of each large vector. In formats 1 and 2 the
 rest is the whole content as ``torch.save`` writes it. The content of format 1 has other entries: see `snapshot_format_1`.
 Format 4 has each tensor that a script has changed, and a longer description of the model: see `ModelState.restore_changes`.
+Format 5 has the `RunValues`, and more numbers at the end of the automatic mode's state: see `ServerMachine.restore`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from ..protocol.tensor_bytes import aligned_bytes, view
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
-EARLIER = *IN_ONE_PIECE, b"offbeat snapshot 3\n"
+EARLIER = *IN_ONE_PIECE, b"offbeat snapshot 3\n", b"offbeat snapshot 4\n"
 HEAD = len(MAGIC) + 65
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
 Check = Callable[[Path, dict[str, Any]], None]
@@ -163,7 +164,7 @@ def read(path: Path, check: Check | None = None) -> dict[str, Any]:
 
 
 def _load(file: io.BufferedReader, outline: bool) -> Any:
-    """The content in a file of format 3 or 4, from its description on. An ``outline`` is the description alone."""
+    """The content in a file of format 3 or later, from its description on. An ``outline`` is the description alone."""
 
     def block(size: int, dtype: torch.dtype) -> Tensor:
         values = pages.empty(size, dtype)

@@ -48,7 +48,7 @@ def _subject(frame: f.Frame) -> str:
     match frame:
         case f.Reply():
             return "replies"
-        case f.Model():
+        case f.Model() | f.SetValues():
             return "models"
         case f.StateTensor():
             return "frozen and buffers"

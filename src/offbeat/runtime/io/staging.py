@@ -41,8 +41,8 @@ class Staging:
         self.entrance, self.exit = Gate(), Gate()  # before a payload is received, and before its owner gets it
         self.is_computing: Callable[[object], bool] = lambda link: False
         """Whether the complete payload of a connection must wait for a computation of its owner."""
-        self.is_full: Callable[[], bool] = lambda: False
-        """Whether the owner still has the memory of an earlier payload, and no room for another one."""
+        self.held: Callable[[], int] = lambda: 0
+        """Bytes of a received payload that the owner still computes with. What it sends takes the same memory."""
         self.receiving: dict[object, int] = {}  # bytes, by connection
         self.sending: dict[object, int] = {}  # bytes that are not sent yet, by connection
         self.waiting: dict[object, None] = {}  # connections that were not admitted, the first one first
@@ -54,7 +54,7 @@ class Staging:
         """Whether ``link`` may begin to receive ``length`` bytes now. Connections are admitted in turn."""
         self.waiting[link] = None
         is_next = next(iter(self.waiting)) is link and self.entrance.is_open
-        if not is_next or self.is_full() or not self._fits(link, length):
+        if not is_next or not self._fits(link, length):
             return False
         del self.waiting[link]
         self.receiving[link], self._began[link] = length, time.monotonic()
@@ -65,7 +65,8 @@ class Staging:
         self._slow |= {other for other, _ in payloads if self._began.get(other, math.inf) <= long_ago} - self.local
         payloads.append((link, length))
         in_spare = min(self.spare, sum(size for other, size in payloads if other in self._slow))
-        return sum(size for _, size in payloads) - in_spare <= max(self.limit, length)
+        held = max(0, self.held() - sum(self.sending.values()))
+        return sum(size for _, size in payloads) + held - in_spare <= max(self.limit, length)
 
     def send(self, link: object, length: int) -> None:
         """Count ``length`` bytes that ``link`` is to send."""

@@ -34,6 +34,8 @@ class Checks:
 
     def __init__(self, leases: Leases) -> None:
         self.leases = leases
+        self.findings: list[str] = []
+        """What other checks have found incomplete."""
         self._unfinished: dict[int, bool] = {}  # the last `Progress.is_schedule_unfinished` of each worker
         self._marks: OrderedDict[int, tuple[int, list[float]]] = OrderedDict()  # by round: the first peer, and its mark
         self._origin: list[float] | None = None  # the first mark
@@ -59,6 +61,7 @@ class Checks:
     def shortfalls(self) -> list[Shortfall]:
         """The checks that do not hold for a run that ends now."""
         leases, found = self.leases, [Shortfall(self._parted, True)] if self._parted else []
+        found += [Shortfall(text, False) for text in self.findings]
         if unused := leases.unused:
             text = (
                 f"minibatches that were never used: {unused}. They were assigned to workers that were lost or left, "

@@ -23,6 +23,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Union
 import msgspec
 from msgspec import Meta
 
+from ..._base.log import printable
 from ...model.layout import ParameterEntry
 from ...trace import Load
 from .description import Change, ModelDescription, StateAccount
@@ -120,6 +121,9 @@ class Refused(Frame, tag=2):
     """
     timeout: float = 0.0
     """Seconds of silence after which the host considers a worker dead."""
+
+    def __post_init__(self) -> None:
+        self.reason = printable(self.reason)  # it becomes the text of an exception at the other end
 
 
 class Welcome(Frame, tag=3):
@@ -357,8 +361,8 @@ class BufferAnswer(Frame, tag=16):
 
 
 class Leaving(Frame, tag=17):
-    """Worker to host: the worker leaves cleanly. If it is ``done``, it stays connected until `MayLeave` arrives.
-    A peer answers other peers until then, and sends this frame again."""
+    """Worker to host: the worker leaves cleanly. If it is ``done``, or has sent a server its last messages, it stays
+    connected until `MayLeave` arrives. A peer answers other peers until then, and sends this frame again."""
 
     done: bool
     """Whether the training loop has ended, so that the worker does not join again."""
@@ -629,6 +633,8 @@ class EndReached(Frame, tag=50):
     beat: Annotated[float, Meta(gt=0)]
     """As in `Welcome`, for this connection; likewise ``timeout``."""
     timeout: Annotated[float, Meta(gt=0)]
+    has_values: bool = False
+    """Whether scripts have set weights of the result, so that it is no version of the server's model."""
 
 
 # rounds by the clock
@@ -746,6 +752,17 @@ class ResultPart(Frame, tag=60):
     """Host to guest: the answer to `AskResult`."""
 
     data: bytes
+
+
+# the end of a script
+
+
+class SetValues(Frame, tag=61):
+    """Worker to host, before it leaves as done: the weights that its script has set after its last step. Payload: a
+    vector like that of `Model`, with NaN for all other weights."""
+
+    is_load: bool
+    """See `Values.is_load`."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -20,10 +20,11 @@ from torch import Tensor
 
 from ...auto.best import BestModel
 from ...auto.pilot import Change, Pilot
-from ...core.method import Method
+from ...core.method import Method, ServerMethod
 from ...core.tree import finite
+from ...kernels.vector import vectors
 from ...model.layout import Layout
-from ...trace import Incident
+from ...trace import Incident, Notice
 from . import frames as f
 from .admission import Admission, NumberInUse, OtherKind, Parse, Refusal
 from .calls import Calls
@@ -42,6 +43,7 @@ from .events import (
     PartReceived,
     Received,
     Save,
+    Store,
     Transmit,
 )
 from .form import Form
@@ -52,6 +54,7 @@ from .parcel import Payload, block_digests
 from .records import Records
 from .sessions import DUE, S, State
 from .state_transfers import StateTransfers
+from .values import RunValues, Values, overlaid
 
 
 class NotFiniteRefusal(Refusal):
@@ -108,6 +111,7 @@ class HostMachine(ABC, Generic[S]):
         """Returns a guess at the first model [d], of which the first worker then sends the rest. A driver sets it."""
         self.computed = 0.0
         """Seconds for which the host has computed so far. A driver sets it."""
+        self._values: RunValues | None = None
         self.shortage = ""  # why the run could not begin with the last worker's model, if memory was the reason
         self._next_beat = now + config.beat  # when heartbeats are sent next
 
@@ -271,6 +275,7 @@ class HostMachine(ABC, Generic[S]):
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()
         self._after_event()
+        self._drop_old_values()
         self._answer_enders()
         effects, self._effects = self._effects, []  # they may refer to whole models
         return effects
@@ -286,7 +291,7 @@ class HostMachine(ABC, Generic[S]):
         expected = 0
         if isinstance(frame, f.StateTensor):
             expected = self.transfers.payload_size(session, frame)
-        elif isinstance(frame, f.Model):
+        elif isinstance(frame, f.Model | f.SetValues):
             expected = self.model_form.bytes
         elif session.worker in self.sessions:
             expected = self._payload_size(session, frame)
@@ -362,6 +367,8 @@ class HostMachine(ABC, Generic[S]):
                 self._on_first_model(self.model_form.unpack(payload, None, session.guess))
                 session.first, session.guess = False, None
                 self._complete_joining(session)
+            case f.SetValues(is_load):
+                self._on_values(session, Values(self.model_form.unpack(payload, None), is_load))
             case f.Progress():
                 self._on_progress(session, frame)
             case f.AskBuffers():
@@ -383,7 +390,9 @@ class HostMachine(ABC, Generic[S]):
 
     def _on_ask_model(self, session: S, ask: f.AskModel) -> None:
         session.require(ask.held is None, "requests a difference, which this method does not have")
-        self._send(session, f.Model(), self.model_form.pack(self.x()))
+        self._send(
+            session, f.Model(), self.model_form.pack(self.result() if session.state == State.ENDING else self.x())
+        )
 
     # joining
 
@@ -472,7 +481,9 @@ class HostMachine(ABC, Generic[S]):
         """Raise `Refusal` if the host has too little memory for ``workers`` workers. If it ``begins`` to host the run,
         log how much it needs."""
         needs = self._needs()
-        shortage = needs.shortage(workers, self.memory_limit)
+        method = self.admission.served
+        may_shard = isinstance(method, ServerMethod) and method.divisible and not self.config.has_invitation
+        shortage = needs.shortage(workers, self.memory_limit, may_shard)
         if begins:
             self.shortage = shortage
         if shortage:
@@ -513,6 +524,8 @@ class HostMachine(ABC, Generic[S]):
             raise Refusal("the worker's model is not finite: check how it is initialised or loaded")
         self._begin_run(x)
         self.began, self.records.pilot = self.now, self._new_pilot()
+        if self.model_form.is_large:  # workers keep no copy of it, so a restarted host would begin with trained weights
+            self._emit(Save())
 
     def _new_pilot(self) -> Pilot:
         return Pilot(self.admission.served, self.config.workers, self.admission.automatic is not None)
@@ -523,6 +536,37 @@ class HostMachine(ABC, Generic[S]):
         return Form(torch.empty(self.admission.parameters, dtype=self.admission.dtype, device="meta"))
 
     # leaving
+
+    def result(self) -> Tensor:
+        """The run's model [d], with the weights that scripts have set after their last steps."""
+        return self.x() if self._values is None else overlaid(self.x(), self._values.x)
+
+    def _on_values(self, session: S, values: Values) -> None:
+        """Keep the ``values`` of a worker that is about to leave."""
+        old, new = self._values, RunValues.of(values, session.worker, self.leases.used + self.leases.leased)
+        self._values, contradictions = (new, 0) if old is None else old.merged(new)
+        self.records.log(f"the result gets the weights that worker {new.worker} has set after its last step", INFO)
+        if old is not None and contradictions:
+            first, second = sorted((old.worker, new.worker))
+            self.records.checks.findings.append(
+                f"workers {first} and {second} have set {contradictions:,} weights to different values after their "
+                f"last steps, and the result has those of worker {self._values.worker}. Load the same weights at all "
+                "workers, or only if replica.main"
+            )
+        if due := [vector for vector in vectors(self._values.x) if vector.depth]:
+            self._emit(Store(due))
+
+    def _drop_old_values(self) -> None:
+        """Forget the values of workers that have left, once the others have trained on minibatches leased since."""
+        values = self._values
+        if values is not None and self.leases.used > values.horizon:
+            self._values = None
+            if values.is_load:
+                text = (
+                    f"the weights that worker {values.worker} has set after its last step are not in the result, because "
+                    "other workers have trained on: call replica.stop() to end the run for all"
+                )
+                self.records.announce(Notice(self.seconds, self.gradients, "choice", text))
 
     def _on_loop_end(self, session: S) -> None:
         """Record that a worker's training loop has ended.
@@ -572,7 +616,7 @@ class HostMachine(ABC, Generic[S]):
                         f"within {self.config.timeout:g} s: it saves nothing of what they may still do"
                     )
             session.stage = ""
-            self._send(session, f.EndReached(self.config.beat, self.config.timeout))
+            self._send(session, f.EndReached(self.config.beat, self.config.timeout, self._values is not None))
 
     def _absent(self, stage: str) -> list[int]:
         """The workers that have not ended their loops, and for which a ``stage`` of the end waits."""
@@ -708,6 +752,7 @@ class HostMachine(ABC, Generic[S]):
             "joins": dict(self.joins),
             "finished": sorted(self.finished),
             "leases": self.leases.state(),
+            "values": {} if self._values is None else self._values.content(),
             "kept": asdict(self.records.kept),
             "pilot": {} if self.records.pilot is None else self.records.pilot.state(),
         }
@@ -730,6 +775,7 @@ class HostMachine(ABC, Generic[S]):
         self.model_state.restore_changes(content)
         joined = self.restore(method, content)
         self._continue_from(content)
+        self._values = RunValues.restored(content["values"]) if content.get("values") else None
         self.finished = set() if restarted else set(content["finished"])
         # guests outlive a launcher
         self._stranded = self._launched_with_guests.union(joined if self.config.has_invitation or not restarted else ())

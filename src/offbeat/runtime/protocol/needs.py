@@ -12,7 +12,7 @@ from ...core.gossip import GossipMethod
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
 from ...core.rates import local_rule
-from ...core.tree import leaves
+from ...core.tree import is_unused, leaves
 
 MIN_STAGING = 1 << 26
 """Bytes of large payloads that may always be under way at once."""
@@ -59,8 +59,9 @@ class Needs(NamedTuple):
             f"{amount(self.staging)} for messages, {amount(PROCESS)} for the process)"
         )
 
-    def shortage(self, workers: int, limit: float) -> str:
-        """A message with the cures if ``limit`` bytes are too few for ``workers`` workers; else an empty text."""
+    def shortage(self, workers: int, limit: float, may_shard: bool = True) -> str:
+        """A message with the cures if ``limit`` bytes are too few for ``workers`` workers; else an empty text.
+        ``may_shard``: whether the run could have several servers."""
         if self.total(workers) <= limit:
             return ""
         cures = ["give it more memory"]
@@ -69,7 +70,8 @@ class Needs(NamedTuple):
         if (room := limit - PROCESS - MIN_STAGING) > 0:
             if self.shared + self.per_worker > self.model:
                 shards = math.ceil((self.total(workers) - PROCESS) / (limit - PROCESS))
-                cures.append(f"divide the model among {shards:,} or more such machines (offbeat server --shard)")
+                if may_shard:
+                    cures.append(f"divide the model among {shards:,} or more such machines (offbeat server --shard)")
                 if 2 * self.model <= room:
                     cures.append("use a method without a server, such as DiLoCo")
             cures.append("train fewer parameters, as with LoRA")
@@ -83,8 +85,12 @@ def _state_bytes(method: ServerMethod, size: int, dtype: torch.dtype) -> tuple[i
     """The bytes of the shared state, and of that for one worker, for a model of ``size`` parameters. Packed
     numbers do not count, because their size is not proportional to that of a small model."""
     method = method.for_probe(size)
-    shared, own, _ = method.admit(method.init_server(torch.zeros(size, dtype=dtype)))
-    first, second = (sum(t.nbytes for t in leaves(state) if t.dtype is not torch.uint8) for state in (shared, own))
+    shared = method.admit(method.init_server(torch.zeros(size, dtype=dtype)))[0]
+    own = method.admit(shared)[1]  # that of a lone worker may refer to the shared state
+    first, second = (
+        sum(t.nbytes for t in leaves(state) if t.dtype is not torch.uint8 and not is_unused(t))
+        for state in (shared, own)
+    )
     return first, second
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -16,13 +17,21 @@ MAX_WORKERS = 1024
 """The most workers of one machine."""
 
 
+class Option(NamedTuple):
+    """A flag of a script with its values. These may be secrets, such as keys, so only digests leave their machine."""
+
+    label: Short  # for messages; empty for the words before the first flag
+    name: Short  # the digest of the flag without its dashes
+    words: Short  # the digest of the flag and its values
+
+
 class Program(NamedTuple):
     """What a machine starts."""
 
     version: Short  # of offbeat, with a digest of its source
     script: Short  # the name of the file or module
     digest: Short  # of its text
-    arguments: Sequence[Short]
+    options: Sequence[Option]
 
     def differences(self, run: Program, where: str, own: Collection[str] = ()) -> list[str]:
         """How this differs from the program of the ``run``, which the machine ``where`` has, each with its cure.
@@ -36,19 +45,23 @@ class Program(NamedTuple):
             found.append(
                 f"{self.script} has different content here than {run.script} at {where}: copy the script from there"
             )
-        ours, theirs = _options(self.arguments), _options(run.arguments)
-        for flag in {**theirs, **ours}:
-            if ours.get(flag) != theirs.get(flag) and (not flag or flag.lstrip("-") not in own):
-                here, there = (
-                    " ".join(each.get(flag) or [f"no {flag or 'first arguments'}"]) for each in (ours, theirs)
-                )
+        ours, theirs = ({option.name: option for option in each.options} for each in (self, run))
+        allowed = {_digest([flag]) for flag in own if flag}
+        for name, (flag, _, _) in {**theirs, **ours}.items():
+            if ours.get(name) != theirs.get(name) and name not in allowed:
+                if not flag:
+                    what = "other first arguments here than"
+                elif name in ours and name in theirs:
+                    what = f"another value of {flag} here than"
+                else:
+                    what = f"{flag} here and not" if name in ours else f"no {flag} here, but"
                 cure = f", or join with --may-differ {flag.lstrip('-')} if it is meant to differ" if flag else ""
-                found.append(f"the script gets {here} here and {there} at {where}: pass the same{cure}")
+                found.append(f"the script gets {what} at {where}: pass the same{cure}")
         return found
 
 
-def _options(arguments: Sequence[str]) -> dict[str, list[str]]:
-    """Each flag with its words: itself and its values. Words before the first flag are under ``""``."""
+def options_of(arguments: Sequence[str]) -> list[Option]:
+    """The options in a script's ``arguments``."""
     options: dict[str, list[str]] = {}
     flag = ""
     for word in arguments:
@@ -56,7 +69,16 @@ def _options(arguments: Sequence[str]) -> dict[str, list[str]]:
         if re.match(r"--?[^\W\d]", word):
             flag, *_ = words = word.split("=", 1)
         options.setdefault(flag, []).extend(words)
-    return options
+    return [Option(_label(flag), _digest([flag.lstrip("-")]), _digest(words)) for flag, words in options.items()]
+
+
+def _label(flag: str) -> str:
+    """The part of a flag that is no secret. After a single dash and a letter, a value may follow without a space."""
+    return flag[:100] if flag.startswith("--") or len(flag) <= 4 else f"{flag[:2]}..."
+
+
+def _digest(words: Sequence[str]) -> str:
+    return hashlib.sha256("\0".join(words).encode("utf-8", "surrogateescape")).hexdigest()
 
 
 @dataclass

@@ -24,18 +24,18 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...core.clocked import ClockedMethod, Costs
+from ...core.clocked import Applied, ClockedMethod, Costs
 from ...core.compression import Malformed
 from ...core.fragments import Fragments
 from ...core.groups import Grouped
 from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...core.server import Handler, NotFinite, ParameterServer
-from ...core.tree import finite, leaves, rebuild, require_tensors
+from ...core.tree import finite, is_unused, leaves, rebuild, require_tensors
 from ...core.values import replaced
 from ...kernels import compiler
 from ...kernels.vector import Vector, in_blocks, is_large, sample, vectors
 from ...kernels.visits import transaction, unpacker
-from ...trace import Operations
+from ...trace import Notice, Operations
 from . import frames as f
 from .admission import Parse, Refusal
 from .config import RunConfig
@@ -88,6 +88,8 @@ class WorkerSession(Session):
     point: Tensor | None = None  # the point [d] of its next gradient, if the server knows it
     length: int | None = None  # the number of gradients that its next message must have, if the server knows it
     last_length: int = 0  # the number of gradients in its last message, as an estimate where `length` is unknown
+    last_steps: int = 0  # the number of gradients in its last message that had any
+    has_handed_in: bool = False  # whether it has sent a message that gets no reply
     needs_sums: bool = False  # whether its messages are served with sums over the parts of several servers
     held: Visit | None = None  # the message that waits for these
     visits: int = 0
@@ -159,7 +161,8 @@ class ServerMachine(HostMachine[WorkerSession]):
 
     @property
     def state_bytes(self) -> int:
-        return 0 if self.server is None else sum(t.nbytes for t in leaves((self.server.state, self.server.own)))
+        states = () if self.server is None else (self.server.state, self.server.own)
+        return sum(t.nbytes for t in leaves(states) if not is_unused(t))
 
     @property
     def staging_bytes(self) -> int:
@@ -226,6 +229,12 @@ class ServerMachine(HostMachine[WorkerSession]):
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
         assert self.server is not None
         session.held = None
+        if self._applied(session.worker) == "part" and self.change is None:
+            text = (
+                f"worker {session.worker} is gone before it has sent what compression had held back: the model has only "
+                f"a part of its last updates, of about {session.last_steps:,} minibatches"
+            )
+            self.records.announce(Notice(self.seconds, self.gradients, "incomplete", text))
         self._send_replies(self.server.elapse(self.seconds))
         self._send_replies(self.server.leave(session.worker))
 
@@ -286,6 +295,7 @@ class ServerMachine(HostMachine[WorkerSession]):
                 self.records.add_leases(session, session.take_report())
                 if done:
                     self._on_loop_end(session)
+                if done or session.has_handed_in:
                     self._send(session, f.MayLeave())
                 self._end_session(session, True)
 
@@ -320,8 +330,8 @@ class ServerMachine(HostMachine[WorkerSession]):
         fewest = 1 if push.leases is None else length or 1  # the last message of a worker that leaves may be shorter
         most = math.inf if length is None else length + server.method.overtime
         report.handed_in &= push.leases is None and server.method.hands_in
-        is_further_fragment = report.handed_in and not push.gradients
-        if not (is_further_fragment or (push.step == step and fewest <= push.gradients <= most)):
+        may_be_empty = report.handed_in or isinstance(server.method, ClockedMethod)  # a further fragment, or it settles
+        if not ((may_be_empty and not push.gradients) or (push.step == step and fewest <= push.gradients <= most)):
             raise f.Corrupt(
                 f"worker {worker} sends {push.gradients} gradients from its step {push.step} on; expected: "
                 f"{length or 'some'} from step {step} on"
@@ -391,6 +401,10 @@ class ServerMachine(HostMachine[WorkerSession]):
         session.visits += 1
         self._kept += size
         session.lag, session.gap, session.stamp, session.last_length = lag, gap, push.stamp, push.gradients
+        session.last_steps, session.has_handed_in = push.gradients or session.last_steps, push.leases is None
+        if self._applied(worker) == "none":
+            self.leases.give_back(worker, report.used)
+            report.used, extra = [], extra | {"dropped": 1.0}
         first = next(iter(leaves(message)), None)
         first = sample(first, 64) if isinstance(first, Vector) else first
         if push.gradients:
@@ -398,13 +412,20 @@ class ServerMachine(HostMachine[WorkerSession]):
             self.records.add_gradients(session, push.step, push.gradients, report, extra | costs, first)
         else:
             self.records.add_leases(session, report)
-        if report.handed_in:
-            self.records.trace(Operations(worker, session.incarnation, [["handed in", self.seconds]]))
+        if report.handed_in or not push.gradients:
+            operation = ["handed in" if report.handed_in else "settled", self.seconds]
+            self.records.trace(Operations(worker, session.incarnation, [operation]))
         if push.leases is not None:
             session.grant, session.state = self.records.grant_leases(session, push.leases), State.WAITING
         self._send_replies(replies)
         if server.method.elementwise:  # until it is computed, a reply refers to several vectors of the state
             self._replies += replies.values()
+
+    def _applied(self, worker: int) -> Applied:
+        """What the method has applied of the last message of ``worker``."""
+        assert self.server is not None
+        method = self.server.method
+        return method.applied(self.server.own[worker]) if isinstance(method, ClockedMethod) else "all"
 
     def _inform(self, session: WorkerSession, visit: Visit) -> dict[str, float]:
         """Tell a `ClockedMethod` what the last exchange has cost. Returns that as figures for the trace."""
@@ -512,8 +533,11 @@ class ServerMachine(HostMachine[WorkerSession]):
         assert isinstance(method, ServerMethod)
         method = self._for_part()
         structure = method.for_probe(3).init_server(torch.zeros(3, dtype=self.admission.dtype))
+        saved, first = content["state"], leaves(structure)
+        if not any(t.dim() for t in first[len(saved) :]):  # numbers that were added at the end since an earlier format
+            saved = [*saved, *first[len(saved) :]]
         # the dtypes differ only if the snapshot has a state in half precision
-        tensors = [t.to(like.dtype) for t, like in zip(content["state"], leaves(structure), strict=True)]
+        tensors = [t.to(like.dtype) for t, like in zip(saved, first, strict=True)]
         state = self._placed(rebuild(structure, tensors))
         self.server = ParameterServer(method, state, content["version"], self.handler)
         self._prepare_kernels()

@@ -46,7 +46,7 @@ class State(Enum):
 
 Kinds = frozenset[type[f.Frame]]
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
-JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor}
+JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues}
 DUE: dict[State, Kinds] = {
     State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd, f.AskRelay, f.TakeCall},
     State.STAYING: ANYTIME,

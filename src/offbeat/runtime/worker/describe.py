@@ -10,6 +10,7 @@ import contextlib
 import copy
 import sys
 import tempfile
+import warnings
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -171,7 +172,8 @@ def _adapter(model: Any, adapter: str, base: nn.Module, prefix: str) -> ModelDes
     # PEFT selects and renames these, and so shows what it would do to the tensors, without gathering any shards
     tokens = _stand_ins(model)
     sources = {id(token): keys[name] for name, token in tokens.items()}
-    selected = sys.modules["peft"].get_peft_model_state_dict(model, tokens, adapter, save_embedding_layers=False)
+    with warnings.catch_warnings(action="ignore"):  # that it adds the embeddings, as after tokens were added
+        selected = sys.modules["peft"].get_peft_model_state_dict(model, tokens, adapter)
     if computed := [name for name, token in selected.items() if id(token) not in sources]:
         raise ValueError(f"PEFT computes {computed[0]} from the trained tensors")
     names = {name: sources[id(token)] for name, token in selected.items()}

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, SupportsFloat, TypeVar
 import torch
 from torch import Tensor
 
+from ..._base.log import printable
 from ...auto.watchdog import Objective
 from ...core.loops import Begin, Gradient, Node
 from ...core.method import Message, Method
@@ -24,6 +25,7 @@ from ..meter import Meter
 from ..protocol.frames import Progress
 from ..protocol.leases import TASK, Grant, Key, Lease, LeaseRequest, Opening, PassHistory, remedy
 from ..protocol.shared_rates import SharedRates, newer
+from ..protocol.values import Values
 from .host_link import HostLink
 
 T = TypeVar("T")
@@ -73,6 +75,9 @@ class Driver(ABC):
         self.trained: list[Opening] = []  # see `LeaseRequest.trained`
         self.may_return = False  # see `Progress.may_return`
         self.before_leaving: Callable[[], None] = lambda: None  # called if the worker is done
+        self.values: Values | None = None  # that its script has set after its last step, for the run's result
+        self.is_intact = True  # whether a worker that leaves before it is done may still send its steps
+        self.sending = ""  # what a worker that leaves is sending now
         self.history = PassHistory()
         self.begun_leases: list[Lease] = []  # of minibatches that were begun since the last step
         self.step_leases: list[Lease] = []  # of the minibatches in the last step
@@ -133,6 +138,16 @@ class Driver(ABC):
         """Whether all gradients are delivered, so that nothing is lost if the worker leaves now."""
         return self.request.free
 
+    @property
+    def may_leave(self) -> bool:
+        """Whether nothing is lost if the worker leaves now: it is `free`, or can send its steps as it leaves."""
+        return self.free
+
+    @property
+    def may_be_last(self) -> bool:
+        """Whether the last step may turn out to be this worker's last one of its pass."""
+        return self.current_pass is not None and not self._undrawn
+
     def draw(self, opening: Opening = TASK, served: bool = True, this_pass_only: bool = False) -> Lease | None:
         """Lease a minibatch of the pass ``opening``; None if there is none, or if the worker has left.
 
@@ -154,7 +169,7 @@ class Driver(ABC):
                     LeaseRequest(open=opening, minibatches=1, served=served, this_pass_only=this_pass_only)
                 )
                 if grant.refused:
-                    raise ValueError(grant.refused)
+                    raise ValueError(printable(grant.refused))
                 if grant.warning:
                     self.log.warning(grant.warning)
                 queue.extend(grant.leases)
@@ -358,11 +373,6 @@ class Driver(ABC):
         """Whether an edit of the parameters would now reach the run only with a further step."""
         return False
 
-    @property
-    def would_lose_edit(self) -> bool:
-        """Whether the script has made an edit that is lost if the worker leaves now."""
-        return False
-
     def offer_initial(self, x: Tensor) -> bool:
         """Offer weights ``x`` [d], which the script has loaded before its first step, as the initial model of the run.
 
@@ -378,6 +388,11 @@ class Driver(ABC):
     @abstractmethod
     def master(self) -> Tensor:
         """The model that the run would ship now, as far as this worker knows it. [d]"""
+
+    def settle(self, is_read: bool) -> bool:
+        """After a pass and `master`, exchange what compression has held back. Returns whether that has happened: see
+        `ClockedMethod.settling`."""
+        return False
 
     def caught_up(self, host: HostLink) -> Tensor | None:
         """The model [d] that ``host`` would ship now, if the method gets it as a difference from what this worker holds.

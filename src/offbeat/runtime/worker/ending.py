@@ -28,6 +28,7 @@ class Ending:
 
     def __init__(self, run: Rendezvous, worker: int) -> None:
         self.worker, self.hosts = worker, list[HostLink]()
+        self._has_values = False  # see `EndReached.has_values`
         self.network = ProcessNetwork(run.token, run.timeout)
         try:
             self.hosts += (HostLink(self.network, server, "the host") for server in run.servers)
@@ -41,13 +42,15 @@ class Ending:
         """Wait for a stage of the end: see `frames.AwaitEnd`."""
         for host in self.hosts:
             host.send(f.AwaitEnd(self.worker, stage))
-            host.start_heartbeats(host.receive(f.EndReached, "the end of the other workers")[0])
+            reached, _ = host.receive(f.EndReached, "the end of the other workers")
+            host.start_heartbeats(reached)
+            self._has_values = reached.has_values
 
     def result(self, driver: Driver, model: OwnModel, fragments: Fragments | None) -> Tensor:
         """The parameters [d] that the run ships, once no worker trains. Several servers have shares of ``fragments``."""
         self.wait("trained")
         try:
-            x = driver.caught_up(self.hosts[0])
+            x = None if self._has_values else driver.caught_up(self.hosts[0])
             return self._whole(model, fragments) if x is None else x
         except f.Corrupt as corrupt:
             raise LinkLost(str(corrupt)) from None

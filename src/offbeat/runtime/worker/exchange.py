@@ -30,6 +30,7 @@ from ..protocol.form import Form
 from ..protocol.leases import Grant, LeaseRequest
 from ..protocol.parcel import Parcel, Payload, block_digests
 from ..protocol.server import VisitForms, forms, vector_lengths
+from ..protocol.values import Values
 from .driver import Terms
 from .host_link import HostLink, exclusive
 from .joining import Applicant, agree_on_terms
@@ -70,6 +71,10 @@ class Exchange(Protocol):
         """
         ...
 
+    def flush(self) -> None:
+        """Wait until the last message has left. Raises `LinkLost`."""
+        return
+
     def would_wait(self) -> bool:
         """Whether `reply` would have to wait now."""
         return False
@@ -101,8 +106,9 @@ class Exchange(Protocol):
         """See `Driver.exclusive`."""
         return contextlib.nullcontext()
 
-    def leave(self, done: bool, report: f.Progress) -> None:
-        """Leave the run cleanly. Raises `LinkLost` if a worker that is ``done`` cannot report this."""
+    def leave(self, done: bool, report: f.Progress, values: Values | None = None) -> None:
+        """Leave the run cleanly. Raises `LinkLost` if a worker that is ``done``, or has sent last messages, cannot
+        report this."""
         ...
 
     def sleep(self, seconds: float) -> None:
@@ -159,6 +165,9 @@ class RemoteServer(Exchange):
         self.held: tuple[int, Tensor] | None = None  # see `hold`
         self._incoming: Incoming | None = None  # see `unpack_next`
         self._sent: Parcel | None = None  # the last message, if it was a parcel
+        self._has_handed_in = (
+            False  # whether the last message gets no reply, so that nothing shows yet that it has arrived
+        )
         self._coding = 0.0  # see `Progress.coding`
         self.network.show_progress = applicant.log.info
 
@@ -269,7 +278,7 @@ class RemoteServer(Exchange):
             host.link.sinks[f.Reply] = self._incoming.receive
 
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
-        self.pushed, self.fragment = len(report.losses), self.method.fragment(msg)
+        self.pushed, self.fragment, self._has_handed_in = len(report.losses), self.method.fragment(msg), request is None
         report.wire, report.coding = self.servers[0].host.wire, report.coding + self._coding
         for k, server in enumerate(self.servers):
             part, form, link = msg, server.forms.push[self.fragment], server.host.link
@@ -344,6 +353,10 @@ class RemoteServer(Exchange):
         finally:
             incoming.close()
 
+    def flush(self) -> None:
+        for server in self.servers:
+            server.host.flush()
+
     def would_wait(self) -> bool:
         if self._incoming is not None and self._incoming.is_busy and self.servers[0].host.lost is None:
             return True
@@ -389,17 +402,22 @@ class RemoteServer(Exchange):
     def exclusive(self) -> AbstractContextManager[None]:
         return exclusive(self.network)
 
-    def leave(self, done: bool, report: f.Progress) -> None:
+    def leave(self, done: bool, report: f.Progress, values: Values | None = None) -> None:
         for k, server in enumerate(self.servers):
             if server.host.lost is None:
                 for entry, data in () if k else self.applicant.changes(done):
                     server.host.send(entry, data)
                     server.host.flush()
+                if done and values is not None:
+                    share = self.fragments.share(values.x, *server.share) if self.divided else values.x
+                    server.host.send(f.SetValues(values.is_load), server.model.pack(share))
                 server.host.send(report)
                 server.host.send(f.Leaving(done))
                 server.host.flush()
-        for server in self.servers if done else ():
-            server.host.wait_for_permission()
+        is_awaited, self._has_handed_in = done or self._has_handed_in, False
+        for server in self.servers if is_awaited else ():
+            if done or server.host.lost is None:
+                server.host.wait_for_permission()
         self._disconnect()
         self.network.close()
 
@@ -436,7 +454,7 @@ class RemoteServer(Exchange):
             server.host.close()
         if self._incoming is not None:
             self._incoming.close()
-        self.servers, self._incoming = [], None
+        self.servers, self._incoming, self._has_handed_in = [], None, False
 
 
 def _settled(unpack: Callable[[Message], Message], reply: Message) -> Message:
@@ -512,8 +530,8 @@ class RankExchange(Exchange):
         x: Tensor = self._whole_model(part)
         return x
 
-    def leave(self, done: bool, report: f.Progress) -> None:
+    def leave(self, done: bool, report: f.Progress, values: Values | None = None) -> None:
         try:
-            self.remote.leave(done, report)
+            self.remote.leave(done, report, values)
         except LinkLost:  # the ranks leave one after the other, so none can join again
             self.remote.leave(False, report)

@@ -364,6 +364,8 @@ class Peer(Driver):
         with self.network.locked():
             for entry, data in self.applicant.changes(done):
                 self.machine.link.send(entry, data)
+            if done and (values := self.values) is not None:
+                self.machine.link.send(f.SetValues(values.is_load), Form.of(values.x).pack(values.x))
         self._submit_report()
 
     def _sleep(self, seconds: float) -> None:

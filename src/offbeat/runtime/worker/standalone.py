@@ -21,6 +21,7 @@ from ...kernels.visits import transaction
 from ..protocol.frames import Progress
 from ..protocol.leases import Grant, Lease, LeaseRequest, Leases, remedy
 from ..protocol.server import set_numbers
+from ..protocol.values import Values
 from .driver import Driver, Terms
 from .exchange import Exchange
 
@@ -75,7 +76,7 @@ class StandaloneServer(Exchange):
     def master(self) -> Tensor:
         return self.server.x()
 
-    def leave(self, done: bool, report: Progress) -> None:
+    def leave(self, done: bool, report: Progress, values: Values | None = None) -> None:
         if self.method.hands_in and 0 in self.server.own:  # last messages are merged now
             self.server.leave(0)
 

@@ -13,9 +13,21 @@ from torch import Tensor
 
 from ...core.clocked import ClockedMethod
 from ...core.compression import Malformed
-from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, hurried_loop, last_messages, loop
+from ...core.loops import (
+    Ask,
+    Collect,
+    Gradient,
+    Loop,
+    Node,
+    Post,
+    Request,
+    hurried_loop,
+    last_messages,
+    loop,
+    settling_loop,
+)
 from ...core.method import GradientServer, Message, Method, ServerMethod
-from ...core.tree import finite
+from ...core.tree import finite, leaves
 from ...errors import LinkLost
 from ..protocol.frames import Progress
 from ..protocol.leases import Grant, LeaseRequest
@@ -23,6 +35,9 @@ from .driver import Driver, Terms
 from .exchange import Exchange
 from .host_link import HostLink
 from .standalone import StandaloneServer
+
+LONG = 1_000_000
+"""Bytes of a last message from which the log announces it."""
 
 
 class Worker(Driver):
@@ -37,11 +52,11 @@ class Worker(Driver):
         """``adapt`` puts this worker's own optimizer into the run's method."""
         super().__init__(log)
         self.exchange, self.adapt = exchange, adapt
-        self._unanswered = 0  # gradients in the message whose reply has not arrived yet
+        self._unanswered: int | None = None  # gradients in the message whose reply has not arrived yet
         self._notes: list[LeaseRequest] = []  # that were set during an exchange, in which none can be sent
         self._per_step = 1  # minibatches in the last step
         self._early_reply: Message = None  # a reply that has arrived before the loop asked for it
-        self._is_edited = False  # whether the script has changed the parameters since the last step
+        self._is_torn = False  # whether an exception has ended the loop between a step and the next gradient
         terms = exchange.join()
         try:
             self._begin_incarnation(terms)
@@ -59,7 +74,7 @@ class Worker(Driver):
         self.method = method
         self._start_loop(terms.reply)
         self._drop_leases()
-        self._unanswered = 0
+        self._unanswered = self._early_reply = None
 
     @property
     def may_pause(self) -> bool:
@@ -76,8 +91,7 @@ class Worker(Driver):
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
         if self.node.step:
-            self._is_edited = super().accept_edit(x, before)
-            return self._is_edited
+            return super().accept_edit(x, before)
         if not isinstance(self.exchange, StandaloneServer):
             return False  # the initial weights belong to the run, and other workers may have received them already
         self._start_loop(self.exchange.offer_initial(x))
@@ -88,8 +102,8 @@ class Worker(Driver):
         return self.free and not isinstance(self.method, ClockedMethod)
 
     @property
-    def would_lose_edit(self) -> bool:
-        return self._is_edited and self.needs_step_for_edit
+    def may_leave(self) -> bool:
+        return True
 
     def offer_initial(self, x: Tensor) -> bool:
         reply = self._retry(lambda: self.exchange.offer_initial(x))
@@ -98,7 +112,7 @@ class Worker(Driver):
         return reply is not None
 
     def request_leases(self, request: LeaseRequest) -> Grant:
-        if self._unanswered and request.note is not None and (text := request.note[1]) is not None:
+        if self._unanswered is not None and request.note is not None and (text := request.note[1]) is not None:
             self._notes.append(request)  # the worker is to compute during the exchange, and needs no answer
             return Grant(note=text)
 
@@ -120,7 +134,7 @@ class Worker(Driver):
 
     def _await_reply(self) -> None:
         """Wait for the reply to the last message, if the worker has continued without it. Then send its notes."""
-        if self._unanswered:
+        if self._unanswered is not None:
             self._early_reply = self._take_reply()
         while self._notes:
             if warning := self.exchange.request_leases(self._notes[0]).warning:
@@ -130,7 +144,7 @@ class Worker(Driver):
     def _take_reply(self) -> Message:
         """The reply to the last message. Its leases are stored."""
         reply, grant = self.exchange.reply()
-        self._unanswered = self.failures = 0
+        self._unanswered, self.failures = None, 0
         if isinstance(self.method, GradientServer):
             self.nonfinite = 0
         self._add_grant(grant)
@@ -140,7 +154,7 @@ class Worker(Driver):
         is_finite = isinstance(self.method, GradientServer) or finite(g)
         self._end_gradient(loss)
         self.exchange.note_step()
-        self._is_edited = False
+        self._is_torn = True
         self.step_leases, self.begun_leases = self.begun_leases, []
         if isinstance(self.method, GradientServer):  # the message is the gradient itself, which the server checks
             self._record_leases(self.step_leases, True)
@@ -153,6 +167,7 @@ class Worker(Driver):
 
     def _run_to_gradient(self, request: Request) -> None:
         """Answer ``request`` and the following ones, until the loop needs a gradient."""
+        self._is_torn = True
         try:
             while not isinstance(request, Gradient):
                 request = self._send(self._answer(request))
@@ -162,6 +177,7 @@ class Worker(Driver):
             self._rejoin(LinkLost(f"the server sends {error}"))
         else:
             self.request = request
+        self._is_torn = False
 
     def _send(self, answer: Message) -> Request:
         """The loop's next request. The time that it takes to make a message counts as `Progress.coding`."""
@@ -176,7 +192,7 @@ class Worker(Driver):
     def _answer(self, request: Request) -> Message:
         """The answer to a request of the loop other than `Gradient`."""
         if isinstance(request, Collect):
-            if not request.wait and self._unanswered and self.exchange.would_wait():
+            if not request.wait and self._unanswered is not None and self.exchange.would_wait():
                 self.report.overdue.append(len(self.report.losses) - 1)
                 return None
             self._await_reply()
@@ -248,6 +264,16 @@ class Worker(Driver):
 
         return self._retry(call)
 
+    def settle(self, is_read: bool) -> bool:
+        if not isinstance(self.method, ClockedMethod) or self.left:
+            return False
+        exchanges = self.exchanges
+        with self.waiting():
+            self.loop = settling_loop(self.method, self.node, is_read)
+            if not isinstance(request := next(self.loop), Gradient):
+                self._run_to_gradient(request)
+        return self.exchanges != exchanges
+
     def caught_up(self, host: HostLink) -> Tensor | None:
         held = self.method.held(self.node.state)
         return None if held is None else self.exchange.caught_up(host, *held)
@@ -255,18 +281,19 @@ class Worker(Driver):
     def _leave(self, done: bool) -> None:
         """Leave cleanly. If the connection is lost before the server knows that this worker is done, join again
         to report it."""
-        acknowledged = self.node.step - len(self.report.losses) - self._unanswered  # gradients that the server had
+        acknowledged = self.node.step - len(self.report.losses) - (self._unanswered or 0)  # gradients at the server
         while True:
             try:
                 self._await_reply()
                 # a skipped step is complete; one that has raised `Diverged`, or that a server has refused, is not
-                if done and self.nonfinite <= (0 if isinstance(self.method, GradientServer) else self.max_nonfinite):
+                is_finite = self.nonfinite <= (0 if isinstance(self.method, GradientServer) else self.max_nonfinite)
+                if is_finite and (done or (self.is_intact and not self._is_torn)):
                     self._hand_in()
                 # unless it is done, other workers get the minibatches that it has begun
                 used = self.report.used + self.begun_leases if done else []
                 last = Progress(used=used, failed=self.failed, skipped=self.skipped, trained=self.trained)
                 last.may_return = self.may_return
-                self.exchange.leave(done, last)
+                self.exchange.leave(done, last, self.values)
                 return
             except LinkLost as lost:
                 # a `MessageRejected` would be counted as a failed step
@@ -278,18 +305,26 @@ class Worker(Driver):
                 return
 
     def _hand_in(self) -> None:
-        """Send the steps that the server does not have yet."""
+        """Send the steps that the server does not have yet, and what compression has held back."""
         method, node = self.method, self.node
         messages: Iterable[Message]
-        is_wanted = self.hands_in or isinstance(method, ClockedMethod)  # which is simulated with its last messages
-        if hands_in := is_wanted and method.hands_in and node.step > self.terms.step:
+        is_clocked = isinstance(method, ClockedMethod)  # which is simulated with its last messages
+        if is_clocked and self._early_reply is not None:
+            node.state, self._early_reply = method.arrived(node.state, self._early_reply), None
+        if hands_in := (self.hands_in or is_clocked) and method.hands_in and node.step > self.terms.step:
             messages = last_messages(method, node, self.free)
         else:
             messages = () if self.free else (method.push(node.state),)
         for msg in messages:
             report, self.report = self.report, Progress()
             report.handed_in = hands_in
+            self.sending = "its last steps" if report.losses else "the rest of its updates"
+            if is_clocked and not report.losses and (size := sum(t.nbytes for t in leaves(msg))) >= LONG:
+                self.log.info(f"worker {self.terms.worker} sends what compression has held back: {size / 1e6:,.0f} MB")
             self.exchange.push(msg, report, None)
+            del msg
+            self.exchange.flush()
+        self.sending = ""
 
     def _now(self) -> float:
         return self.exchange.now()
@@ -299,7 +334,7 @@ class Worker(Driver):
 
     def _rejoin(self, lost: LinkLost) -> None:
         """Join again, as a new incarnation that starts from the server's model."""
-        count, self._unanswered = len(self.report.losses) + self._unanswered, 0
+        count, self._unanswered = len(self.report.losses) + (self._unanswered or 0), None
         try:
             self._prepare_rejoin(lost, f"reconnecting ({count} gradients of this worker are lost)")
         except LinkLost:

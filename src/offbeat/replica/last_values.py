@@ -1,0 +1,91 @@
+"""Finds the weights that a script has set after its last step, for the run's result: see `protocol.values`.
+
+No step is known to be the last one. So the edits since each step are collected wherever none may follow: at the end of
+a pass, when the script asks for the run's model, and when it leaves. They are exact where the model has a copy to compare
+with. A model in blocks has none in the middle of a pass, and there a changed tensor counts as set in all its elements.
+"""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from torch import Tensor
+
+from .._base.log import WORKER
+from ..model.layout import local
+from ..model.parameters import Parameters
+from ..runtime.protocol.values import Values
+
+
+class LastValues:
+    """What the script has written into the parameters ``flat`` since its last step."""
+
+    def __init__(self, flat: Parameters) -> None:
+        self.flat = flat
+        self.is_constrained = False
+        """Whether the script has been seen to edit its weights between two steps."""
+        self._parts: dict[int, Tensor] = {}  # by parameter, on the CPU; NaN where it has set nothing
+        self._is_load = False
+        self._versions: list[int] = []
+
+    def mark(self) -> None:
+        """Record that the parameters are as the worker has written or read them."""
+        self._versions = [p._version for p in self.flat.tensors]
+
+    def before_step(self, compares: bool) -> None:
+        """Learn whether the script edits between steps. Writes to ``.data`` are seen only if this ``compares``."""
+        if not self.is_constrained:
+            is_written = self._versions != [p._version for p in self.flat.tensors]
+            self.is_constrained = is_written or (compares and bool(self.flat.touched()))
+
+    def forget(self) -> None:
+        """Drop what was collected, because a step has followed."""
+        self._parts, self._is_load = {}, False
+
+    def collect(self, is_after_pass: bool) -> None:
+        """Add the edits since the last `mark`. Call it before the worker reads or writes the parameters."""
+        flat = self.flat
+        if not (changed := self._changed()):
+            return
+        befores = torch.split(flat.held, flat.sizes) if flat.has_copy else None
+        for k in changed:
+            part = local(flat.tensors[k].detach()).cpu().reshape(-1)
+            if len(part) != flat.sizes[k]:
+                WORKER.warning(f"the script has resized {flat.names[k]} after its last step: model.pt has the old size")
+                continue
+            values = part.to(flat.dtype, copy=True)
+            if befores is not None:
+                is_same = part == torch.empty_like(part).copy_(befores[k])
+                if is_same.all():
+                    continue
+                values = torch.where(is_same, self._parts.get(k, math.nan), values)
+            self._parts[k] = values
+            self._is_load |= is_after_pass or not self.is_constrained
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether the script may have edited the parameters since the last `mark`."""
+        return bool(self._changed())
+
+    def _changed(self) -> list[int]:
+        """The parameters that may have changed since the last `mark`."""
+        flat = self.flat
+        written = [k for k, p in enumerate(flat.tensors) if p._version != self._versions[k]]
+        if not flat.is_watched:
+            return written
+        try:
+            names = set(flat.touched())
+        except RuntimeError:  # the script has moved or cast its model
+            return list(range(len(flat.tensors))) if flat.has_copy else written
+        return [k for k, name in enumerate(flat.names) if name in names]
+
+    def take(self) -> Values | None:
+        """All that was collected; None if the script has set nothing."""
+        if not self._parts:
+            return None
+        unset = torch.full((), math.nan, dtype=self.flat.dtype)
+        parts = [self._parts.get(k, unset.expand(size)) for k, size in enumerate(self.flat.sizes)]
+        values = Values(self.flat.joined(parts), self._is_load)
+        self.forget()
+        return values

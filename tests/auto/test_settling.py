@@ -1,0 +1,148 @@
+"""What codes hold back is settled after a pass that is read and when a worker leaves, and only applied steps count."""
+
+import time
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+
+import offbeat as ob
+from offbeat.core import compression
+from offbeat.methods import added_moves
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.worker.worker import Worker
+from tests.support.census import use_small_blocks
+from tests.support.runs import wait_until
+
+COPIES, STEPS = 192, 64
+SPARSE = ob.AddedMoves(bits=0.31, seconds=30.0)
+
+
+@pytest.fixture(params=["small", "in blocks"])
+def _sizes(request, monkeypatch):
+    if request.param == "in blocks":
+        use_small_blocks(monkeypatch, 2048)
+        monkeypatch.setattr(compression, "CHUNK", 4096)
+
+
+def join(method, run, worker=0):
+    model = nn.ParameterDict({"w": torch.zeros(COPIES, STEPS)})
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    return ob.Replica(model, method, optimizer=optimizer, rendezvous=run.rendezvous(worker), watchdog=False)
+
+
+def step(replica, i):
+    """Minibatch i moves column i, which is more than a sparse message has room for."""
+    (-replica.model["w"][:, i].sum()).backward()
+    time.sleep(0.002)
+    replica.step()
+
+
+def is_whole(w):
+    return bool((w.amin(0) > 0.2).all())
+
+
+def after_a_pass(serve, read):
+    """What ``read`` returns after a pass of a worker, whose server still holds back the steps of another one."""
+    run = serve(RunConfig(SPARSE, workers=2, beat=0.05))
+    replica, other = join(SPARSE, run), join(SPARSE, run, 1)
+    for i in range(STEPS - 4):
+        step(other, i)
+    other.leave()
+    for i in replica.steps(4):
+        step(replica, STEPS - 1 - i)
+    found = read(replica).clone()
+    replica.leave()
+    run.join()
+    assert is_whole(torch.load(run.folder / "model.pt")["w"])
+    return found
+
+
+def in_shipped(replica):
+    with replica.shipped():
+        return replica.model["w"].detach()
+
+
+@pytest.mark.usefixtures("_sizes")
+def test_a_pass_is_settled_where_that_is_cheap(serve, monkeypatch):
+    monkeypatch.setattr(added_moves, "SETTLING_SECONDS", 1e9)
+    assert is_whole(after_a_pass(serve, lambda replica: replica.model["w"].detach()))
+
+
+@pytest.mark.usefixtures("_sizes")
+@pytest.mark.parametrize(
+    ("read", "settles"),
+    [
+        (lambda replica: replica.model_state()["w"], True),
+        (in_shipped, True),
+        (lambda replica: replica.model["w"].detach(), False),
+    ],
+    ids=["model_state", "shipped", "not asked for"],
+)
+def test_on_a_slow_link_a_pass_is_settled_if_the_script_asks_for_the_model(serve, monkeypatch, read, settles):
+    monkeypatch.setattr(added_moves, "SETTLING_SECONDS", -1e9)
+    monkeypatch.setattr(added_moves, "SETTLING_SHARE", -1e9)
+    assert is_whole(after_a_pass(serve, read)) == settles
+
+
+@pytest.mark.usefixtures("_sizes")
+@pytest.mark.parametrize("error", [KeyboardInterrupt, ZeroDivisionError])
+@pytest.mark.parametrize("method", [SPARSE, ob.methods.AsyncLocalSGD(period=100)], ids=["automatic", "named"])
+def test_a_script_that_fails_between_steps_sends_its_round(serve, method, error):
+    run = serve(RunConfig(method, beat=0.05))
+
+    def script():
+        with join(method, run) as replica:
+            for i in replica.steps(STEPS):
+                if i == 20:
+                    raise error
+                step(replica, i)
+
+    with pytest.raises(error):
+        script()
+    wait_until(lambda: not run.machine.sessions, "the worker's end")
+    w = run.server.model()["w"]
+    assert run.machine.leases.used == 20
+    assert (w[:, :20] > 0).all()
+    assert not w[:, 20:].any()
+
+
+def test_a_worker_that_is_cut_off_before_it_has_settled_is_reported(serve, monkeypatch):
+    run = serve(RunConfig(SPARSE, beat=0.05))
+    replica = join(SPARSE, run)
+    for i in replica.steps(STEPS):
+        step(replica, i)
+    monkeypatch.setattr(Worker, "_hand_in", lambda worker: None)
+    replica.leave()
+    run.join()
+    (text,) = run.trace().shortfalls
+    assert text.startswith("worker 0 is gone before it has sent what compression had held back")
+
+
+@dataclass(frozen=True)
+class DropsSecondMessage(ob.AddedMoves):
+    """It counts its messages in the place of edits, and drops the second one."""
+
+    def serve(self, s, own, msg):
+        served, own, reply = super().serve(s, own._replace(edits=own.edits + 1), msg)
+        return served._replace(x=s.x) if own.edits == 2 else served, own, reply
+
+    def refresh(self, s, own, reply):
+        own, reply = super().refresh(s, own, reply)
+        return own, reply._replace(x=s.x, is_own=0 * reply.is_own)
+
+    def applied(self, own):
+        return "none" if own.edits == 2 else "all"
+
+
+def test_the_minibatches_of_a_message_that_is_not_applied_are_used_again(serve):
+    method = DropsSecondMessage(bits=32, seconds=0.02)
+    run = serve(RunConfig(method, beat=0.05))
+    replica = join(method, run)
+    for i in replica.steps(STEPS):
+        step(replica, i)
+    replica.leave()
+    run.join()
+    assert len(run.trace()) > run.machine.leases.used == STEPS
+    assert torch.load(run.folder / "model.pt")["w"].unique().tolist() == [1.0]
