@@ -89,3 +89,8 @@ def test_the_log_module_works_by_itself() -> None:
     code = "import logging; logging.basicConfig(); from offbeat._base import log; log.WORKER.warning('one')"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=True)
     assert done.stderr == "WARNING:offbeat.worker:one\n"
+
+
+def test_no_handler_gets_control_characters(caplog: pytest.LogCaptureFixture) -> None:
+    log.SERVER.warning("%s\n\tnext", "\x1b[31mred\r\x9b\u202e\udcff\ud800")
+    assert caplog.messages == ["\\x1b[31mred\\r\\x9b\\u202e\\udcff\\ud800\n\tnext"]

@@ -105,7 +105,7 @@ def test_a_machine_that_differs_is_told_how_and_starts_no_worker(home: Home) -> 
     (home.folder / "other.py").write_text(SCRIPT + "# changed\n")
     guest = home.guest("laptop", "other.py", "--lr", "2")
     home.ends(guest, 2, "other.py has different content here than train.py at desktop")
-    home.shows(guest, "the script gets --lr 2 here and --lr 1 at desktop")
+    home.shows(guest, "the script gets another value of --lr here than at desktop")
     home.shows(host, "laptop is refused: other.py has different content there")
     assert not list(home.folder.glob("laptop-*/logs/worker*"))
 
@@ -157,7 +157,7 @@ def test_a_guest_takes_no_step_in_a_run_that_is_resumed_with_other_arguments(hom
     home.shows(host, "this is worker 0")
     time.sleep(2)  # the guest's worker dials once a second
     os.kill(launcher, signal.SIGCONT)
-    home.ends(guest, 3, "the script gets no --more here and --more at desktop")
+    home.ends(guest, 3, "the script gets no --more here, but at desktop")
     home.gate.open()
     home.ends(host, 0)
     assert set(gradient_counts(home.folder / "run/trace.jsonl")) == {0}
@@ -183,12 +183,30 @@ def test_a_rented_host_compares_machines_with_the_first_and_tells_namesakes_apar
     home.shows(first, "this is worker 0")
     second = home.guest("pc", "train.py")
     home.shows(second, "this machine is pc-2")
-    home.ends(home.guest("third", "train.py", "--more"), 2, "gets --more here and no --more at pc")
+    home.ends(home.guest("third", "train.py", "--more"), 2, "gets --more here and not at pc")
     home.gate.open()
     for process in first, second, host:
         home.ends(process, 0)
     assert (home.has_result(first), home.has_result(second)) == (True, True)
     assert not ob.Trace.read(home.folder / "run/trace.jsonl").shortfalls
+
+
+def test_a_rented_host_that_is_started_again_keeps_the_program_of_its_run(home: Home) -> None:
+    host, guest = home.host("server"), home.guest("pc", "train.py", "--key", "of the first")
+    home.gate.allow(3, [0])
+    home.shows(guest, "this is worker 0")
+    trace = home.folder / "run/trace.jsonl"
+    wait_until(lambda: trace.exists() and '"step"' in trace.read_text(), "a gradient")
+    for process in guest, host:
+        process.send_signal(signal.SIGINT)
+        home.processes.wait(process)
+    host = home.host("server", "--resume")
+    other = home.guest("other", "train.py", "--key", "of another")
+    home.ends(other, 2, "gets another value of --key here than at the run's start")
+    home.shows(home.guest("pc", "train.py", "--key", "of the first"), "this is worker 0")
+    said = home.processes.output(host) + home.processes.output(other) + (home.folder / "run/program.json").read_text()
+    assert "of the first" not in said
+    assert "of another" not in said
 
 
 def test_guests_get_the_model_of_scripts_that_end_in_the_middle_of_a_pass(home: Home) -> None:

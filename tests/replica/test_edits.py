@@ -28,7 +28,6 @@ from tests.support.small import LOCAL_STEP_METHODS, Serve, net, random_inputs, v
 
 pytestmark = pytest.mark.usefixtures("each_size")
 __all__ = ["start_run"]
-LOST = "are not in the run's model.pt, which has the server's: set them after replica.finish()"
 
 
 def fill(module: nn.Module, value: float) -> None:
@@ -195,23 +194,8 @@ def test_model_state_has_what_a_script_loads_after_its_last_pass() -> None:
 # ---------------------------------------------------------------- in a run
 
 
-def test_the_log_says_if_the_last_changes_of_a_script_are_not_in_the_runs_model(
-    serve: Serve, caplog: pytest.LogCaptureFixture
-) -> None:
-    run = serve(run_config(ob.methods.ASGD(0.1)))
-    model = net()
-    replica = ob.Replica(model, rendezvous=run.rendezvous(0))
-    begin_pass(replica)
-    fill(model, 7.0)
-    replica.leave()
-    run.join()
-    assert LOST in caplog.text
-
-
-@pytest.mark.parametrize(("steps", "is_lost"), [(3, False), (4, True)])
-def test_an_edit_after_the_last_message_is_in_the_result_or_in_the_log(
-    steps: int, is_lost: bool, serve: Serve, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("steps", [3, 4], ids=["within a period", "after a message"])
+def test_an_edit_after_the_last_step_of_a_loop_without_passes_is_the_result(steps: int, serve: Serve) -> None:
     run, model = serve(run_config(ob.methods.AsyncLocalSGD(period=2))), net()
     replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=run.rendezvous(0))
     for step in range(steps):
@@ -219,7 +203,7 @@ def test_an_edit_after_the_last_message_is_in_the_result_or_in_the_log(
         replica.step()
     fill(model, 700.0)
     replica.finish()
-    assert (LOST in caplog.text, bool(vector(model).max() < 7)) == (is_lost, is_lost)
+    assert vector(model).unique().tolist() == [700.0]
 
 
 def test_the_steps_before_a_last_gradient_that_is_not_finite_are_handed_in(serve: Serve) -> None:

@@ -10,6 +10,8 @@ copy, and a step between two exchanges costs what the optimizer costs.
 
 from __future__ import annotations
 
+import contextlib
+
 import torch
 from torch import Tensor
 
@@ -176,16 +178,26 @@ class ModelSync:
         """Write the run's current parameters into the model, and apply the policy for its buffers."""
         self.keep_edits()
         own, x = self.worker.x, self.worker.master()
-        if ends_pass and self.worker.settle(is_read=False):
-            x = self.worker.x
         moved = self.ranks.any(not torch.equal(x, own))
         del own  # else it would be copied out of the model
+        if ends_pass and x is self.worker.x:
+            del x
+            moved |= self._settle(is_read=False)
+            x = self.worker.x
         self._show(x, moved)
+
+    def _settle(self, is_read: bool) -> bool:
+        """`Driver.settle`, from parameters that take no memory besides the model's."""
+        if not self.worker.would_settle(is_read):
+            return False
+        self.load(keep_gradients=True)
+        self.worker.settle(is_read)
+        return True
 
     def show_settled(self) -> None:
         """After a pass, add what compression has held back to the shipped parameters, because the script reads them."""
         with self.guard.driving():
-            if not self._last.is_changed and self.worker.settle(is_read=True):
+            if not self._last.is_changed and self._settle(is_read=True):
                 self._show(self.worker.x, True)
 
     def _show(self, x: Tensor, moved: bool) -> None:
@@ -212,10 +224,14 @@ class ModelSync:
         self._last.mark()
 
     def last_values(self) -> Values | None:
-        """The weights that the script has set since its last step. They are not passed on to the method."""
+        """The weights that the script has set since its last step. The method gets only those of a constraint, which
+        correct that step."""
         if self.stepped or self.shipped:
             self._last.collect(self.shipped)
-        return self._last.take()
+        if (values := self._last.take()) is not None and not values.is_load:
+            with contextlib.suppress(RuntimeError):  # the method takes no edits, or the model was moved
+                self.pass_edits()
+        return values
 
     def pass_edits(self) -> None:
         """Pass the script's changes of the model on to the method. Raises ``RuntimeError`` if it cannot use them."""

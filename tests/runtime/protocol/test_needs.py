@@ -54,6 +54,7 @@ def test_a_refusal_names_only_cures_that_help() -> None:
     text = dana.shortage(8, 30e9)
     assert all(cure in text for cure in ("has 30.0 GB", "at most 3 workers", "among 2 or more", "DiLoCo", "LoRA"))
     assert not dana.shortage(3, 30e9)
+    assert "--shard" not in dana.shortage(8, 30e9, may_shard=False)
     assert not any(cure in dana.shortage(8, 6e9) for cure in ("at most", "DiLoCo"))
     text = Needs.of(ob.methods.DiLoCo(), 10**9, torch.float32, 4 * 10**9).shortage(8, 6e9)
     assert not any(cure in text for cure in ("at most", "--shard", "DiLoCo"))

@@ -196,7 +196,7 @@ def _result(d: Draw, outcome: Outcome) -> Iterator[str]:
 def _law(d: Draw, outcome: Outcome) -> Iterator[str]:
     """One worker has the weights of the plain loop if the method's law says so, and the same ones at any size."""
     kind, model = KINDS[d.kind], outcome.models[0]
-    if d.workers > 1 or _may_lose_steps(d) or (d.edits and any("after its last step" in line for line in outcome.log)):
+    if d.workers > 1 or _may_lose_steps(d):
         return
     if kind.law == "none":
         if d.in_blocks and not d.is_half and d.device == "cpu":

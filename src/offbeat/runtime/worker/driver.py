@@ -389,10 +389,13 @@ class Driver(ABC):
     def master(self) -> Tensor:
         """The model that the run would ship now, as far as this worker knows it. [d]"""
 
-    def settle(self, is_read: bool) -> bool:
-        """After a pass and `master`, exchange what compression has held back. Returns whether that has happened: see
-        `ClockedMethod.settling`."""
+    def would_settle(self, is_read: bool) -> bool:
+        """Whether `settle` would exchange anything."""
         return False
+
+    def settle(self, is_read: bool) -> None:
+        """After a pass and `master`, exchange what compression has held back: see `ClockedMethod.settling`."""
+        return
 
     def caught_up(self, host: HostLink) -> Tensor | None:
         """The model [d] that ``host`` would ship now, if the method gets it as a difference from what this worker holds.

@@ -264,15 +264,17 @@ class Worker(Driver):
 
         return self._retry(call)
 
-    def settle(self, is_read: bool) -> bool:
-        if not isinstance(self.method, ClockedMethod) or self.left:
+    def would_settle(self, is_read: bool) -> bool:
+        method = self.method
+        if not isinstance(method, ClockedMethod) or self.left:
             return False
-        exchanges = self.exchanges
-        with self.waiting():
-            self.loop = settling_loop(self.method, self.node, is_read)
-            if not isinstance(request := next(self.loop), Gradient):
-                self._run_to_gradient(request)
-        return self.exchanges != exchanges
+        return method.action(method.settling(self.node.state, is_read)) == "push"
+
+    def settle(self, is_read: bool) -> None:
+        if isinstance(self.method, ClockedMethod) and self.would_settle(is_read):
+            with self.waiting():
+                self.loop = settling_loop(self.method, self.node, is_read)
+                self._run_to_gradient(next(self.loop))
 
     def caught_up(self, host: HostLink) -> Tensor | None:
         held = self.method.held(self.node.state)
