@@ -1,6 +1,8 @@
 """What codes hold back is settled after a pass that is read and when a worker leaves, and only applied steps count."""
 
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import pytest
@@ -12,8 +14,9 @@ from offbeat.core import compression
 from offbeat.methods import added_moves
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker.worker import Worker
+from offbeat.simulator.replay import replay
 from tests.support.census import use_small_blocks
-from tests.support.runs import wait_until
+from tests.support.runs import connect_worker, wait_until
 
 COPIES, STEPS = 192, 64
 SPARSE = ob.AddedMoves(bits=0.31, seconds=30.0)
@@ -118,6 +121,39 @@ def test_a_worker_that_is_cut_off_before_it_has_settled_is_reported(serve, monke
     run.join()
     (text,) = run.trace().shortfalls
     assert text.startswith("worker 0 is gone before it has sent what compression had held back")
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_run_that_has_settled_is_replayed(serve, overlap):
+    method, problem = ob.AddedMoves(ob.SGD(0.02), bits=2, seconds=0.02, overlap=overlap), ob.tasks.Quadratic(d=400)
+    run, joined = serve(RunConfig(method, workers=2, beat=0.05)), threading.Barrier(2)
+
+    def work(number):
+        worker = connect_worker(run.rendezvous(number), problem)
+        joined.wait(60)
+        for k in range(1, 40):
+            g, loss = problem.grad(worker.x, number, worker.node.step)
+            time.sleep(0.002)
+            worker.step(g, float(loss))
+            if not k % 15:
+                worker.master()
+                worker.settle(is_read=True)
+        worker.leave(True)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(work, range(2)))
+    run.join()
+    trace = run.trace()
+    assert '"settled"' in (run.folder / "trace.jsonl").read_text()
+    torch.testing.assert_close(replay(trace, method, problem).x, run.server.x(), rtol=0, atol=1e-9)
+
+
+def test_a_simulation_ends_with_all_updates_and_is_replayed():
+    problem, method = ob.tasks.Quadratic(d=400), ob.AddedMoves(ob.SGD(0.02), bits=2, seconds=9.0)
+    alone = ob.simulate(method, problem, ob.Cluster(1), gradients=30)
+    assert torch.equal(alone.x, ob.simulate(ob.Local(ob.SGD(0.02)), problem, ob.Cluster(1), gradients=30).x)
+    run = ob.simulate(method, problem, ob.Cluster(3, ob.Fixed(1.0), (ob.Leave(2, 12.0),)), gradients=90)
+    torch.testing.assert_close(replay(run.trace, method, problem).x, run.x, rtol=0, atol=1e-9)
 
 
 @dataclass(frozen=True)

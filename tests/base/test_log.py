@@ -92,5 +92,5 @@ def test_the_log_module_works_by_itself() -> None:
 
 
 def test_no_handler_gets_control_characters(caplog: pytest.LogCaptureFixture) -> None:
-    log.SERVER.warning("%s\n\tnext", "\x1b[31mred\r\x9b\u202e\udcff\ud800")
+    SERVER.warning("%s\n\tnext", "\x1b[31mred\r\x9b\u202e\udcff\ud800")
     assert caplog.messages == ["\\x1b[31mred\\r\\x9b\\u202e\\udcff\\ud800\n\tnext"]

@@ -228,7 +228,7 @@ class ModelSync:
         correct that step."""
         if self.stepped or self.shipped:
             self._last.collect(self.shipped)
-        if (values := self._last.take()) is not None and not values.is_load:
+        if (values := self._last.take()) is not None and self._last.is_constrained:
             with contextlib.suppress(RuntimeError):  # the method takes no edits, or the model was moved
                 self.pass_edits()
         return values

@@ -392,6 +392,21 @@ def test_an_adapter_has_the_files_that_peft_would_save_and_needs_no_frozen_tenso
     assert configs[0] == configs[1]
 
 
+@pytest.mark.parametrize("sent", [True, False])
+def test_an_adapter_has_the_rows_of_added_tokens_or_the_log_names_them(tmp_path: Path, sent: bool) -> None:
+    llama(False).save_pretrained(tmp_path / "base")
+
+    def resized() -> Any:
+        base = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+        base.resize_token_embeddings(SIZES["vocab_size"] + 8, mean_resizing=False)
+        return base
+
+    model = get_peft_model(resized(), LoraConfig(r=2, task_type="CAUSAL_LM")).eval()
+    log = write(tmp_path, model, sent)
+    is_equal = torch.equal(PeftModel.from_pretrained(resized(), tmp_path)(TOKENS).logits, model(TOKENS).logits)
+    assert (is_equal, "lacks base_model.model.model.embed_tokens.weight" in log) == (sent, not sent)
+
+
 @pytest.mark.parametrize("wrapped", [True, False])
 def test_parameters_that_are_trained_beside_an_adapter_are_loaded_with_it(tmp_path: Path, wrapped: bool) -> None:
     model = base = llama()
