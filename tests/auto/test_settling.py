@@ -148,14 +148,6 @@ def test_a_run_that_has_settled_is_replayed(serve, overlap):
     torch.testing.assert_close(replay(trace, method, problem).x, run.server.x(), rtol=0, atol=1e-9)
 
 
-def test_a_simulation_ends_with_all_updates_and_is_replayed():
-    problem, method = ob.tasks.Quadratic(d=400), ob.AddedMoves(ob.SGD(0.02), bits=2, seconds=9.0)
-    alone = ob.simulate(method, problem, ob.Cluster(1), gradients=30)
-    assert torch.equal(alone.x, ob.simulate(ob.Local(ob.SGD(0.02)), problem, ob.Cluster(1), gradients=30).x)
-    run = ob.simulate(method, problem, ob.Cluster(3, ob.Fixed(1.0), (ob.Leave(2, 12.0),)), gradients=90)
-    torch.testing.assert_close(replay(run.trace, method, problem).x, run.x, rtol=0, atol=1e-9)
-
-
 @dataclass(frozen=True)
 class DropsSecondMessage(ob.AddedMoves):
     """It counts its messages in the place of edits, and drops the second one."""

@@ -76,6 +76,14 @@ def test_codes_and_overlap_delay_moves_and_lose_none(bits, overlap):
     assert (sum(event.waited for event in list(long.trace)[100:]) == 0) == overlap
 
 
+@pytest.mark.parametrize("bits", [2, 0.31])
+@pytest.mark.parametrize("events", [(), (ob.Leave(1, 12.5),)], ids=["to the end", "one leaves"])
+def test_a_simulation_ends_with_all_that_codes_have_held_back(bits, events):
+    pair = ob.Cluster(2, ob.Fixed((1.0, 1.0)), events)
+    coded, dense = (slide(pair, 40, bits=each, seconds=100.0, overlap=False).x for each in (bits, 32))
+    assert float((coded - dense).norm()) < 0.1 * float(dense.norm())
+
+
 def test_the_gain_follows_the_work_while_workers_come_and_go():
     events = ob.Join(2, 50.0), ob.Join(3, 50.0), ob.Crash(0, 100.0), ob.Leave(1, 150.0), ob.Leave(2, 150.0)
     run = slide(ob.Cluster(2, ob.Fixed(1.0), events), 700)

@@ -315,7 +315,3 @@ class ParameterServer:
     def x(self) -> Tensor:
         """The model [d] that is evaluated and saved."""
         return self.method.master(self.state)
-
-    def result(self) -> Tensor:
-        """The model [d] of a run that ends now. A `ClockedMethod` completes it when its workers leave."""
-        return self.method.master(self.state_without_workers()) if isinstance(self.method, ClockedMethod) else self.x()

@@ -191,7 +191,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             elif entry.what in ("left", "crashed"):
                 del workers[entry.worker]
                 deliver(server.leave(entry.worker))
-    x = server.x() if isinstance(method, EarlierMoves) else server.result()
+    x = server.x()
     return Run(x, replayed, replayed[-1].seconds if len(replayed) else 0.0, problem.evaluate(x))
 
 

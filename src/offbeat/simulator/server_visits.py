@@ -10,7 +10,6 @@ from ..core.clocked import ClockedMethod, Costs
 from ..core.loops import SERVER, Collect, Gradient, last_messages
 from ..core.method import Message
 from ..core.server import ParameterServer
-from ..trace import Operations, Trace
 from .population import ServerPopulation
 from .transport import Transport
 from .workers import Computed, SimulatedWorker, Transfer
@@ -56,7 +55,7 @@ class ServerVisits:
         worker.pending, worker.unserved, worker.owed = False, int(computed is not None), True
         self.send(worker, msg, computed)
 
-    def hand_in(self, worker: SimulatedWorker, trace: Trace, then: Callable[[], None]) -> None:
+    def hand_in(self, worker: SimulatedWorker, then: Callable[[], None]) -> None:
         """Send the last messages of a worker of a `ClockedMethod`, which has its last reply, and ``then`` call this."""
         node, method = worker.node, self.server.method
         if worker.reply is not None:
@@ -73,7 +72,6 @@ class ServerVisits:
             if not worker.gone:
                 self.catch_up()
                 self.last = self.clock.now
-                trace.note(Operations(node.id, 0, [["handed in", self.last]]))
                 self.release(self.server.hand_in(node.id, msg))
                 self._update_gap()
                 send()

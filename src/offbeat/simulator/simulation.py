@@ -490,7 +490,7 @@ class Simulation:
             if worker.owed:
                 return  # it leaves when the reply has arrived
             if self.visits and isinstance(self.method, ClockedMethod):
-                self.visits.hand_in(worker, self.trace, lambda: self._remove(worker, "left"))
+                self.visits.hand_in(worker, lambda: self._remove(worker, "left"))
             else:
                 self._remove(worker, "left")
         elif self.granted >= self.gradients:
@@ -499,7 +499,7 @@ class Simulation:
                     worker.loop = hurried_loop(self.method, worker.node)
                     self._resume(worker, None)
                 else:
-                    self.visits.hand_in(worker, self.trace, lambda: None)
+                    self.visits.hand_in(worker, lambda: None)
         else:
             now, number = self.clock.now, worker.node.id
             if self.rounds and request.free:
