@@ -19,6 +19,20 @@ def test_a_ported_script_is_right_or_refused(first: int) -> None:
     assert not broken
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [2176, 2739, 4271, 4510],
+    ids=[
+        "an edit before a restart",
+        "float16 with a scaler",
+        "a step's schedule after a skip",
+        "an epoch's after a skip",
+    ],
+)
+def test_a_rare_draw_with_a_restart_is_right(seed: int) -> None:
+    assert not play(seed)
+
+
 def test_the_seeds_have_each_trait_and_path() -> None:
     draws = [draw(seed) for seed in range(SEEDS)]
     for name, values in CHOICES.items():

@@ -27,7 +27,7 @@ from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.runs import LineCollector, ServerThread
 
 from .draws import KINDS, SERVED, Draw, draw
-from .script import BAD, EPOCHS, MINIBATCHES, SKIPPED, Script, error, first_checkpoint, weights
+from .script import BAD, EPOCHS, MINIBATCHES, SKIPPED, Item, Script, error, first_checkpoint, weights
 
 State = dict[str, Tensor]
 PATIENCE = 120.0
@@ -213,7 +213,11 @@ def _law(d: Draw, outcome: Outcome) -> Iterator[str]:
         plain.optimizer.state.clear()
         if not any("is not used" in line for line in outcome.log):
             yield "the loaded state of the optimizer is dropped in silence"
-    for seen in (seen for script in outcome.scripts for seen in script.passes):
+    epochs: dict[int, list[Item]] = {}  # a restarted worker may return to an epoch, for a minibatch that it had skipped
+    for script in outcome.scripts:
+        for epoch, seen in zip(script.epochs, script.passes, strict=True):
+            epochs.setdefault(epoch, []).extend(seen)
+    for seen in epochs.values():
         plain.train_epoch(seen, counts_repeats=d.path == "alone")
     yield from _compare(d, model, weights(plain.model), kind.law == "bits" and not has_own_state, "the plain loop")
 

@@ -86,6 +86,8 @@ class Script:
         self.schedulers: list[Any] = []
         self.passes: list[list[Item]] = []
         """What its loops have got."""
+        self.epochs: list[int] = []
+        """The epoch of each of these loops, if it is ported."""
         self.trained: list[int] = []
         """The minibatches of its steps."""
         self.stale_masters = 0
@@ -139,6 +141,7 @@ class Script:
         loader = DataLoader(TensorDataset(numbers), shuffle=True, generator=torch.Generator())
         ready()
         for epoch in self.replica.epochs(EPOCHS):
+            self.epochs.append(epoch)
             if self.d.accumulation == "by shard":
                 self.train_epoch([int(k) for (k,) in item] for item in self.replica.shard(loader, accumulate=2))
             else:
@@ -241,6 +244,9 @@ class Script:
         if self.replica is None and self.zero_is_a_gradient:
             for p in self.parameters:
                 p.grad = torch.zeros_like(p) if p.grad is None else p.grad
+                if p.dtype is torch.float16 and d.scaler:  # the mean is of unscaled gradients, and is rounded as such
+                    scale = self.scaler.get_scale()
+                    p.grad.copy_((p.grad.float() / scale).half().float() * scale)
         if d.scaler.startswith("unscales"):
             for one in self.optimizers if d.scaler == "unscales the optimizer" else steppers:
                 self.scaler.unscale_(one)
