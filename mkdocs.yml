@@ -82,6 +82,7 @@ nav:
   - Recipes:
       - recipes/index.md
       - recipes/evaluate.md
+      - recipes/counters.md
       - recipes/checkpoint.md
       - recipes/schedulers.md
       - recipes/gradients.md

@@ -111,11 +111,11 @@ def main() -> None:
     )
     scheduler = MultiStepLR(optimizer, milestones=[args.epochs // 2, args.epochs * 3 // 4], gamma=0.1)
     replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
-    start_epoch, best_acc1 = 0, 0.0
+    start_epoch, best = 0, {"acc1": 0.0}
 
     if args.resume:
         checkpoint = torch.load(args.resume)
-        start_epoch, best_acc1 = checkpoint["epoch"], checkpoint["best_acc1"]
+        start_epoch, best["acc1"] = checkpoint["epoch"], checkpoint["best_acc1"]
         model.load_state_dict(checkpoint["state_dict"])
         optimizer.load_state_dict(checkpoint["optimizer"])
         scheduler.load_state_dict(checkpoint["scheduler"])
@@ -124,20 +124,21 @@ def main() -> None:
         validate(val_loader, model)
         return
 
+    replica.register_for_checkpointing(best)
     for epoch in replica.epochs(start_epoch, args.epochs):
         train(replica.shard(train_loader), model, criterion, replica, epoch)
         acc1 = validate(val_loader, model)
         scheduler.step()
-        is_best, best_acc1 = acc1 > best_acc1, max(acc1, best_acc1)
+        is_best, best["acc1"] = acc1 > best["acc1"], max(acc1, best["acc1"])
         state = {
             "epoch": epoch + 1,
             "state_dict": model.state_dict(),
-            "best_acc1": best_acc1,
+            "best_acc1": best["acc1"],
             "optimizer": optimizer.state_dict(),
             "scheduler": scheduler.state_dict(),
         }
         save_checkpoint(state, is_best, args.folder) if replica.main else None  # only worker 0 saves
-    print(f"best {best_acc1:.3f}")
+    print(f"best {best['acc1']:.3f}")
 
 
 if __name__ == "__main__":

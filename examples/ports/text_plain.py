@@ -2,6 +2,7 @@
 
 import argparse
 import math
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -11,6 +12,7 @@ parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--iters", type=int, default=600)
 parser.add_argument("--batch-size", type=int, default=16)
 parser.add_argument("--lr", type=float, default=3e-3)
+parser.add_argument("--folder", type=Path, default=Path("text"), help="for the checkpoints")
 parser.add_argument("--seed", type=int, default=1337)
 args = parser.parse_args()
 device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
@@ -81,14 +83,25 @@ def get_lr(it: int) -> float:
     return args.lr * (0.1 + 0.45 * (1 + math.cos(math.pi * (it - warmup) / (args.iters - warmup))))
 
 
+def evaluate_and_save(step: int) -> None:
+    loss = estimate_loss()
+    print(f"step {step}: val loss {loss:.4f}", flush=True)
+    args.folder.mkdir(parents=True, exist_ok=True)
+    torch.save(model.state_dict(), args.folder / f"checkpoint-{step}.pt")
+    if loss < best["loss"]:
+        best["loss"] = loss
+        torch.save(model.state_dict(), args.folder / "best.pt")
+
+
 torch.manual_seed(args.seed)
 model = GPT().to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, weight_decay=0.1, betas=(0.9, 0.95))
+best = {"loss": math.inf}
 for iter_num in range(args.iters):
     for group in optimizer.param_groups:
         group["lr"] = get_lr(iter_num)
-    if iter_num % eval_interval == 0:
-        print(f"step {iter_num}: val loss {estimate_loss():.4f}", flush=True)
+    if iter_num % eval_interval == 0 or iter_num == args.iters - 1:
+        evaluate_and_save(iter_num)
     X, Y = get_batch("train")
     loss = model(X, Y)
     loss.backward()

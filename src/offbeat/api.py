@@ -29,6 +29,7 @@ from .core.topology import (
 from .core.values import ByWorkers
 from .errors import Deadlock, Diverged, Failure, LinkLost, WorkerLost
 from .experiment import Comparison, Grid, compare, rerun
+from .replica.first import main_process_first
 from .replica.replica import Replica
 from .simulator import presets
 from .simulator.chips import Chips
@@ -123,6 +124,7 @@ __all__ = [
     "Warmup",
     "WorkerLost",
     "compare",
+    "main_process_first",
     "methods",
     "presets",
     "rerun",

@@ -148,7 +148,7 @@ class Notice(NamedTuple):
     gradients: int
     what: str
     """``choice``: what the run expects, or how it continues. ``rise``: the loss has risen, perhaps on purpose.
-    ``alarm``: training is going wrong. At the end, ``failed``: the run has ended in that state; ``incomplete``: one of
+    ``warning``: a worker differs from the run. ``alarm``: training is going wrong. At the end, ``failed``: the run has ended in that state; ``incomplete``: one of
     its final checks has failed."""
     text: str
 

@@ -148,7 +148,10 @@ FIELDS["offbeat snapshot 4"] = FIELDS["offbeat snapshot 3"] | {
     "leases": FIELDS["offbeat snapshot 3"]["leases"] + " rates stepless",
     "pass": FIELDS["offbeat snapshot 3"]["pass"].replace("again", "retries"),
 }
-FIELDS["offbeat snapshot 5"] = FIELDS["offbeat snapshot 4"] | {"": FIELDS["offbeat snapshot 4"][""] + " values"}
+FIELDS["offbeat snapshot 5"] = FIELDS["offbeat snapshot 4"] | {
+    "": FIELDS["offbeat snapshot 4"][""] + " values",
+    "leases": FIELDS["offbeat snapshot 4"]["leases"] + " samples",
+}
 """What each format has. An entry never changes after a release: a change needs a new number, and a migration."""
 
 

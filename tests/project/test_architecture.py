@@ -22,7 +22,7 @@ ALL_PARTS, ANY_PACKAGE = PARTS | {"__version__"}, None
 ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     # part of the package: (parts it may import, third-party packages it may import)
     "core": ({"core"}, {"torch"}),
-    "auto": ({"auto", "core", "methods", "trace"}, set()),
+    "auto": ({"auto", "core", "methods", "trace"}, {"torch"}),
     "methods": ({"core", "methods"}, {"torch"}),
     "_base": ({"_base", "__version__"}, {"torch"}),
     "errors": ({"trace"}, set()),
@@ -45,7 +45,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "launcher": ({"_base", "errors", "launcher", "runtime", "watch"}, {"fsspec"}),
     "replica": (
         {"auto", "_base", "core", "errors", "kernels", "launcher", "model", "names", "replica", "runtime"},
-        {"torch"},
+        {"filelock", "torch"},
     ),
     "experiment": (ALL_PARTS, ANY_PACKAGE),
     "reproduce": (ALL_PARTS, {"matplotlib", "torch"}),

@@ -80,6 +80,7 @@ from offbeat.replica.exit import ExitGuard
 from offbeat.runtime.io.network import ProcessNetwork
 
 class Driver:
+    is_intact = True
     left, lock, terms = False, threading.RLock(), SimpleNamespace(worker=0)
     def leave(self, done):
         self.left = True

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 import offbeat as ob
+from offbeat.auto.earlier_moves import is_earlier
 from offbeat.core.clocked import Costs
-from offbeat.simulator.earlier_moves import is_earlier
 from offbeat.simulator.replay import replay
 
 

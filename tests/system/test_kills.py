@@ -182,7 +182,7 @@ def test_a_worker_leaves_after_sigterm(processes: Processes) -> None:
 
 @pytest.mark.parametrize("method", matrix_except(["asgd", "async-local-sgd"], "async-local-sgd"))
 def test_a_script_leaves_after_sigterm(processes: Processes, method: str) -> None:
-    """Its `Replica` leaves by itself once all gradients are delivered, so that no work is lost."""
+    """Its `Replica` leaves by itself. `test_ledger` shows that it sends its steps first."""
     (processes.folder / "endless.py").write_text(SCRIPT)
     argv = ["launch", "--method", method, "--workers", "2", "--out", "run", "endless.py"]
     process = processes.offbeat(*argv)
@@ -200,8 +200,6 @@ def test_a_script_leaves_after_sigterm(processes: Processes, method: str) -> Non
     assert "all workers have ended, not all by the end of their loops: the run is over" in processes.output(process)
     for i in range(2):
         assert f"worker {i} leaves because of SIGTERM" in (processes.folder / f"run/logs/worker-{i}.log").read_text()
-    counts = Counter(ob.Trace.read(processes.folder / "run/trace.jsonl").column("worker").tolist())
-    assert all(count % (8 if method == "async-local-sgd" else 1) == 0 for count in counts.values())
 
 
 EPOCHS = """

@@ -32,6 +32,7 @@ class Port(NamedTuple):
 
 
 TEXT = Port("text", 600, "val loss", 0.945, 1.008)
+DIFFUSION = Port("diffusion", 1000, "test loss", 0.2603, 0.2634)
 GAN = Port("gan", 12 * 112, "distance", 1.789, 2.348)
 PPO = Port("ppo", 60 * 16, "length", 152.8, 500.0)
 IMAGES = Port("images", 12 * 44, "best", 94.458, 96.977)
@@ -41,7 +42,7 @@ NEEDS = {"ppo": "gymnasium", "huggingface": "transformers", "lit": "lightning"}
 LOCAL = "LocalSGD(Local(SGD(0.1, momentum=0.9, nesterov=True, weight_decay=1e-4)), period=4)"
 DANA = "dana-zero(lr=0.05, weight_decay=1e-4)"
 RUNS = [
-    *((port, "") for port in (TEXT, PPO, IMAGES, TEXT_HF, DIGITS)),  # in the automatic mode
+    *((port, "") for port in (TEXT, DIFFUSION, PPO, IMAGES, TEXT_HF, DIGITS)),  # in the automatic mode
     (TEXT, "async-local-sgd(period=5)"),
     (TEXT, "local-sgd(period=5)"),
     (GAN, "async-local-sgd(period=1)"),
@@ -62,11 +63,11 @@ UPPER_LIMITS = {"gan": 36.66 / 5}
 untrained networks. Its result is between 2.0 and 3.3, depending on the order of steps and the time of the restart."""
 
 
-ADDED = {"text": 4, "gan": 5, "ppo": 4, "images": 6, "huggingface": 2, "lit": 3}
-"""The lines that each port adds. The sixth one of "images" lets only worker 0 save checkpoints."""
+ADDED = {"text": 8, "diffusion": 10, "gan": 5, "ppo": 4, "images": 7, "huggingface": 2, "lit": 3}
+"""The lines that each port adds. The last one of "images" lets only worker 0 save checkpoints."""
 
 
-@pytest.mark.parametrize("port", [TEXT, GAN, PPO, IMAGES, TEXT_HF, DIGITS], ids=lambda port: port.name)
+@pytest.mark.parametrize("port", [TEXT, DIFFUSION, GAN, PPO, IMAGES, TEXT_HF, DIGITS], ids=lambda port: port.name)
 def test_a_port_adds_a_few_lines_to_its_plain_script_and_only_the_gan_names_a_method(port: Port) -> None:
     plain, ours = ((PORTS / f"{port.name}{end}.py").read_text().splitlines() for end in ("_plain", ""))
     changes = [line for line in difflib.ndiff(plain, ours) if line[0] in "+-" and line[2:].strip()]
@@ -108,3 +109,29 @@ def test_three_workers_learn_the_same_although_one_is_killed(processes: Processe
     highest = UPPER_LIMITS.get(port.name, port.highest + spread)
     assert all(port.lowest - spread <= figure <= highest for figure in figures), figures
     assert torch.load(out / "model.pt", weights_only=True)
+
+
+@pytest.mark.parametrize(
+    ("port", "steps"), [(TEXT, [0, 200, 400, 599]), (DIFFUSION, [300, 600, 900, 1000])], ids=["text", "diffusion"]
+)
+def test_a_port_saves_the_checkpoints_of_its_plain_script_although_the_main_worker_is_killed_and_a_guest_is_late(
+    processes: Processes, port: Port, steps: list[int]
+) -> None:
+    folder, script = processes.folder / port.name, str(PORTS / f"{port.name}.py")
+    host = processes.offbeat(
+        "launch", "--invite", "--advertise", "127.0.0.1", "--out", "run", script, OMP_NUM_THREADS="1"
+    )
+    wait_until(lambda: any(folder.glob("checkpoint-*")), "a checkpoint", LIMIT)
+    (main,) = processes.running(port.name, "0")
+    os.kill(main, signal.SIGSTOP)
+    invitation = (processes.folder / "run" / "invitation").read_text().strip()
+    guest = processes.offbeat(
+        "join", "--name", "late", "--out", "guest", script, OFFBEAT_INVITATION=invitation, OMP_NUM_THREADS="1"
+    )
+    log = processes.folder / "run" / "logs" / "server-0.log"
+    wait_until(lambda: "worker 1 has joined" in log.read_text(), "the guest", LIMIT)
+    os.kill(main, signal.SIGKILL)
+    assert [processes.wait(each, LIMIT) for each in (host, guest)] == [0, 0], processes.output(host)
+    assert sorted(int(path.stem.partition("-")[2]) for path in folder.glob("checkpoint-*")) == steps
+    trace = ob.Trace.read(processes.folder / "run" / "trace.jsonl")
+    assert (len(trace), {event.worker for event in trace}, trace.shortfalls) == (port.steps, {0, 1}, [])

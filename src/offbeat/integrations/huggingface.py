@@ -6,6 +6,9 @@
 `distribute` modifies an existing trainer of any subclass, so a script changes in only one place. The trainer keeps its
 loop, arguments, data loader and samplers. It gets the minibatches that the run assigns to this worker, a `Replica` as
 its optimizer, and the run's step count. A callback could not do any of this.
+
+Scripts prepare their data before they have a trainer. So importing this module also lets
+``TrainingArguments.main_process_first`` wait for the other workers of a machine, as it does for the ranks of DDP.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from .._base.json import dumps_note
 from ..core.method import Method
 from ..replica.data.following import advance, follows
 from ..replica.data.passes import Plan
+from ..replica.first import main_process_first
 from ..replica.replica import Replica
 from ..replica.result import Result
 from ..runtime.rendezvous import Rendezvous
@@ -96,6 +100,17 @@ def distribute(
     trainer.remove_callback(DefaultFlowCallback)
     extend(trainer.callback_handler, _Handler).callbacks.insert(0, _RunFlow(trainer))
     return trainer
+
+
+@contextlib.contextmanager
+def _main_process_first(args: Any, *more: Any, **named: Any) -> Iterator[None]:
+    """``TrainingArguments.main_process_first``, which by itself knows only the ranks of a process group."""
+    with _among_ranks(args, *more, **named) if args.world_size > 1 else main_process_first():
+        yield
+
+
+_among_ranks = transformers.TrainingArguments.main_process_first
+transformers.TrainingArguments.main_process_first = _main_process_first  # type: ignore[method-assign]
 
 
 class _Distributed:
@@ -282,6 +297,14 @@ class _Distributed:
         if text := self._finish().share("best checkpoint", dumps_note(best, float)):
             vars(self.state).update(json.loads(text))
         return this._finalize_training(*args)
+
+    def _load_best_model(self) -> None:
+        """The checkpoint may be only on the disk of worker 0, so its parameters travel through the run."""
+        this: Any = super()
+        if self._result is None or self.is_world_process_zero() or Path(self.state.best_model_checkpoint).exists():
+            this._load_best_model()
+        if self._result is not None:
+            self._result.share_model()
 
     # tasks of worker 0
 

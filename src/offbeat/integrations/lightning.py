@@ -18,10 +18,11 @@ import torch
 
 from ..core.method import Method
 from ..replica.data.following import can_advance
+from ..replica.first import main_process_first
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .lightning_loops import Fit, attach
-from .trainers import join
+from .trainers import extend, join
 
 if TYPE_CHECKING:
     from lightning.fabric.plugins.environments.lightning import LightningEnvironment
@@ -123,6 +124,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
     def setup_environment(self) -> None:
         super().setup_environment()
         attach(self._trainer)
+        extend(self._trainer._data_connector, _DataConnector)
         kinds = [kind.__name__ for callback in self._trainer.callbacks for kind in type(callback).__mro__]
         search = next((kind for kind in kinds if kind in SEARCHES), None)
         self._is_searching = search is not None and self._trainer.state.fn == "fit"
@@ -187,3 +189,14 @@ class OffbeatStrategy(SingleDeviceStrategy):
         fit, self.fit = self.fit, None
         if fit is not None:
             fit.close(done)
+
+
+class _DataConnector:
+    """A mixin for the part of a Trainer that prepares the data."""
+
+    def prepare_data(self) -> None:
+        """One worker of each machine prepares, while the others there wait. Machines share no disk."""
+        this: Any = super()
+        with main_process_first() as is_first:
+            if is_first:
+                this.prepare_data()

@@ -30,6 +30,9 @@ has skipped a minibatch, it counts as used, so that nothing is trained twice.
 the script to use another object, and an instance attribute would end up in ``state_dict()``. A learning rate that the
 script sets itself spreads to all workers. No worker owns it, because an owner could die.
 
+**Counters and values.** The run's step number is the place of a minibatch among all leases, so it needs no message.
+Intervals, sums and registered objects go through the host's notes and grants, and none waits for another worker.
+
 **The end.** `exit` makes the worker leave however its script ends. Only the script knows which pass is its last, so it
 calls ``finish`` to get the final model, which arrives over a second connection (`result`). For the files of a
 transformers model, the worker records how transformers would save it, and the host repeats those steps without

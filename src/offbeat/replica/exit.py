@@ -101,6 +101,8 @@ class ExitGuard:
         """Whether this is a copy in a child process."""
         self.last_values: Callable[[], Values | None] = lambda: None
         """Returns the weights that the script has set since its last step."""
+        self.save: Callable[[], None] = lambda: None
+        """Gives the run the objects that the script keeps there."""
         self.closers: list[Callable[[], None]] = []
         """Called when the worker has left. Like `last_values`, they must not refer to its replica."""
         self._has_read = _thread.allocate_lock()  # held while a thread has yet to read the model of a dropped replica
@@ -172,9 +174,17 @@ class ExitGuard:
                             driver.values = self.last_values()
                     finally:
                         self._note_read()
+                        if not (self.has_ranks or driver.left) and driver.is_intact:  # ranks leave one by one
+                            self._save()
                         driver.leave(done)
         finally:
             self.forget()
+
+    def _save(self) -> None:
+        try:
+            self.save()
+        except (OSError, ValueError) as error:
+            self.log.warning(f"the last changes of the script's registered objects are not kept: {error}")
 
     def _note_read(self) -> None:
         with contextlib.suppress(RuntimeError):  # nothing waits for it
@@ -200,7 +210,8 @@ class ExitGuard:
 
     def forget(self) -> None:
         """Unregister from the process, and let go of the model."""
-        closers, self.closers, self.last_values = self.closers, [], lambda: None
+        closers, self.closers = self.closers, []
+        self.last_values = self.save = lambda: None
         for close in closers:
             close()
         if self._left is not None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Self, SupportsFloat, TypeVar, overload
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.swa_utils import AveragedModel
 
 from .._base.log import WORKER, show_by_default
 from ..auto.choice import Automatic
@@ -33,15 +34,21 @@ from ..runtime.worker.entry import enter
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
 from .adjustment import Adjustment
+from .average import RunDecay
 from .buffers import RULES, BufferPolicy, Policy
+from .data.drawn import require_same
 from .data.passes import Passes
 from .data.rates import RunRates
+from .data.reduction import Reduction, reduce
 from .data.schedulers import Schedulers, checked
+from .data.settings import RunSettings
 from .data.shard import Shard
 from .data.skips import Skips
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard, failed, interrupted
+from .intervals import Intervals
 from .joining import choose_method, membership, refuse_second, register, warn_of_early_copy
+from .kept import KeptObjects
 from .model_sync import ModelSync
 from .models import Model, callable_modules, one_module
 from .optim.combined import CombinedOptimizer
@@ -125,6 +132,7 @@ class Replica(Optimizer):
         watchdog: If True, the run raises an alarm and counts as failed if this worker's training collapses.
         keep_gradients: If True, `step` leaves the gradients in the model, as an optimizer does, and the script must
             clear them. CUDA graphs need this, because they write into the tensors that they captured.
+        max_steps: The `global_step` at which all loops over `shard`, `steps` and `epochs` end.
 
     Raises:
         ValueError: If the model cannot be flattened, if the run has a different model or method, or if
@@ -165,7 +173,10 @@ class Replica(Optimizer):
         buffers: Policy = "fresh",
         watchdog: bool = True,
         keep_gradients: bool = False,
+        max_steps: int | None = None,
     ) -> None:
+        if max_steps is not None and (type(max_steps) is not int or max_steps < 1):
+            raise ValueError(f"max_steps = {max_steps!r}: it must be an integer of at least 1, or None")
         module = one_module(model, ranks=group is not None)
         if buffers not in ("fresh", *RULES, "own"):
             raise ValueError(f'buffers = {buffers!r}: must be "fresh", "average", "first" or "own"')
@@ -236,6 +247,12 @@ class Replica(Optimizer):
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it
         self._rates = RunRates(partial(_groups, self._binding.given, holder), self.passes, not self._binding.optional)
         self._schedulers = Schedulers(self.passes, self._rates)
+        settings = self._settings = RunSettings(self._binding.given, self.passes, self._rates, self._schedulers)
+        self.passes.before_minibatch.insert(0, lambda number, _: settings.before_minibatch(number))
+        self.passes.max_steps, self._frozen, self._kept = max_steps, frozen, KeptObjects(self.passes)
+        self._intervals = Intervals(self.passes, self._kept)
+        self.passes.before_pass.append(self._kept.save)
+        self._guard.save = self._kept.save
         self._evaluating = False  # whether `eval` has switched an optimizer
         self._scaler_reader = ScalerReader()
         self._empty_steps: int | None = None  # in a row without a gradient; None before the first one with a gradient
@@ -278,8 +295,81 @@ class Replica(Optimizer):
 
     @property
     def main(self) -> bool:
-        """True only on the first rank of worker 0. Use it to print, evaluate or save once for the whole run."""
+        """True only on the first rank of worker 0. Use it to print, evaluate or save after a pass, and see `every`."""
         return self.id == 0 and self.ranks.rank == 0
+
+    @property
+    def global_step(self) -> int:
+        """The number of steps of the whole run so far. Use it in place of a counter, which would count only this worker's.
+
+        It is the place of this worker's last minibatch among those of all passes, so it jumps over the others' steps, and
+        is right after a restart. To accumulate gradients, use ``shard(loader, accumulate=k)``. In a script without
+        `shard` or `steps`, it is this worker's steps times the number of workers.
+        """
+        return self.passes.global_step
+
+    def every(self, steps: int) -> list[int]:
+        """The multiples of ``steps`` that the run has reached since the last call, and at the end its last step.
+
+        The list is empty except at the `main` worker. So ``if replica.every(100):`` replaces
+        ``if step % 100 == 0 and replica.main:``, and ``for step in replica.every(100):`` also gives each step's number,
+        for the names of files. Call it in each step, at all workers. Before the step it includes 0. The end is known from
+        ``max_steps``, `epochs` or `steps`. A restarted main worker makes up for what it has missed.
+        """
+        return self._intervals.due(steps)
+
+    @overload
+    def reduce(self, value: Tensor, reduction: Reduction = "sum", *, name: str = "", wait: float = 0.1) -> Tensor: ...
+
+    @overload
+    def reduce(self, value: float, reduction: Reduction = "sum", *, name: str = "", wait: float = 0.1) -> float: ...
+
+    def reduce(self, value: Any, reduction: Reduction = "sum", *, name: str = "", wait: float = 0.1) -> Tensor | float:
+        """After a pass, combine a number or a small tensor that each worker has computed over its minibatches.
+
+        With "sum", ``value`` is a total, such as the number of right answers. With "mean", it is a mean over
+        minibatches, and workers are weighted by their numbers. Calls are matched by ``name``, and then by their order.
+
+        It waits at most ``wait`` seconds for the other workers. If one is later than that or has died, the result is an
+        estimate from the minibatches that are known.
+        """
+        return reduce(self.passes, value, reduction, name, wait)
+
+    def register_for_checkpointing(self, *objects: Any) -> None:
+        """Keep small objects with the run: dictionaries, or objects with ``state_dict`` and ``load_state_dict``.
+
+        If the run already has their states, after a restart, a resume or a late join, this call restores them in place.
+        The states are those of the main worker, as of its last pass or its last second. Register the same objects in the
+        same order everywhere. Raises ``ValueError`` for a state above 190 kB, or with anything else than numbers, text,
+        tensors, and lists and dictionaries of them.
+        """
+        for kept in objects:
+            self._kept.register(kept)
+
+    def moving_average(self, decay: float, average: AveragedModel | None = None) -> AveragedModel:
+        """An exponential moving average (EMA) of the model whose ``decay`` applies to each step of the whole run.
+
+        Returns torch's ``AveragedModel``: a new one, or the ``average`` that you pass. Call its
+        ``update_parameters(model)`` after each step, or after some. Each worker has its own, and a restarted one begins
+        it anew. The run writes that of a worker with many steps to ``average.pt``. Raises ``ValueError`` for a sharded
+        model.
+        """
+        passes = self.passes
+        update = RunDecay(decay, lambda: passes.global_step)
+        if not self.flat.whole:
+            raise ValueError(
+                "moving_average() does not support a sharded model: use decay ** replica.workers in your own"
+            )
+        if average is None:
+            average = AveragedModel(self.model).requires_grad_(False)
+        elif not isinstance(average, AveragedModel):
+            raise ValueError(
+                f"average = {type(average).__name__}: must be a torch.optim.swa_utils.AveragedModel, or None"
+            )
+        average.avg_fn, average.multi_avg_fn = None, update
+        if self._frozen is not None:
+            self._frozen.average = average.module
+        return average
 
     def model_state(self) -> dict[str, Any]:
         """Return a copy of the ``state_dict`` of the run's current model.
@@ -337,6 +427,8 @@ class Replica(Optimizer):
             loss, closure = None, loss
         binding, method = self._binding, self.worker.terms.method
         with self.worker.waiting():  # nothing in here waits for the device, whose work belongs to the gradient
+            if self._guard.unfinished is None and not self.worker.left:  # the script has no passes
+                self._settings.before_minibatch(0)
             self._rates.before_step()
             self._share_groups()
             stepped = self._check()
@@ -486,10 +578,12 @@ class Replica(Optimizer):
             self.worker.step(IN_MODEL if gradient is None else gradient(), loss)
             self._guard.stepped()
             ended, passes.ended, passes.has_stepped = passes.ended, False, True
+            passes.stepped = passes.position
             with self.worker.waiting():  # a script alone would not load parameters
                 sync.load(keep_gradients=self._keeps_gradients and gradient is None)
                 if ended and not passes.running:  # the pass ended before this step: its data were read ahead
                     sync.show_shipped()
+                self._kept.after_step()
             if self.ranks.any(self._guard.terminating()) and self.worker.may_leave:
                 WORKER.info(f"worker {self.id} leaves because of SIGTERM")
                 self.leave(done=False)
@@ -573,12 +667,17 @@ class Replica(Optimizer):
         """
         return self.passes.epochs(range(*bounds), None if scheduler is None else self._schedulers.by_epochs(scheduler))
 
-    def steps(self, count: int) -> Shard[int]:
+    def steps(self, count: int, *, data: Any = None) -> Shard[int]:
         """Split the numbers 0, ..., ``count`` - 1 among all workers, so that they take ``count`` steps in total.
 
-        Use this if the script creates its own minibatches, such as random slices of a text or episodes of a game.
+        Use this if the script creates its own minibatches, such as random slices of a text or episodes of a game. Pass
+        what it draws them from as ``data``: a tensor, an array, a text, or a list or dictionary of them. They must stay
+        the same, and a worker whose data differ from the run's gets a ``ValueError``.
         """
-        return self.shard(range(count))
+        require_same(data, self.passes)
+        shard = self.shard(range(count))
+        shard.is_whole_run = True
+        return shard
 
     def stop(self) -> None:
         """End the run for all workers, for example for early stopping. All loops over `shard` and `epochs` end."""

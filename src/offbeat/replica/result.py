@@ -9,12 +9,13 @@ import torch
 from torch import Tensor
 
 from .._base.log import WORKER
+from ..core.fragments import Fragments
 from ..core.method import ServerMethod
 from ..errors import LinkLost
 from ..kernels.home import Home
+from ..model.layout import layout_of
 from ..runtime.protocol.values import overlaid
 from ..runtime.rendezvous import Rendezvous
-from ..runtime.worker.describe import module_hello
 from ..runtime.worker.ending import Ending
 from ..runtime.worker.own_model import OwnModel
 from .model_sync import ModelSync
@@ -41,13 +42,31 @@ class Result:
         if self.sync.worker.terms.has_several:
             WORKER.info(f"worker {self.worker} has ended its loop, and waits for the last steps of the others")
         leave()
-        with self._connection(lacking):
+        self._download(lacking)
+
+    def _download(self, consequence: str) -> None:
+        with self._connection(consequence):
             if self.ending is not None:
-                model, method = OwnModel(self.sync.flat.source), self.sync.worker.terms.method
-                fragments = None
-                if isinstance(method, ServerMethod) and len(self.rendezvous.servers) > 1:
-                    fragments = method.divide(model.size, dict(module_hello(self.model)["layout"]))
-                self._write(self.ending.result(self.sync.worker, model, fragments))
+                model = OwnModel(self.sync.flat.source)
+                self._write(self.ending.result(self.sync.worker, model, self._fragments(model.size)))
+
+    def _fragments(self, size: int) -> Fragments | None:
+        """Those of which several servers have shares."""
+        method = self.sync.worker.terms.method
+        if isinstance(method, ServerMethod) and len(self.rendezvous.servers) > 1:
+            return method.divide(size, dict(layout_of(self.model)))
+        return None
+
+    def share_model(self) -> None:
+        """Make the parameters that worker 0 has now the run's result, and those of all workers. The others call this
+        after `share`."""
+        if self.worker:
+            self._download("its model is the last one, and not the one that worker 0 has chosen")
+            return
+        with self._connection("model.pt is the last model, and not the one that it has chosen"):
+            if self.ending is not None:
+                x = self.sync.flat.read()
+                self.ending.set_result(x, self._fragments(len(x)))
 
     def share(self, name: str, text: str) -> str:
         """The ``text`` of worker 0, which becomes the note ``name``. Others wait until worker 0 has called `close`."""

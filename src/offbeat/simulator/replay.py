@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from ..auto.choice import Automatic
+from ..auto.earlier_moves import EarlierMoves, is_earlier
 from ..core.clocked import ClockedMethod, Costs
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from ..core.loops import (
@@ -42,7 +43,6 @@ from ..core.rates import Dial, M, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import leaves, rebuild
 from ..trace import Event, Incident, Operations, Trace
-from .earlier_moves import EarlierMoves, is_earlier
 from .run import Run
 
 

@@ -156,7 +156,7 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
 
     yield from family("run_seconds", "gauge", "Seconds since the run began.", ("", clock))
     yield from family("run_over", "gauge", "1 when the run is over.", ("", float(status.over)))
-    alarms = float(sum(notice["what"] not in ("choice", "rise") for notice in view.notices))
+    alarms = float(sum(notice["what"] not in ("choice", "rise", "warning") for notice in view.notices))
     yield from family("alarms_total", "counter", "Alarms of the watchdog, and its verdict.", ("", alarms))
     yield from family("gradients_total", "counter", "Gradients that have been applied.", ("", float(view.gradients)))
     yield from family(

@@ -263,7 +263,7 @@ def test_a_scheduler_that_steps_within_a_pass_and_was_not_given_is_reported(
         for _ in range(2):
             for (x,) in replica.shard(loader(shuffle=False)):
                 train_step(replica, x)
-                counts.append(len({id(record) for record in caplog.records if record.message == NOT_GIVEN}))
+                counts.append(len({id(record) for record in caplog.records if record.message.endswith(NOT_GIVEN)}))
                 if how == "by hand":
                     script.set(script.share * 0.9)
                 elif how != "epoch":

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -12,9 +14,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
+import offbeat as ob
+from offbeat.replica.data import leased_pass
 from offbeat.replica.data.samples import sample_of
 from offbeat.runtime.protocol.samples import differences
 from tests.support.loaders import Serve, leave_run, make_replicas, run_config, train_step
+from tests.support.runs import wait_until
 
 SIZE = 200
 IMAGES = torch.randn(SIZE, 3, 32, 32, generator=torch.Generator().manual_seed(0))
@@ -124,7 +129,10 @@ def test_a_worker_with_other_data_is_refused(accumulate: int | None, is_late: bo
 
 
 @pytest.mark.parametrize("doubt", ["a part agrees", "another epoch"])
-def test_a_worker_whose_data_may_differ_on_purpose_is_warned(doubt: str, serve: Serve, caplog: Any) -> None:
+def test_a_worker_whose_data_may_differ_on_purpose_is_warned(
+    doubt: str, serve: Serve, caplog: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leased_pass, "VERDICT", 0.0)  # the other worker does not answer
     run = serve(run_config())
     replicas = make_replicas(run)
     for k, replica in enumerate(replicas):
@@ -133,6 +141,61 @@ def test_a_worker_whose_data_may_differ_on_purpose_is_warned(doubt: str, serve: 
             train_step(replica, torch.ones(1))
     assert caplog.text.count(DIFFER) == 1
     leave_run(run, *replicas)
+
+
+@pytest.mark.parametrize("changes", [False, True], ids=["constant", "changed in place"])
+def test_a_worker_that_joins_in_a_later_epoch_is_refused_once_another_one_shows_the_present_data(
+    changes: bool, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leased_pass, "VERDICT", 0.0)
+    run, machine = serve(run_config()), [0]
+    a, b = make_replicas(run)
+    ours = DataLoader(Files(lambda k: k + 1000 * machine[0]), 10)
+    for _ in a.shard(ours, epoch=0):
+        train_step(a, torch.ones(1))
+    machine[0] = int(changes)
+    late, present = iter(b.shard(DataLoader(Files(lambda k: k + 1000), 10), epoch=1)), iter(a.shard(ours, epoch=1))
+    for loop, replica in (late, b), (present, a), (present, a):
+        next(loop)
+        train_step(replica, torch.ones(1))
+    with contextlib.nullcontext() if changes else pytest.raises(ValueError, match=DIFFER):
+        for _ in late:
+            train_step(b, torch.ones(1))
+    assert any("worker 1: it is refused" in notice for notice in run.machine.records.notices) != changes
+    leave_run(run, a, b)
+
+
+def test_a_late_worker_with_other_data_takes_no_step_also_after_its_restart(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leased_pass, "VERDICT", 60.0)
+    run, (ours, theirs) = serve(run_config()), (DataLoader(Files(int, machine), 10) for machine in range(2))
+    a, b = make_replicas(run)
+    for _ in a.shard(ours, epoch=0):
+        train_step(a, torch.ones(1))
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(next, iter(b.shard(theirs, epoch=1)))
+        wait_until(lambda: run.machine.leases.samples.wants(0), "the doubt")
+        for _ in a.shard(ours, epoch=1):
+            train_step(a, torch.ones(1))
+    assert DIFFER in str(first.exception())
+    b.leave(done=False)
+    b = ob.Replica(torch.nn.Linear(1, 1), rendezvous=run.rendezvous(1))
+    with pytest.raises(ValueError, match=DIFFER):
+        next(iter(b.shard(theirs, epoch=2)))
+    leave_run(run, a, b)
+
+
+def test_a_worker_that_comes_after_the_end_with_longer_data_fails_the_run(serve: Serve) -> None:
+    run = serve(run_config())
+    (a,) = make_replicas(run, 1)
+    for _ in a.shard(list(range(2)), epoch=0):
+        train_step(a, torch.ones(1))
+    b = ob.Replica(torch.nn.Linear(1, 1), rendezvous=run.rendezvous(1))
+    with pytest.raises(ValueError, match="320 minibatches in epoch 0, after the run had trained on 2"):
+        next(iter(b.shard(list(range(320)), epoch=0)))
+    assert [each.is_failure for each in run.machine.records.checks.shortfalls()] == [True]
+    leave_run(run, a, b)
 
 
 def test_a_data_set_is_sampled_once(serve: Serve) -> None:

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Generator, Iterator
 from typing import Any, NamedTuple
 
+from ...core.method import ServerMethod
 from ...core.seeds import derive
 from ...runtime.protocol.leases import Key, Lease, LeaseRequest, Opening
 from .orders import Order, preserved
@@ -19,6 +20,8 @@ from .sources import AccumulatedSource, DataSource
 
 MAX_WAIT = 60.0
 """Seconds for which a worker that got nothing of a pass waits for the next pass to begin."""
+VERDICT = 10.0
+"""Seconds for which a newcomer whose data are in doubt waits for the comparison, before it trains on them."""
 
 
 class Loading(NamedTuple):
@@ -50,6 +53,7 @@ class LeasedPass:
         self._other: tuple[Key, Order | None] = key, self.order  # the pass of the last lease, which may be a later one
         self._served = False  # whether this loop has had a minibatch
         self._exhausted = False  # whether the run has no more for it
+        self._has_answered = False  # whether it has sent a sample because the run has asked for one
         self._own_only = False  # whether leases of other passes are refused
 
     def _order(self, key: Key) -> Order:
@@ -85,11 +89,15 @@ class LeasedPass:
         passes, worker, whole = self.passes, self.worker, False
         passes.leased[self] = self.opening.number
         try:
-            if passes.is_new(self.source.data) and (sample := passes.ranks.broadcast(self.source.sample())):
-                passes.request(LeaseRequest(open=self.opening, sample=sample))
+            if passes.is_new(self.source.data):
+                self._send_sample()
+            passes.keep_last(self.opening)  # before a reserve could take it
             if (skip := max(skip, self.plan.start - self.first)) > 0:
                 passes.request(LeaseRequest(open=self.opening, skip=skip))
             for minibatch in self._load():
+                if worker.wants_sample and not self._has_answered and passes.running == 1:
+                    self._has_answered = True
+                    self._send_sample()
                 passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
                 if self._begin():
                     yield minibatch
@@ -100,6 +108,17 @@ class LeasedPass:
             del passes.leased[self]
             worker.close_pass(self.opening, whole)
             worker.unused.extend(lease for one in self.loading if one.joins == worker.joins for lease in one.leases)
+
+    def _send_sample(self) -> None:
+        """Let the run compare this worker's data with those of others."""
+        passes = self.passes
+        if not isinstance(self.source.data, range) and (sample := passes.ranks.broadcast(self.source.sample())):
+            grant, end = passes.request(LeaseRequest(open=self.opening, sample=sample)), time.monotonic() + VERDICT
+            is_served = isinstance(self.worker.terms.method, ServerMethod)  # peers may wait for this one to get on
+            while grant.is_doubted and is_served and not passes.ranks.any(time.monotonic() > end):
+                time.sleep(0.05)
+                grant = passes.request(LeaseRequest())
+        self.worker.wants_sample = False
 
     def _load(self) -> Iterator[Any]:
         return self.source.load(self)

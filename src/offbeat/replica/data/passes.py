@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..._base.log import printable
-from ...runtime.protocol.leases import COUNTED, Grant, Key, Lease, LeaseRequest
+from ...runtime.protocol.leases import COUNTED, Grant, Key, Lease, LeaseRequest, Opening
 from ...runtime.worker.driver import Driver
 from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
@@ -40,6 +42,16 @@ class Plan(NamedTuple):
     def limit(self, first: int) -> int | None:
         """How many steps may follow the position ``first``; None: any number."""
         return None if self.stop is None else max(0, self.stop - first)
+
+
+@dataclass
+class Share:
+    """What a worker has had of a pass that has ended."""
+
+    key: Key
+    minibatches: float  # of this worker
+    whole: float  # those of all workers; 0 if its loop was left early, so that their number is unknown
+    calls: Counter[str] = field(default_factory=Counter)  # of `Replica.reduce` since, by name
 
 
 class Passes:
@@ -74,11 +86,29 @@ class Passes:
         """The position at which the last complete pass has ended."""
         self.number = 0
         """The number of the last pass that the script has begun: its epoch, if it has one."""
+        self.max_steps: int | None = None
+        """The position at which the training ends, if the script has set one."""
+        self.stepped = 0
+        """The `position` at the last step."""
+        self.origin = 0
+        """The position at which the script would begin if it were alone."""
+        self.end: int | None = None
+        """The position of the run's last step, once the worker has begun the pass that has it."""
+        self.share: Share | None = None
+        """Of the last pass that has ended."""
+        self.keeps_last = False
+        """Whether the script needs the run's last minibatch at the main worker: see `Replica.every`."""
+        self.keeps_objects = False
+        """Whether the script has registered objects, which the run restores."""
+        self.before_pass: list[Callable[[], None]] = []
+        """Called when a pass begins."""
         self.before_minibatch: list[Callable[[int, int], None]] = []
         """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
         self._script_epochs = ScriptEpochs()
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
+        self._announced: object = None  # see `keep_last`
+        self._first_epoch: int | None = None  # that the script has named
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
         self._logged = set[str]()
         self._sampled: dict[int, Callable[[], object]] = {}  # by `id`: references to the data of earlier passes
@@ -89,8 +119,12 @@ class Passes:
             raise ValueError(f"epochs: {epochs} must go up by one, from 0 or more")
         self.model.offer_initial()
         first = max(self.run_epoch(len(epochs)), epochs.start)
+        self._first_epoch = epochs.start if self._first_epoch is None else self._first_epoch
         if first > epochs.start:
-            self.warn_once("epoch", f"the run is at epoch {first}, and this worker begins there")
+            anew = "; the script's variables begin anew, unless it calls replica.register_for_checkpointing"
+            self.warn_once(
+                "epoch", f"the run is at epoch {first}, and this worker begins there{anew * (not self.keeps_objects)}"
+            )
             if first >= epochs.stop:  # its work is done without a step, and the run need not wait for it
                 self.guard.unfinished = False
         try:
@@ -99,11 +133,49 @@ class Passes:
                 if on_epoch is not None:
                     on_epoch(self._current)
                 yield self._current
-                if self._complete():
+                if self.is_at_limit or self._complete():
                     self.guard.epochs_left = 0
                     return
         finally:
             self._current = None
+
+    @property
+    def global_step(self) -> int:
+        """See `Replica.global_step`."""
+        if self.guard.unfinished is None:  # the script has no passes
+            return self.worker.node.gradient * self.worker.terms.workers
+        return max(self.stepped, self.position - 1, self.reached)
+
+    @property
+    def is_at_limit(self) -> bool:
+        """Whether the run has taken `max_steps`."""
+        return self.max_steps is not None and self.global_step >= self.max_steps
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether this worker has come to the run's last step."""
+        return self.is_at_limit or (self.end is not None and max(self.position, self.reached) >= self.end)
+
+    def note_beginning(self, key: Key, first: int, length: int | None, skip: int, is_whole_run: bool) -> None:
+        """Record that a pass for training begins, with ``length`` minibatches after the position ``first``, of which it
+        will ``skip`` some. ``is_whole_run``: outside of epochs, no other pass is expected."""
+        if self.share is None and not self.minibatches:
+            epoch = self._first_epoch if key[0] >= 0 and self._first_epoch is not None else key[1] * (key[0] >= 0)
+            self.origin = first + skip - (key[1] - epoch) * (length or 0)
+        is_last = self.guard.epochs_left == 0 if self._current is not None else is_whole_run
+        end = None if length is None else first + length
+        if self.max_steps is not None and (end is None or self.max_steps <= end):
+            self.end = self.max_steps
+        else:
+            self.end = end if is_last else None
+
+    def keep_last(self, opening: Opening | None) -> None:
+        """If the script `keeps_last`, and ``opening`` is the run's last pass, tell the host so, once."""
+        if not self.keeps_last or self.alone or self.worker.left or self.running != 1 or self.end is None:
+            return
+        if opening is not None and self._announced != (opening, self.worker.joins):
+            self._announced = opening, self.worker.joins
+            self.request(LeaseRequest(open=opening, keeps_last=True))
 
     @property
     def hint_to_catch_up(self) -> str:
@@ -135,7 +207,13 @@ class Passes:
         if index is None:
             number = max(self._counted, least)
             if not self.alone and (label := script_epoch()) is not None:
-                number = self._script_epochs.number(label, number, self.note)
+                counted, number = number, self._script_epochs.number(label, number, self.note)
+                if number != counted and not self._script_epochs.is_trusted:
+                    self.warn_host(
+                        "guess",
+                        f"it resumes at pass {number}, as guessed from a variable of its script. To be sure, name the "
+                        "epoch: replica.epochs(start, stop), or replica.shard(loader, epoch=epoch)",
+                    )
             self._counted = number + 1
             return COUNTED, number
         if index != self._epoch:
@@ -177,12 +255,18 @@ class Passes:
         """Send a request about passes to the host: see `LeaseRequest`. Raises ``ValueError`` if it refuses."""
         with self.guard.driving():
             grant = self.worker.request_leases(request)
-        self.worker.learn_rates(grant.shared_rates)
+        self.worker.learn(grant)
         if grant.refused:
             raise ValueError(printable(grant.refused))
         if grant.warning:
             self.warn_once(grant.warning, grant.warning)
         return grant
+
+    def warn_host(self, kind: str, text: str) -> None:
+        """`warn_once` about this worker, which ``text`` calls "it", also on the host's terminal."""
+        if kind not in self._logged and not self.alone:
+            self.worker.report.warnings.append(text[:2000])
+        self.warn_once(kind, f"worker {self.worker.terms.worker}: {text}")
 
     def warn_once(self, kind: str, text: str) -> None:
         """Log ``text``, unless a warning of this ``kind`` was logged before."""

@@ -90,11 +90,11 @@ class RunRates:
                 passes.request(LeaseRequest())
             self._begin()
         is_within, self._stepped_in = self._stepped_in == passes.number, passes.number
-        if unknown := self._of_unknown_schedulers():  # their changes cannot be told from others
+        if unknown := self.of_unknown_schedulers():  # their changes cannot be told from others
             before, self._seen = self._seen, self._read()
             is_comparable = is_within and passes.running and len(before) == len(self._seen) > 0
             if self.reports and is_comparable and any(before[k] != self._seen[k] for k in unknown):
-                passes.warn_once("scheduler", NOT_GIVEN)
+                passes.warn_host("scheduler", NOT_GIVEN)
                 self._peak = max(self._peak, *(before[k] for k in unknown))
                 worker.is_schedule_unfinished = any(self._seen[k] > NEAR_END * self._peak for k in unknown)
             elif is_comparable:
@@ -120,7 +120,7 @@ class RunRates:
         self._notice()
         # a change so far is a checkpoint that was loaded, or a rate that this worker is to have for itself
         self._is_changed, self._factors = False, (1.0,) * len(self._seen)
-        if run is not None and not self._of_unknown_schedulers():
+        if run is not None and not self.of_unknown_schedulers():
             if self._is_loaded and len(run.factors) == len(self._seen):
                 self._factors = run.factors
             self._take(run)
@@ -134,7 +134,7 @@ class RunRates:
         if len(now) != len(before):
             self._factors = (1.0,) * len(now)
         elif (factors := _ratios(now, before)) and self._cancel(factors):
-            self._write(before)
+            self.write(before)
         else:
             self._is_changed = True
             self._factors = tuple(
@@ -175,9 +175,9 @@ class RunRates:
             if _key(group) in self._scheduled and self._factors[k]:
                 rates[k] = self._seen[k] * (run.factors[k] / self._factors[k])
         self._factors = run.factors
-        self._write(rates)
+        self.write(rates)
 
-    def _of_unknown_schedulers(self) -> list[int]:
+    def of_unknown_schedulers(self) -> list[int]:
         """The indices of the groups that have a scheduler that was not given. A scheduler adds ``initial_lr``."""
         groups = enumerate(self.groups())
         return [k for k, group in groups if "initial_lr" in group and _key(group) not in self._scheduled]
@@ -187,7 +187,8 @@ class RunRates:
         rates = tuple(math.nan if group.get("lr") is None else float(group["lr"]) for group in self.groups())
         return rates if len(rates) <= MAX_GROUPS and all(0 <= rate <= MAX_RATE for rate in rates) else ()
 
-    def _write(self, rates: Sequence[float]) -> None:
+    def write(self, rates: Sequence[float]) -> None:
+        """Give the groups these rates, which is no change by the script."""
         for group, rate in zip(self.groups(), rates, strict=True):
             if hasattr(group["lr"], "fill_"):  # a compiled step refers to this tensor
                 group["lr"].fill_(rate)

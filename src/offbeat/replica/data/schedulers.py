@@ -15,11 +15,19 @@ from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, ReduceLROnPlateau
 
 from .following import advance, can_advance, follow, steps_taken
 from .passes import Passes
 from .rates import Group, RunRates
+
+LOW, RISEN, BEYOND = 0.01, 0.05, 1.1
+"""A schedule has ended at `LOW` times its peak. It is past its end if it has `RISEN` again or stays at 0, at a step that is
+`BEYOND` times as late."""
+PAST_END = (
+    "its {} is past the end of its schedule, at step {} of the run. A counter of the script counts only this worker's "
+    "steps: use replica.global_step instead, and end the run with Replica(..., max_steps=)"
+)
 
 
 def checked(given: Any, optimizer: Any) -> list[Any]:
@@ -78,6 +86,11 @@ class Schedulers:
         if not passes.alone:
             passes.before_minibatch.append(self._before_minibatch)
 
+    @property
+    def counting(self) -> list[Any]:
+        """The schedulers that were given, and that count their steps."""
+        return [scheduler for scheduler in self._given if not _takes_argument(scheduler)]
+
     def add(self, scheduler: Any) -> None:
         """Let a scheduler of the script follow the run. Alone, and if it needs a metric, it stays as it is."""
         require_scheduler(scheduler)
@@ -130,6 +143,8 @@ class Schedulers:
         self._find_loaded()
         for due in self._dues:
             due.before_minibatch(passes, minibatches)
+            if due.is_past_end(minibatches) and self.passes.max_steps is None and self.passes.worker.terms.has_several:
+                self.passes.warn_host("past its end", PAST_END.format(type(due.scheduler).__name__, minibatches))
         self.rates.before_minibatch(passes)
 
 
@@ -154,6 +169,7 @@ class StepsDue:
         self._origin, self._stride = 0, 1  # step k is due after `origin + k * stride` passes
         self._called_after: int | None = None  # the passes before the last call
         self._joined_after: int | None = None  # those before this worker's first minibatch
+        self._peak, self._ended_at = 0.0, 0  # see `is_past_end`
         self._is_called = False  # whether there was a call since the last minibatch began
 
     def __call__(self) -> int:
@@ -176,6 +192,16 @@ class StepsDue:
             self.unit = unit
             passes.note(self.name, unit)
         return due
+
+    def is_past_end(self, minibatches: int) -> bool:
+        """Whether a schedule that counts steps has come down, and goes on after the run's ``minibatches``."""
+        groups, is_cyclic = _groups(self.scheduler), isinstance(self.scheduler, CyclicLR | CosineAnnealingWarmRestarts)
+        if is_cyclic or not (groups and self.unit.isdigit() and isinstance(rate := groups[0].get("lr"), int | float)):
+            return False
+        self._peak = max(self._peak, rate)
+        if not self._ended_at and self._peak and rate <= LOW * self._peak:
+            self._ended_at = minibatches
+        return 0 < BEYOND * self._ended_at < minibatches and not 0 < rate <= RISEN * self._peak
 
     def _after_pass(self) -> int:
         """The steps that are due at a call after a pass. Not each pass needs to be followed by one."""

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from ...runtime.protocol.leases import Key
 from .leased_pass import LeasedPass
 from .loader_state import LoaderState
-from .passes import Passes, Plan
+from .passes import Passes, Plan, Share
 from .resized_pass import sized_pass
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
 from .streamed_pass import StreamedPass
@@ -49,6 +49,7 @@ class Shard(Generic[T]):
         self._data, self._epoch, self._accumulate = data, epoch, accumulate
         self._skip, self._plan = skip, plan or Plan()
         self._source = _source(data, accumulate, self._plan.minibatches, passes)
+        self.is_whole_run = False  # see `Passes.note_beginning`
         self._is_watched = plan is None  # a Trainer takes a step for each item, unless its scaler skips that
         self._may_differ = plan is None and passes.worker.terms.has_invitation  # a Trainer's plan counts steps
         is_copied = plan is None and isinstance(self._source, DataSource)
@@ -73,24 +74,34 @@ class Shard(Generic[T]):
         guard, model = passes.guard, passes.model
         guard.check()
         guard.unfinished = True
+        for prepare in passes.before_pass:
+            prepare()
         model.offer_initial()
         model.show_own()
         is_watched = self._is_watched and not passes.running  # a pass inside of another one is an evaluation
         if is_watched:
             passes.skips.begin_pass()
+        is_training, plan, count = key[0] <= 0 and not passes.running, self._plan, 0.0
+        if is_training and self._is_watched:
+            plan = plan._replace(stop=passes.max_steps)
         passes.running += 1
         passes.number = key[1]
         passes.has_fixed_data = isinstance(source, DataSource) and not isinstance(self._data, range)
         try:
             current: LeasedPass | StreamedPass
             if isinstance(source, StreamSource):
-                current = self.current_pass = StreamedPass(passes, source, key, self._plan)
+                current = self.current_pass = StreamedPass(passes, source, key, plan)
             elif self._may_differ:
-                current = self.current_pass = sized_pass(passes, source, key, self._plan)
+                current = self.current_pass = sized_pass(passes, source, key, plan)
             else:
-                current = self.current_pass = LeasedPass(passes, source, key, self._plan)
+                current = self.current_pass = LeasedPass(passes, source, key, plan)
+            if is_training:
+                length = source.length if isinstance(source, DataSource) else None
+                first = current.first if length is None or plan.first is not None else key[1] * length
+                passes.note_beginning(key, first, length, skip, self.is_whole_run)
             with closing(current.items(skip)) as items:
                 for item in items:
+                    count += passes.worker.leases_per_step or 1
                     guard.unfinished = True  # the end of a nested pass has reset it
                     if state is not None:
                         state.done = max(state.done, current.done * (self._accumulate or 1))
@@ -98,8 +109,12 @@ class Shard(Generic[T]):
                         yield item
         finally:
             passes.running -= 1
+            passes.share = Share(key, count, 0)
+            if is_training and passes.is_at_limit:  # also if the script has left the loop itself
+                guard.unfinished, guard.epochs_left = False, 0
             if key[0] <= 0:  # not the second or a later pass of an epoch
                 passes.completed = max(passes.completed, key[1] + 1)
+        passes.share = Share(key, count, current.end - current.first - skip)
         if key[0] <= 0:
             passes.reached = current.end
         if state is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,8 @@ MODEL = "model.pt"
 """The name of the file."""
 BEST_MODEL = "best-model.pt"
 """The file, of the same kind, with the model of the best snapshot of a run that has failed."""
+AVERAGED_MODEL = "average.pt"
+"""The file, of the same kind, with a script's moving average."""
 DESCRIPTION = "description.json"
 """The file, beside the part of one of several hosts, with the `ModelDescription` of the whole model."""
 
@@ -89,6 +92,8 @@ def write_model(folder: Path, x: Tensor, admission: Admission, state: ModelState
     """Write the files of the model with the parameters ``x``, or of this host's part. Raises ``OSError``."""
     content, description = model_content(x, admission, state, folder), files_of(admission, state)
     snapshot.write_whole(folder / MODEL, content)
+    if averaged := state.averaged():
+        snapshot.write_whole(folder / AVERAGED_MODEL, averaged)
     if admission.config.shard[1] == 1 and all(isinstance(value, Tensor) for value in content.values()):
         export(folder, content, description, log)
     else:
@@ -115,6 +120,8 @@ def unite_files(folder: Path, hosts: int, log: logging.Logger = LAUNCH) -> None:
     parts = [torch.load(folder / f"shard-{k}" / MODEL, weights_only=True, mmap=True) for k in range(hosts)]
     model = unite_parts(parts, folder)
     snapshot.write_whole(folder / MODEL, model)
+    if (averaged := folder / "shard-0" / AVERAGED_MODEL).exists():
+        shutil.copyfile(averaged, folder / AVERAGED_MODEL)
     if (described := folder / "shard-0" / DESCRIPTION).exists():  # earlier releases wrote none
         export(folder, model, ModelDescription.restored(json.loads(described.read_bytes())), log)
 

@@ -62,6 +62,7 @@ class Checks:
         """The checks that do not hold for a run that ends now."""
         leases, found = self.leases, [Shortfall(self._parted, True)] if self._parted else []
         found += [Shortfall(text, False) for text in self.findings]
+        found += [Shortfall(text, True) for text in leases.other_lengths[:1]]
         if unused := leases.unused:
             text = (
                 f"minibatches that were never used: {unused}. They were assigned to workers that were lost or left, "

@@ -20,6 +20,8 @@ STATE_DTYPES = {
 """The dtypes that frozen parameters and buffers may have, by name: all of torch except the quantized ones."""
 SMALL = 4 << 20
 """The most bytes of frozen parameters and buffers that the first worker sends to any host: see `StateAccount.small`."""
+AVERAGE = "offbeat's average/"
+"""What the names of the tensors of `Replica.moving_average` begin with. They travel like those that a script has added."""
 
 
 class StateEntry(NamedTuple):

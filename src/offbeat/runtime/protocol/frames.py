@@ -250,6 +250,8 @@ class Progress(Frame, tag=10):
     """Of a worker that leaves: its last `LeaseRequest.skipped`."""
     trained: list[Opening] = []
     """Of a worker that leaves: its last `LeaseRequest.trained`."""
+    warnings: Annotated[list[Annotated[str, Meta(max_length=2000)]], Meta(max_length=64)] = []
+    """About the worker's script, for the host's terminal."""
     may_return: bool = False
     """Of a worker that leaves as done: whether its script has epochs left, and may have failed unseen."""
     sent: list[Count] = []

@@ -47,7 +47,7 @@ from .events import (
     Transmit,
 )
 from .form import Form
-from .leases import COUNTED, LeaseRequest, Leases
+from .leases import COUNTED, START, LeaseRequest, Leases
 from .model_state import ModelState
 from .needs import Needs
 from .parcel import Payload, block_digests
@@ -244,7 +244,7 @@ class HostMachine(ABC, Generic[S]):
     def trained(self) -> bool:
         """Whether some training loops have ended, and no minibatch is left."""
         # without gradients, the run may have begun anew after a crash of its host
-        return bool((self.finished or self.leases.may_return) and self.gradients) and self.leases.settled
+        return bool((self.finished or self.leases.may_return) and self.gradients) and self.leases.is_trained
 
     def idle(self) -> float:
         """Seconds since the last worker left; 0 while a worker is joined."""
@@ -542,11 +542,12 @@ class HostMachine(ABC, Generic[S]):
         return self.x() if self._values is None else overlaid(self.x(), self._values.x)
 
     def _on_values(self, session: S, values: Values) -> None:
-        """Keep the ``values`` of a worker that is about to leave."""
-        old, new = self._values, RunValues.of(values, session.worker, self.leases.used + self.leases.leased)
+        """Keep the ``values`` of a worker that is about to leave, or that saves the result."""
+        worker = session.ender if session.state == State.ENDING else session.worker
+        old, new = self._values, RunValues.of(values, worker, self.leases.used + self.leases.leased)
         self._values, contradictions = (new, 0) if old is None else old.merged(new)
         self.records.log(f"the result gets the weights that worker {new.worker} has set after its last step", INFO)
-        if old is not None and contradictions:
+        if old is not None and contradictions and old.worker != worker:
             first, second = sorted((old.worker, new.worker))
             self.records.checks.findings.append(
                 f"workers {first} and {second} have set {contradictions:,} weights to different values after their "
@@ -566,7 +567,7 @@ class HostMachine(ABC, Generic[S]):
                     f"the weights that worker {values.worker} has set after its last step are not in the result, because "
                     "other workers have trained on: call replica.stop() to end the run for all"
                 )
-                self.records.announce(Notice(self.seconds, self.gradients, "choice", text))
+                self.records.announce(Notice(self.seconds, self.gradients, "warning", text))
 
     def _on_loop_end(self, session: S) -> None:
         """Record that a worker's training loop has ended.
@@ -579,6 +580,8 @@ class HostMachine(ABC, Generic[S]):
             return
         if not self.resumed or session.moments or (self.gradients and self.leases.settled):
             self.finished.add(session.worker)
+            if session.worker == 0:
+                self.leases.release_last()
             if (number := self.leases.reached.get(session.worker, {}).get(COUNTED)) is not None:
                 self._last_passes[session.worker] = number
 
@@ -776,6 +779,8 @@ class HostMachine(ABC, Generic[S]):
         joined = self.restore(method, content)
         self._continue_from(content)
         self._values = RunValues.restored(content["values"]) if content.get("values") else None
+        if restarted:
+            self.leases.notes.pop(START, None)
         self.finished = set() if restarted else set(content["finished"])
         # guests outlive a launcher
         self._stranded = self._launched_with_guests.union(joined if self.config.has_invitation or not restarted else ())

@@ -20,6 +20,8 @@ A worker that requests minibatches of a pass receives the first of these that ex
 3. One minibatch of a later pass, if the worker's loop has had none. So the body of a loop also runs for a worker that
    joins late, and still each minibatch is used once.
 
+If a script asks for it, the very last minibatch of a pass is kept for worker 0, so that its loop reaches the end.
+
 A *stream* has no indices, so nothing of it is leased. Each worker has a *partition*: number i of n has the items i,
 i + n, ... The host only records how far each partition is used, so that a restarted worker continues there.
 
@@ -38,6 +40,7 @@ from dataclasses import dataclass, field, fields
 from itertools import chain
 from typing import Any, NamedTuple
 
+from .epoch_sums import EpochSums, Part
 from .fields import Count
 from .samples import Sample, Samples
 from .shared_rates import SharedRates, newer
@@ -52,6 +55,8 @@ KEPT = 100
 """An unfinished pass stays open for workers that join late until the run is this many passes ahead."""
 MAX_NOTES, MAX_NOTE = 64, 1 << 18
 """How many notes a run keeps, and the most characters in the name and text of one."""
+START = "settings at the start"
+"""The name of a note that lasts only until all scripts are started again, perhaps with other settings."""
 
 
 class Opening(NamedTuple):
@@ -133,7 +138,11 @@ class LeaseRequest(NamedTuple):
     trained: Sequence[Opening] = ()
     """Passes in which its script has taken a step."""
     sample: Sample = ()
-    """Of the data of the pass that it opens, if it has had no pass over them before."""
+    """Of the data of the pass that it opens, if it has had no pass over them before, or the run `Grant.wants_sample`."""
+    keeps_last: bool = False
+    """Whether the last minibatch of the pass that it opens is to be kept for worker 0."""
+    part: Part | None = None
+    """Its part of a sum, which it requests instead of minibatches."""
 
 
 class Grant(NamedTuple):
@@ -164,6 +173,12 @@ class Grant(NamedTuple):
     """The text of the note that was requested; empty if there is none."""
     shared_rates: SharedRates | None = None
     """The newest learning rates that a script has set; None if none has."""
+    whole: Part | None = None
+    """The sum that was requested, as far as workers have sent their parts."""
+    wants_sample: bool = False
+    """Whether the worker is to send a sample of its present data, for a comparison with a newcomer's."""
+    is_doubted: bool = False
+    """Whether such a comparison is pending for this worker's data."""
 
 
 class Numbered(NamedTuple):
@@ -209,6 +224,7 @@ class Pass(SavedPass):
     has_step: bool = False  # whether it has one itself
     offers: dict[frozenset[int], deque[int]] = field(default_factory=dict)  # by the workers that have skipped them
     skippers: dict[int, frozenset[int]] = field(default_factory=dict)  # the same for offers that were taken
+    keeps_last: bool = False  # see `LeaseRequest.keeps_last`
     given_up: int = 0  # minibatches that all workers have skipped, or in a stream one
 
     def __post_init__(self) -> None:
@@ -268,6 +284,18 @@ class Pass(SavedPass):
         """Whether a worker has begun this stream."""
         return any(partition == worker % partitions for partition, partitions in self.streamed)
 
+    @property
+    def has_only_last(self) -> bool:
+        """Whether the only minibatch that can be leased is the one that is kept for worker 0."""
+        first = self.returned[0] if self.returned else self.next
+        return self.keeps_last and first == min(self.end, self.limit) - 1
+
+    def _has_one_for(self, worker: int, reserved: int) -> bool:
+        """Whether a returned or new minibatch may go to ``worker``: see `draw`."""
+        if self.keeps_last and not worker:
+            return bool(self.returned or self.new)
+        return not self.has_only_last and len(self.returned) + self.new > (reserved if worker in self.served else 0)
+
     def draw(self, worker: int, count: int, reserved: int) -> Iterator[int]:
         """Yield up to ``count`` minibatches. The worker's first one may be reserved for another worker. After it, the
         last ``reserved`` ones are left, not counting those that failed."""
@@ -277,7 +305,7 @@ class Pass(SavedPass):
                 self.skippers[index] = skippers
                 if not self.offers[skippers]:
                     del self.offers[skippers]
-            elif len(self.returned) + self.new > (reserved if worker in self.served else 0):
+            elif self._has_one_for(worker, reserved):
                 if self.returned:
                     index = heapq.heappop(self.returned)
                 else:
@@ -316,6 +344,10 @@ class Leases:
         self.training: set[tuple[int, int | None]] = set()  # series and length of the passes with a step
         self.evaluations: dict[Key, Pass] = {}  # passes that are over only because they seem to be evaluations
         self.samples = Samples(KEPT)
+        self.other_lengths: list[str] = []  # what `_compare_length` has found
+        self._newest: dict[int, tuple[int, int]] = {}  # by series: the number and length of the newest pass
+        self.sums = EpochSums()
+        self.limit: int | None = None  # the position at which the scripts end the training, if that is known
         self._stepless = 0  # in passes that are over
 
     # workers
@@ -333,6 +365,7 @@ class Leases:
         for known in (self.held, self.reached, self.current, self.paces):
             known.pop(worker, None)
         self.starved.discard(worker)
+        self.samples.forget(worker)
         for pass_ in self.passes.values():
             pass_.served.discard(worker)
         return len(leases)
@@ -341,6 +374,7 @@ class Leases:
         """Let a worker take minibatches from a pass from now on. Returns a warning, or an empty text. Raises
         ``ValueError`` if other workers have the pass with another length or order."""
         warning = self._register(opening)
+        self._compare_length(opening)
         self.current[worker] = opening
         if opening.partitions and (stream := self.passes.get(opening.key)) is not None:
             stream.partitions = opening.partitions
@@ -348,6 +382,21 @@ class Leases:
         reached = self.reached.setdefault(worker, {})
         reached[opening.series] = max(opening.number, reached.get(opening.series, opening.number))
         return warning
+
+    def _compare_length(self, opening: Opening) -> None:
+        """Raise ``ValueError`` if the newest pass of a series is over, and had another length than ``opening``."""
+        if opening.length is None or opening.series < 0:
+            return
+        number, length = self._newest.get(opening.series, (-1, 0))
+        if opening.number == number and opening.length != length and self.is_over(opening.key):
+            self.other_lengths.append(
+                f"a worker came with {opening.length} minibatches in epoch {number}, after the run had trained on "
+                f"{length}: the machines have different data, or one read them while another wrote them. Prepare data "
+                "inside of `with ob.main_process_first():`"
+            )
+            raise ValueError(f"shard: {self.other_lengths[-1]}")
+        if opening.number > number:
+            self._newest[opening.series] = opening.number, opening.length
 
     def _register(self, opening: Opening) -> str:
         """Add a pass unless it is known or over, or nothing is left to lease. Returns and raises as `open`."""
@@ -379,6 +428,8 @@ class Leases:
             else:
                 self._close(key)  # an empty one
             pass_.limit, pass_.is_restored = math.inf if opening.limit is None else opening.limit, False
+            if opening.limit is not None and series <= 0:
+                self.limit = opening.first + opening.limit if opening.limit else self.limit
         return warning
 
     def end(self, key: Key, length: int) -> None:
@@ -549,12 +600,23 @@ class Leases:
         return not self.leased and all(pass_.settled for pass_ in self.passes.values())
 
     @property
+    def is_trained(self) -> bool:
+        """Whether the run is `settled`, but for a minibatch that is kept for worker 0, which may never come."""
+        return not self.leased and all(p.settled or (p.has_only_last and not p.retries) for p in self.passes.values())
+
+    def release_last(self) -> None:
+        """Let any worker have the minibatches that were kept for worker 0, whose loop has ended."""
+        for pass_ in self.passes.values():
+            pass_.keeps_last = False
+
+    @property
     def expected(self) -> int | None:
         """How many minibatches the whole run will use, by ``total`` or the number of epochs; None: unknown."""
         epochs = None
         if self.epochs is not None and self.lengths:
             epochs = self.epochs * sum(self.lengths.values()) - self.skipped
-        return min((n for n in (self.total, epochs) if n is not None), default=None)
+        limit = None if self.limit is None or epochs is None else self.limit - self.skipped
+        return min((n for n in (self.total, epochs, limit) if n is not None), default=None)
 
     @property
     def pass_length(self) -> int | None:
@@ -567,6 +629,12 @@ class Leases:
         """Handle a worker's request, and return the answer."""
         self.learn_rates(request.shared_rates)
         grant = self._answer(worker, request)
+        if refused := self.samples.refusal(worker):
+            grant = grant._replace(refused=refused)
+        if self.samples.wants(worker):
+            grant = grant._replace(wants_sample=True)
+        elif self.samples.is_pending(worker, self.held):
+            grant = grant._replace(is_doubted=True)
         return grant if self.shared_rates is None else grant._replace(shared_rates=self.shared_rates)
 
     def learn_rates(self, rates: SharedRates | None) -> None:
@@ -586,11 +654,15 @@ class Leases:
             if request.open is not None and request.sample:
                 series, number, length, *_ = request.open
                 warning = self.samples.compare(worker, series, number, length, request.sample) or warning
+            if request.part is not None:
+                return Grant(whole=self.sums.add(worker, request.part))
         except ValueError as error:
             return Grant(refused=str(error))
         current = self.current.get(worker)
         if current is not None and request.end is not None:
             self.end(current.key, request.end)
+        if current is not None and request.keeps_last and current.key in self.passes:
+            self.passes[current.key].keeps_last = True
         if current is not None and request.skip > 0:
             self.skip(current.key, request.skip)
         self.stopped |= request.stop
@@ -655,6 +727,7 @@ class Leases:
             "stopped": self.stopped,
             "numbered": self.numbered and tuple(self.numbered),
             "notes": dict(self.notes),
+            "samples": self.samples.state(),
             "rates": self.shared_rates and tuple(self.shared_rates),
             "stepless": self._stepless + sum(_stepless(key, p, False) for key, p in self.passes.items()),
         }
@@ -665,6 +738,7 @@ class Leases:
         self.skipped, self.stopped = state.get("skipped", 0), state.get("stopped", False)
         self.numbered = Numbered(*state["numbered"]) if state.get("numbered") else None
         self.notes, self._stepless = dict(state.get("notes", {})), state.get("stepless", 0)
+        self.samples.load(state.get("samples", ()))
         self.shared_rates = SharedRates(*state["rates"]) if state.get("rates") else None
         self.over = {series: set(numbers) for series, numbers in state["over"].items()}
         self.passes |= {(saved["key"][0], saved["key"][1]): Pass.restored(saved) for saved in state["passes"]}

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ...kernels.vector import dense
-from .description import STATE_DTYPES, StateAccount, StateEntry, difference
+from .description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, difference
 from .digests import digest
 from .tensor_bytes import as_bytes
 
@@ -80,7 +80,13 @@ class ModelState:
     def keys(self) -> dict[str, str]:
         """Each key of the module's ``state_dict``, with the name of its tensor."""
         keys = {} if self.account is None else dict(self.account.keys)
-        return keys | {key: name for name, changed in self.changed.items() for key in changed.keys}
+        added = {key: name for name, changed in self.changed.items() for key in changed.keys}
+        return keys | {key: name for key, name in added.items() if not key.startswith(AVERAGE)}
+
+    def averaged(self) -> dict[str, Tensor]:
+        """The ``state_dict`` of a script's moving average; empty if there is none."""
+        found = (each for name, each in self.changed.items() if name.startswith(AVERAGE))
+        return {key.removeprefix(AVERAGE): shaped(each.data, each.entry) for each in found for key in each.keys}
 
     def size(self, numbers: Iterable[int]) -> int:
         """The bytes of these entries."""

@@ -24,6 +24,8 @@ IN_A_ROW = 5
 """Consecutive steps at which two workers must be equal before they count as duplicates."""
 KEPT = 1000
 """Steps that are remembered. Duplicates are found if they are at most this many steps apart."""
+MAX_NOTICES = 200
+"""The number of notices from which no more warnings about workers are announced."""
 QUIET = 20
 """How many times as long as usual a gradient takes when the log reports it."""
 
@@ -54,7 +56,10 @@ class Records:
         self.add_failures(session, request.failed)
         grant = self.leases.handle(session.worker, request)
         if grant.refused:
-            self.log_refusal(f"{session.name}: {grant.refused}")
+            self.refused += 1
+            self.tell(session, f"it is refused: {grant.refused}")
+        elif grant.warning and request.sample:
+            self.tell(session, grant.warning)
         elif session.warning and request.open is not None and not grant.warning:
             grant, session.warning = grant._replace(warning=session.warning), ""
         return grant
@@ -64,6 +69,8 @@ class Records:
         has sent after the ``count`` gradients of the report."""
         if rest := sum(report.sent[count:]):
             self.trace(Traffic(self._clock(), session.worker, "messages", rest, 0))
+        for text in () if self.config.shard[0] else report.warnings:
+            self.tell(session, text)
         if report.may_return:
             self.leases.may_return.add(session.worker)
         if self.config.shard[0]:
@@ -127,6 +134,11 @@ class Records:
         self.add_leases(session, report, count)
         session.losses.extend(loss for loss in losses if math.isfinite(loss))
         session.moments.append((now, step + count))
+
+    def tell(self, session: Session, text: str) -> None:
+        """`announce` a warning about a worker, once, because its own log may be on another machine."""
+        if (text := f"worker {session.worker}: {text}") not in self.notices and len(self.notices) < MAX_NOTICES:
+            self.announce(Notice(self._clock(), sum(self.steps.values()), "warning", text))
 
     def announce(self, notice: Notice) -> None:
         """Put a notice into the trace and the log."""

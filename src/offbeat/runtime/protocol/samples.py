@@ -2,13 +2,16 @@
 
 A worker reads the same few examples twice, and sums up each of their parts, such as image and label, in numbers. What
 differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison.
+
+Data may change from pass to pass. So if a newcomer's differ from those of an earlier pass, the host asks the other workers
+for a sample of their present data. The newcomer is refused if theirs have not changed, or differ in the same pass.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 
 class Column(NamedTuple):
@@ -38,31 +41,88 @@ class Samples:
     def __init__(self, kept: int) -> None:
         self._seen: deque[Seen] = deque(maxlen=kept)
         self._senders: set[tuple[int, int]] = set()  # workers, each with a series of which it has sent a sample
+        self._doubted: dict[int, tuple[Seen, Seen]] = {}  # by newcomer: its sample, and the earlier one that differs
+        self._refusals: dict[int, str] = {}  # by worker, until it has left
+        self._refused: dict[int, tuple[Sample, str]] = {}  # the same with its sample, in case it is restarted
 
     def compare(self, worker: int, series: int, number: int, length: int | None, sample: Sample) -> str:
         """Compare a worker's data for a pass with those that the run has seen. Returns a warning, or an empty text.
 
         Raises ``ValueError`` if it is certain that they differ: in all parts, from another worker's in the same pass.
         """
+        new = Seen(worker, series, number, length, sample)
+        if (refused := self._refused.get(worker)) is not None and not any(differences(sample, refused[0]) or [True]):
+            raise ValueError(refused[1])
+        if self.wants(worker) and self._decide(new):
+            return ""
         alike = [seen for seen in self._seen if (seen.series, seen.length) == (series, length)]
-        joins_later = len(alike) == 1 and series >= 0 and (worker, series) not in self._senders
+        joins_later = len(alike) == 1 and (worker, series) not in self._senders
         self._senders.add((worker, series))
-        first = next((seen for seen in alike if seen.number == number or joins_later), None)
+        first = next((seen for seen in alike if seen.number == number or (joins_later and series >= 0)), None)
         if first is None:
-            self._seen.append(Seen(worker, series, number, length, sample))
+            self._seen.append(new)
             return ""
         if not any(differing := differences(sample, first.sample)):
             return ""
-        where = "before it restarted" if first.worker == worker else f"at worker {first.worker}"
-        text = (
-            f"shard: the data of pass {number} differ: the same indices give other examples at this worker than "
-            f"{where}, so some are used twice and others never. All workers need the same data in the same order: sort "
-            "the names of files, and set a seed before data are drawn or split. If each worker has its own data, iterate "
-            "over them without shard"
-        )
-        if all(differing) and first.worker != worker and first.number == number:
-            raise ValueError(text)
-        return text
+        if all(differing) and first.worker != worker:
+            if first.number == number:
+                raise ValueError(_text(new, first))
+            self._doubted[worker] = new, first
+        return _text(new, first)
+
+    def wants(self, worker: int) -> bool:
+        """Whether a sample of this worker's present data could decide about a newcomer."""
+        return bool(self._doubted) and worker not in self._doubted and any(w == worker for w, _ in self._senders)
+
+    def is_pending(self, worker: int, present: Iterable[int]) -> bool:
+        """Whether a newcomer's data are in doubt, and one of the ``present`` workers can decide about them."""
+        return worker in self._doubted and any(map(self.wants, present))
+
+    def _decide(self, witness: Seen) -> bool:
+        """Judge the newcomers with data of the kind of ``witness``. Returns whether there were any."""
+        kind = witness.series, witness.length
+        judged = [pair for pair in self._doubted.values() if (pair[0].series, pair[0].length) == kind]
+        for new, first in judged:
+            del self._doubted[new.worker]
+            is_constant = witness.number >= new.number and not any(differences(witness.sample, first.sample))
+            differing = differences(new.sample, witness.sample)
+            if (is_constant or witness.number == new.number) and differing and all(differing):
+                self._refusals[new.worker] = _text(new, witness)
+                self._refused[new.worker] = new.sample, self._refusals[new.worker]
+            elif witness.number < new.number:  # it has yet to come to that pass
+                self._doubted[new.worker] = new, first
+        return bool(judged)
+
+    def refusal(self, worker: int) -> str:
+        """Why a worker that has been training must stop; empty if it need not."""
+        return self._refusals.get(worker, "")
+
+    def forget(self, worker: int) -> None:
+        """Drop what is pending about a worker that leaves. Its next process is a newcomer again."""
+        if self._doubted.pop(worker, None) or self._refusals.pop(worker, ""):
+            self._senders = {sender for sender in self._senders if sender[0] != worker}
+
+    def state(self) -> list[Any]:
+        """For a snapshot."""
+        return [
+            [*seen[:-1], [[part, tolerance, list(numbers)] for part, tolerance, numbers in seen.sample]]
+            for seen in self._seen
+        ]
+
+    def load(self, state: Iterable[Any]) -> None:
+        """Take the samples in a `state`."""
+        for worker, series, number, length, sample in state:
+            self._seen.append(Seen(worker, series, number, length, [Column(*column) for column in sample]))
+
+
+def _text(new: Seen, first: Seen) -> str:
+    where = "before it restarted" if first.worker == new.worker else f"at worker {first.worker}"
+    return (
+        f"shard: the data of pass {new.number} differ: the same indices give other examples at this worker than "
+        f"{where}, so some are used twice and others never. All workers need the same data in the same order: sort "
+        "the names of files, and set a seed before data are drawn or split. If each worker has its own data, iterate "
+        "over them without shard"
+    )
 
 
 def differences(ours: Sample, theirs: Sample) -> list[bool]:

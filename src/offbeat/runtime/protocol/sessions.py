@@ -53,7 +53,7 @@ DUE: dict[State, Kinds] = {
     State.QUEUED: ANYTIME,
     State.JOINING: ANYTIME | {f.StateTensor, f.StateTaken, f.Model},
     State.SUPPLYING: ANYTIME | {f.StateTensor},
-    State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskLeases},
+    State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskLeases, f.SetValues},
     State.CALLING: frozenset(),
     State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskLeases, f.Model},
     State.HELD: ANYTIME | {f.AskSums},

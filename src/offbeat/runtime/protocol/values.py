@@ -50,7 +50,7 @@ class RunValues:
         A load counts more than a constraint, and that of a lower worker more than that of a higher one. Where
         constraints have left different values, neither holds for the sum of the updates, which therefore stays.
         """
-        first, second = sorted((self, other), key=lambda each: (not each.is_load, each.worker))
+        first, second = sorted((other, self), key=lambda each: (not each.is_load, each.worker))
         x = torch.where(first.x == first.x, first.x, second.x)
         differs = (first.x - second.x).abs() > 0
         if not first.is_load:

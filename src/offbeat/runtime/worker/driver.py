@@ -78,6 +78,7 @@ class Driver(ABC):
         self.values: Values | None = None  # that its script has set after its last step, for the run's result
         self.is_intact = True  # whether a worker that leaves before it is done may still send its steps
         self.sending = ""  # what a worker that leaves is sending now
+        self.wants_sample, self.refusal = False, ""  # of the last grants: see `Grant`
         self.history = PassHistory()
         self.begun_leases: list[Lease] = []  # of minibatches that were begun since the last step
         self.step_leases: list[Lease] = []  # of the minibatches in the last step
@@ -162,6 +163,8 @@ class Driver(ABC):
         with self.lock:
             self.current_pass, queue = opening, self.leases.setdefault(opening.key, deque())
             self.drawn_order, self.may_get_more = opening.order, False
+            if self.refusal:
+                raise ValueError(printable(self.refusal))
             if queue and self.skipped and not self.left:  # at once, before the other workers end their loops
                 self.request_leases(LeaseRequest())
             if not queue and not self.left:
@@ -173,7 +176,7 @@ class Driver(ABC):
                 if grant.warning:
                     self.log.warning(grant.warning)
                 queue.extend(grant.leases)
-                self.learn_rates(grant.shared_rates)
+                self.learn(grant)
                 self.drawn_order, self.may_get_more = grant.order or opening.order, grant.wait
             self.history.empty = None if served or queue else opening
             return queue.popleft() if queue and not self.left else None
@@ -220,7 +223,13 @@ class Driver(ABC):
     def _add_grant(self, grant: Grant) -> None:
         """Store the leases and the learning rates that came with a reply."""
         self._add_leases(grant.leases)
+        self.learn(grant)
+        self.refusal = self.refusal or grant.refused
+
+    def learn(self, grant: Grant) -> None:
+        """Keep what any grant may say about the run."""
         self.learn_rates(grant.shared_rates)
+        self.wants_sample |= grant.wants_sample
 
     def _add_leases(self, leases: Iterable[Lease]) -> None:
         """Store leases that came with a reply. Those of a pass that is closed here are unused."""

@@ -65,6 +65,13 @@ class Ending:
             shares.append(form.unpack(host.receive(f.Model, "the result", form.bytes)[1], model.state_device))
         return shares[0] if fragments is None else fragments.join_shares(shares)
 
+    def set_result(self, x: Tensor, fragments: Fragments | None) -> None:
+        """Make ``x`` [d] the parameters that the run ships: see `result`."""
+        for k, host in enumerate(self.hosts):
+            share = x if fragments is None else fragments.share(x, k, len(self.hosts))
+            host.send(f.SetValues(True), Form.of(share).pack(share))
+        self.wait("now")
+
     def note(self, name: str, text: str | None = None) -> str:
         """The run's note of this ``name``, after it was set to ``text`` if there is one: see `LeaseRequest.note`."""
         self.hosts[0].send(f.AskLeases(LeaseRequest(note=(name, text))))

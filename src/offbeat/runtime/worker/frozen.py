@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from ...model.layout import local, unwrapped_name
-from ..protocol.description import STATE_DTYPES, Change, StateAccount, StateEntry
+from ..protocol.description import AVERAGE, STATE_DTYPES, Change, StateAccount, StateEntry
 from ..protocol.digests import digest, digest_and_sum
 from ..protocol.frames import StateTensor
 from ..protocol.model_state import shaped
@@ -65,6 +65,8 @@ class FrozenState:
         self._measure(range(len(found)))
         self.received: list[int] = []
         """The entries that were replaced by those of the run."""
+        self.average: nn.Module | None = None
+        """See `Replica.moving_average`."""
         self.has_joined = False
         """Whether the worker has joined before. When it joins again, it keeps its state, which training has changed."""
 
@@ -105,8 +107,11 @@ class FrozenState:
         if not (self.has_joined and self.whole):
             return
         numbers, trained = {entry: k for k, entry in enumerate(self.entries)}, set(map(id, self._trained.values()))
+        averaged = _of_average(self.average) if done and self.average is not None else ()
         sealed = {self.entries[k].name for k in self.sealed}
-        for count, (t, entry, _, keys) in enumerate([*_tensors_of(self.model)[0], *_extra_states(self.model)]):
+        for count, (t, entry, _, keys) in enumerate(
+            [*_tensors_of(self.model)[0], *_extra_states(self.model), *averaged]
+        ):
             if not keys or id(t) in trained or entry.name in self._trained or entry.name in sealed or _is_sealed(t):
                 continue
             t, k = local(t.detach()), numbers.get(entry)
@@ -177,6 +182,13 @@ def _tensors_of(model: nn.Module) -> tuple[list[_Found], list[tuple[str, str]]]:
                 one.keys.append(path)
                 keys.append((path, one.entry.name))
     return list(found.values()), keys
+
+
+def _of_average(average: nn.Module) -> Iterator[_Found]:
+    for one in _tensors_of(average)[0]:
+        yield one._replace(
+            entry=one.entry._replace(name=AVERAGE + one.entry.name), keys=[AVERAGE + key for key in one.keys]
+        )
 
 
 def _extra_states(model: nn.Module) -> Iterator[_Found]:

@@ -294,7 +294,7 @@ class Worker(Driver):
                 # unless it is done, other workers get the minibatches that it has begun
                 used = self.report.used + self.begun_leases if done else []
                 last = Progress(used=used, failed=self.failed, skipped=self.skipped, trained=self.trained)
-                last.may_return = self.may_return
+                last.may_return, last.warnings = self.may_return, self.report.warnings
                 self.exchange.leave(done, last, self.values)
                 return
             except LinkLost as lost:

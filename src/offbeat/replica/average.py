@@ -1,0 +1,31 @@
+"""An exponential moving average of the weights whose decay counts the steps of the run: `Replica.moving_average`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+
+class RunDecay:
+    """A ``multi_avg_fn`` for ``AveragedModel``. An update forgets as much as ``decay`` does in the run's steps since the
+    last one, of which ``step`` returns the number so far."""
+
+    def __init__(self, decay: float, step: Callable[[], int]) -> None:
+        if isinstance(decay, bool) or not isinstance(decay, int | float) or not 0 <= decay <= 1:
+            raise ValueError(f"moving_average: decay = {decay!r}: must be a number from 0 to 1, such as 0.999")
+        self.decay, self.step = decay, step
+        self._last: int | None = None
+        self._weight = 1 - decay
+
+    @torch.no_grad()
+    def __call__(self, averages: Sequence[Tensor], weights: Sequence[Tensor], count: object) -> None:
+        step = self.step()
+        if self._last is not None and step > self._last:  # an update makes a call for each dtype and device
+            self._weight = 1 - self.decay ** (step - self._last)
+        self._last = step
+        if averages[0].is_floating_point() or averages[0].is_complex():
+            torch._foreach_lerp_(list(averages), list(weights), self._weight)
+        else:
+            torch._foreach_copy_(list(averages), list(weights))

@@ -1,0 +1,156 @@
+"""Makes the settings with which worker 0 begins those of the run: learning rates, other numbers of its optimizer, and the
+positions of its schedulers. They may come from a file or a checkpoint that only its machine has.
+
+Worker 0 writes them into a note before its first minibatch. Each other process compares its own, as soon as that note
+exists, and never waits for it.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from typing import Any
+
+from ...runtime.protocol.leases import START
+from .following import advance, steps_taken
+from .passes import Passes
+from .rates import Group, RunRates
+from .schedulers import Schedulers
+
+RATES = "rates of an unregistered scheduler"
+"""The name of a note with the number of a pass, and the rates at its beginning."""
+SETTINGS = "weight_decay", "momentum", "betas", "eps", "dampening", "nesterov", "amsgrad", "alpha", "rho", "maximize"
+"""The entries of a group that are compared besides its rate. Others may differ by device, or be running values."""
+CYCLED = "momentum", "betas"
+"""Entries that a scheduler sets if the group has a ``max_momentum``."""
+
+
+class RunSettings:
+    """Compares the settings of one replica's ``optimizer`` with those of the run."""
+
+    def __init__(self, optimizer: Any, passes: Passes, rates: RunRates, schedulers: Schedulers) -> None:
+        self.optimizer, self.passes, self.rates, self.schedulers = optimizer, passes, rates, schedulers
+        self._own: dict[str, Any] | None = None  # as they were before the first minibatch
+        self._asked = 0  # calls so far
+        self._is_agreed = passes.alone or optimizer is None
+        self._number: int | None = None  # of the pass of the last call
+        self._taken: int | None = None  # of the last `RATES` that were taken; None: its schedule is right
+
+    def before_minibatch(self, number: int) -> None:
+        """Prepare for a minibatch of the pass ``number``. Raises ``ValueError`` if the run's settings cannot be taken."""
+        is_first, is_new, self._number = self._number is None, number != self._number, number
+        if not self._is_agreed:
+            self._own, self._asked = self._own or self._describe(number), self._asked + 1
+            if self._asked.bit_count() == 1:  # a request may have to wait for a reply, so they become rare
+                is_main = self.passes.worker.terms.worker == 0
+                if text := self.passes.first_note(START, json.dumps(self._own) if is_main else None):
+                    self._is_agreed = is_first = is_new = True
+                    self._agree(self._own, json.loads(text))
+        if is_new and self._is_agreed and self._own is not None and self.rates.of_unknown_schedulers():
+            self._share_rates(number, is_first)
+
+    def _describe(self, number: int) -> dict[str, Any]:
+        groups = self.optimizer.param_groups
+        return {
+            "pass": number,
+            "optimizer": type(self.optimizer).__name__,
+            "rates": [_number(group.get("lr")) for group in groups],
+            "initial rates": [_number(group.get("initial_lr")) for group in groups],
+            "groups": [_numbers_of(group) for group in groups],
+            "positions": [steps_taken(scheduler) for scheduler in self.schedulers.counting],
+        }
+
+    def _agree(self, own: dict[str, Any], run: dict[str, Any]) -> None:
+        """Take what differs in the ``run``'s settings."""
+        if (own["optimizer"], len(own["groups"])) != (run["optimizer"], len(run["groups"])):
+            ours, theirs = (f"{each['optimizer']} with {len(each['groups'])} groups" for each in (own, run))
+            self.passes.warn_host("optimizer", f"its optimizer differs from worker 0's: it is {ours}, and not {theirs}")
+            return
+        taken = [*self._take_rates(own, run), *self._take_numbers(own, run), *self._take_positions(own, run)]
+        if taken:
+            text = f"its settings differ from those that worker 0 began with, so it takes these: {', '.join(taken[:6])}"
+            self.passes.warn_host("settings", text)
+        is_behind = own["rates"] == run["rates"] if own["pass"] > run["pass"] else own["rates"] != run["rates"]
+        if is_behind and self.rates.of_unknown_schedulers():
+            self._taken = -1
+            self.passes.warn_host(
+                "late scheduler",
+                f"it begins in pass {own['pass']} with a scheduler that the replica does not know, and whose schedule may "
+                "begin anew. It takes the run's learning rate where it can: to be sure, pass the scheduler, as in "
+                "Replica(model, optimizer=optimizer, scheduler=scheduler)",
+            )
+
+    def _take_rates(self, own: dict[str, Any], run: dict[str, Any]) -> list[str]:
+        for ours, theirs in zip(own["initial rates"], run["initial rates"], strict=True):
+            if None not in (ours, theirs) and not _is_same(ours, theirs):
+                text = (
+                    f"its learning rate schedule differs from worker 0's: it begins at lr={ours:g}, and not at "
+                    f"{theirs:g}. Give all machines the same settings"
+                )
+                self.passes.worker.report.warnings.append(f"it is refused, because {text}")
+                raise ValueError(f"worker {self.passes.worker.terms.worker}: {text}")
+        is_scheduled = any(rate is not None for rate in own["initial rates"] + run["initial rates"])
+        now = [_number(group.get("lr")) for group in self.optimizer.param_groups]
+        if (
+            is_scheduled
+            or self.passes.worker.shared_rates is not None
+            or now != own["rates"]
+            or None in now + run["rates"]
+        ):
+            return []  # scripts have set the rate since, and `RunRates` shares that
+        pairs = [(ours, theirs) for ours, theirs in zip(now, run["rates"], strict=True) if not _is_same(ours, theirs)]
+        if pairs:
+            self.rates.write(run["rates"])
+        return [f"lr={theirs:g} for lr={ours:g}" for ours, theirs in dict.fromkeys(pairs)]
+
+    def _take_numbers(self, own: dict[str, Any], run: dict[str, Any]) -> list[str]:
+        """A restarted worker keeps its own, which may come from a later checkpoint."""
+        taken: dict[str, None] = {}
+        for group, ours, theirs in zip(self.optimizer.param_groups, own["groups"], run["groups"], strict=True):
+            for key in sorted(ours.keys() & theirs.keys()):
+                if not _is_same(ours[key], theirs[key]) and not self.passes.worker.terms.step:
+                    group[key] = tuple(theirs[key]) if isinstance(theirs[key], list) else theirs[key]
+                    taken[f"{key}={theirs[key]} for {key}={ours[key]}"] = None
+        return list(taken)
+
+    def _take_positions(self, own: dict[str, Any], run: dict[str, Any]) -> list[str]:
+        taken = []
+        for scheduler, ours, theirs in zip(self.schedulers.counting, own["positions"], run["positions"], strict=False):
+            if ours < theirs:
+                advance(scheduler, theirs)
+                taken.append(f"step {theirs} of its {type(scheduler).__name__} for step {ours}")
+        return taken
+
+    def _share_rates(self, number: int, is_first: bool) -> None:
+        """At the beginning of a pass, give the run the rates of an unregistered scheduler, or take them if it is behind."""
+        if self._taken is None:
+            self.passes.note(RATES, json.dumps([number, [_number(g.get("lr")) for g in self.optimizer.param_groups]]))
+        elif text := self.passes.note(RATES):
+            noted, rates = json.loads(text)
+            if (
+                (is_first or noted > self._taken)
+                and len(rates) == len(self.optimizer.param_groups)
+                and None not in rates
+            ):
+                self._taken = noted
+                self.rates.write(rates)
+
+
+def _number(value: Any) -> float | None:
+    return None if value is None else float(value)
+
+
+def _numbers_of(group: Group) -> dict[str, Any]:
+    """Those `SETTINGS` of a group that are numbers, or tuples of them."""
+    found = {}
+    for key in (key for key in SETTINGS if key in group and not (key in CYCLED and "max_momentum" in group)):
+        value = group[key]
+        if all(isinstance(each, int | float) for each in (value if isinstance(value, tuple | list) else [value])):
+            found[key] = list(value) if isinstance(value, tuple | list) else value
+    return found
+
+
+def _is_same(a: Any, b: Any) -> bool:
+    if isinstance(a, list) or isinstance(b, list):
+        return type(a) is type(b) and len(a) == len(b) and all(map(_is_same, a, b))
+    return math.isclose(a, b, rel_tol=1e-6)

@@ -1,0 +1,105 @@
+"""Small objects of a script that are kept with the run, as its notes: `Replica.register_for_checkpointing`.
+
+Only the main worker writes them, so that they are those of one script. Each worker reads them once, when it registers them.
+"""
+
+from __future__ import annotations
+
+import base64
+import io
+import pickle
+import time
+from collections.abc import MutableMapping
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_map
+
+from ..runtime.protocol.leases import MAX_NOTE
+from .data.passes import Passes
+
+INTERVAL = 1.0
+"""Within a pass, the least seconds between two looks at the objects."""
+MOST = 32
+"""How many objects a script may register. The run needs the other notes for itself."""
+
+
+class KeptObjects:
+    """The objects of one replica."""
+
+    def __init__(self, passes: Passes) -> None:
+        self.passes = passes
+        self._objects: dict[str, Any] = {}  # by the names of their notes
+        self._texts: dict[str, str] = {}  # as the run has them
+        self._registered = 0
+        self._due = 0.0
+
+    def register(self, kept: Any) -> None:
+        """Keep an object of the script."""
+        if not (
+            isinstance(kept, MutableMapping) or all(hasattr(kept, name) for name in ("state_dict", "load_state_dict"))
+        ):
+            raise ValueError(
+                f"register_for_checkpointing: {' '.join(repr(kept).split())[:60]} cannot be restored in place: pass an "
+                "object with state_dict and load_state_dict, or put the value into a dictionary and pass that"
+            )
+        if self._registered == MOST:
+            raise ValueError(f"register_for_checkpointing: a run keeps {MOST} objects: put values into one dictionary")
+        self._registered += 1
+        self.passes.keeps_objects = True
+        self.add(f"object {self._registered}", kept)
+
+    def add(self, name: str, kept: Any) -> None:
+        """Keep an object under this ``name``, and give it the state that the run has for it."""
+        text = _text_of(kept)  # also alone, so that a script shows its fault before it is launched
+        if self.passes.alone or self.passes.worker.left:
+            return
+        if saved := self.passes.note(name):
+            state = _state_in(text := saved)
+            kept.load_state_dict(state) if hasattr(kept, "load_state_dict") else kept.update(state)
+        self._objects[name], self._texts[name] = kept, text
+
+    def hurry(self) -> None:
+        """Let the next step `save`."""
+        self._due = 0.0
+
+    def after_step(self) -> None:
+        if self._is_writing and self.passes.ranks.any(time.monotonic() >= self._due):
+            self.save()
+
+    def save(self) -> None:
+        """Give the run the states that have changed."""
+        self._due = time.monotonic() + INTERVAL
+        for name, kept in self._objects.items() if self._is_writing else ():
+            text = _text_of(kept)
+            if self.passes.ranks.any(text != self._texts[name]):
+                self.passes.note(name, text)
+                self._texts[name] = text
+
+    @property
+    def _is_writing(self) -> bool:
+        return bool(self._objects) and not (self.passes.worker.terms.worker or self.passes.worker.left)
+
+
+def _text_of(kept: Any) -> str:
+    """The state of an object. Raises ``ValueError`` if it is too large, or if reading it would have to run code."""
+    state, file = kept.state_dict() if hasattr(kept, "state_dict") else dict(kept), io.BytesIO()
+    try:
+        torch.save(tree_map(_plain, state), file)
+        text = base64.b64encode(file.getvalue()).decode()
+        if len(text) < MAX_NOTE - 100:
+            _state_in(text)
+            return text
+        problem = f"has {file.tell():,} bytes, and may have {MAX_NOTE * 3 // 4:,}: save it to a file of your own"
+    except (pickle.PickleError, AttributeError, TypeError):
+        problem = "has other things than numbers, text, tensors, and lists and dictionaries of them: convert these"
+    raise ValueError(f"register_for_checkpointing: the state of the {type(kept).__name__} {problem}")
+
+
+def _state_in(text: str) -> Any:
+    return torch.load(io.BytesIO(base64.b64decode(text)), "cpu", weights_only=True)
+
+
+def _plain(value: Any) -> Any:
+    """A number of numpy as one of Python."""
+    return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", 1) == 0 else value

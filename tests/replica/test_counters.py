@@ -1,0 +1,268 @@
+"""The step number, the limit, intervals and sums are those of the run, whatever the number of workers."""
+
+import contextlib
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+
+import offbeat as ob
+from offbeat.runtime.protocol.config import RunConfig
+from tests.support.runs import wait_until
+
+METHODS = {"automatic": ob.AddedMoves(), "server": ob.GapAware(), "peers": ob.methods.LocalSGD(period=2)}
+DATA = list(range(20))
+
+
+def join(run=None, worker=0, method=METHODS["automatic"], **options):
+    model = nn.ParameterDict({"w": torch.zeros(3)})
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    return ob.Replica(model, method, optimizer=optimizer, rendezvous=run and run.rendezvous(worker), **options)
+
+
+def step(replica):
+    replica.model["w"].sum().backward()
+    time.sleep(0.002)
+    replica.step()
+
+
+def launch(serve, name, work, **options):
+    """The run, and the results of ``work`` at each of three workers; of one without a run for the ``name`` "alone"."""
+    if name == "alone":
+        with join(**options) as replica:
+            return None, [work(replica)]
+    run, joined = serve(RunConfig(METHODS[name], workers=3, beat=0.05)), threading.Barrier(3)
+
+    def script(worker):
+        with join(run, worker, METHODS[name], **options) as replica:
+            joined.wait(60)
+            return work(replica)
+
+    with ThreadPoolExecutor(3) as pool:
+        results = list(pool.map(script, range(3)))
+    run.join()
+    return run, results
+
+
+PATHS = pytest.mark.parametrize("name", ["alone", *METHODS])
+
+
+@PATHS
+@pytest.mark.parametrize("breaks", [False, True], ids=["without a break", "with the script's break"])
+def test_the_run_ends_at_max_steps_and_the_main_worker_sees_each_interval(serve, name, breaks):
+    def work(replica):
+        count, seen = 0, []
+        for _ in replica.epochs(9):
+            for _ in replica.shard(DATA):
+                step(replica)
+                count, seen = count + 1, seen + replica.every(15)
+                if breaks and replica.global_step >= 50:
+                    break
+        return count, seen, replica.global_step
+
+    run, results = launch(serve, name, work, max_steps=50)
+    counts, seen, last = zip(*results, strict=True)
+    assert sum(counts) == 50
+    assert list(seen) == [[15, 30, 45, 50], [], []][: len(seen)]
+    assert set(last) == {50}
+    assert run is None or (run.machine.leases.expected, run.trace().shortfalls) == (50, [])
+
+
+@PATHS
+def test_before_the_step_an_interval_begins_at_0_and_two_places_get_the_same(serve, name):
+    def work(replica):
+        seen = []
+        for _ in replica.steps(41):
+            seen += replica.every(10)
+            assert replica.every(10) == replica.every(10)
+            step(replica)
+        return seen
+
+    assert launch(serve, name, work)[1][0] == [0, 10, 20, 30, 40]
+
+
+def test_a_script_that_continues_from_its_checkpoint_gets_no_earlier_interval():
+    replica, seen = join(), []
+    for _ in replica.epochs(2, 3):
+        for _ in replica.shard(DATA):
+            step(replica)
+            seen += replica.every(15)
+    assert seen == [45, 60]
+
+
+def test_a_restarted_main_worker_makes_up_for_its_intervals_and_gets_its_objects_back(serve):
+    run, seen = serve(RunConfig(METHODS["automatic"], workers=2, beat=0.05)), []
+
+    def script(worker, until=None):
+        replica, kept, scaler = join(run, worker), {"best": 9.0}, torch.amp.GradScaler("cpu", init_scale=8.0)
+        replica.register_for_checkpointing(kept, scaler)
+        began_with = dict(kept), scaler.get_scale()
+        with contextlib.closing(iter(replica.steps(40))) as steps:
+            for number in steps:
+                if number == until:
+                    break
+                step(replica)
+                for due in replica.every(10):
+                    seen.append(due)
+                    kept["best"] = np.float64(1 / due)
+                    scaler.load_state_dict(scaler.state_dict() | {"scale": 2.0})
+        replica.leave(done=until is None)
+        return began_with
+
+    assert script(0, until=12) == ({"best": 9.0}, 8.0)
+    assert script(1) == ({"best": 0.1}, 2.0)
+    assert (seen, run.machine.leases.used) == ([10], 39)
+    assert script(0) == ({"best": 0.1}, 2.0)
+    run.join()
+    assert seen == [10, 20, 30, 40]
+
+
+def test_the_last_minibatch_is_kept_although_one_reserve_would_cover_the_last_epoch(serve):
+    method = ob.AddedMoves(seconds=30.0)
+    run = serve(RunConfig(method, workers=1, beat=0.05))
+    replica = join(run, 1, method)
+    for _ in replica.epochs(3):
+        for _ in replica.shard(DATA):
+            step(replica)
+            replica.every(7)
+    assert run.machine.leases.used == 59
+    replica.leave()
+
+
+def test_a_run_ends_without_its_last_minibatch_if_the_main_worker_stays_away(serve):
+    run = serve(RunConfig(METHODS["automatic"], workers=2, beat=0.05, linger=0.2))
+    with join(run, 1) as replica:
+        for _ in replica.steps(10):
+            step(replica)
+            replica.every(5)
+    run.join()
+    assert run.machine.leases.used == 9
+
+
+def test_registered_objects_come_back_when_the_run_is_resumed(serve):
+    config = RunConfig(METHODS["automatic"], beat=0.05)
+    replica, kept = join(run := serve(config)), {"losses": []}
+    replica.register_for_checkpointing(kept)
+    for _ in replica.steps(3):
+        step(replica)
+    kept["losses"] = [torch.ones(2), "text"]
+    replica.leave(done=False)
+    run.stop()
+    with join(serve(config, resume=True)) as replica:
+        replica.register_for_checkpointing(again := {})
+    assert str(again) == str(kept)
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (lambda replica: replica.register_for_checkpointing(0.5), "put the value into a dictionary"),
+        (lambda replica: replica.register_for_checkpointing({"a": threading.Event}), "has other things than numbers"),
+        (lambda replica: replica.register_for_checkpointing({"a": torch.ones(10**5)}), "save it to a file of your own"),
+        (lambda replica: replica.every(0), "steps = 0"),
+        (lambda replica: replica.reduce(1.0), "no pass has ended"),
+        (lambda replica: replica.reduce(1.0, "max"), "reduction = 'max'"),
+        (lambda replica: replica.reduce([1.0]), "must be a number"),
+        (lambda replica: replica.moving_average(99), "decay = 99"),
+        (lambda replica: replica.moving_average(0.9, replica.model), "must be a torch.optim.swa_utils.AveragedModel"),
+        (lambda replica: replica.steps(3, data=object()), "data has a object"),
+        (lambda replica: join(max_steps=0), "max_steps = 0"),
+    ],
+)
+def test_bad_arguments_are_named(call, text):
+    with join() as replica, pytest.raises(ValueError, match=text):
+        call(replica)
+
+
+@pytest.mark.parametrize("name", ["alone", "automatic", "server"])
+def test_sums_and_means_cover_all_minibatches(serve, name):
+    def work(replica):
+        mine = []
+        for number in replica.shard(DATA):
+            step(replica)
+            mine.append(number)
+        total = replica.reduce(torch.tensor([sum(mine), len(mine)]), wait=60).tolist()
+        return total, replica.reduce(sum(mine) / max(1, len(mine)), "mean", wait=60)
+
+    for total, mean in launch(serve, name, work)[1]:
+        assert (total, mean) == ([190, 20], pytest.approx(9.5))
+
+
+def test_a_sum_does_not_wait_for_a_slow_worker_but_estimates_its_part(serve):
+    run = serve(RunConfig(METHODS["server"], workers=2, beat=0.05))
+    fast, slow = (join(run, worker, METHODS["server"]) for worker in range(2))
+    next(held := iter(slow.shard(DATA)))
+    count = 0
+    for _ in fast.shard(DATA):
+        step(fast)
+        count += 1
+    assert count < 20
+    assert fast.reduce(3 * count) == pytest.approx(60)
+    held.close()
+
+
+def test_alone_the_moving_average_is_that_of_torch():
+    replica = join()
+    ours, theirs = replica.moving_average(0.9), AveragedModel(replica.model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
+    for _ in replica.steps(12):
+        step(replica)
+        for average in ours, theirs:
+            average.update_parameters(replica.model)
+    assert torch.equal(ours.module["w"], theirs.module["w"])
+
+
+def test_the_moving_average_of_a_model_with_batch_norm_can_be_evaluated_within_a_pass(serve):
+    run, model = serve(RunConfig(METHODS["automatic"], beat=0.05)), nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    with ob.Replica(
+        model, optimizer=torch.optim.SGD(model.parameters(), 0.1), default=ob.AddedMoves(), rendezvous=run.rendezvous(0)
+    ) as replica:
+        average = replica.moving_average(0.5).eval()
+        for x in replica.shard(torch.randn(6, 4, 2)):
+            model(x).square().mean().backward()
+            replica.step()
+            average.update_parameters(model)
+            average(x)
+    run.join()
+    torch.testing.assert_close(torch.load(run.folder / "average.pt"), average.module.state_dict())
+    assert (run.machine.leases.used, run.trace().shortfalls) == (6, [])
+
+
+@pytest.mark.parametrize("name", ["automatic", "peers"])
+def test_the_moving_average_spans_the_steps_of_the_run_and_is_in_the_result(serve, name):
+    """Its weights follow a clock that shows the run's step, so that their lag is its span: 9 steps, or 27 for three
+    workers that count their own."""
+
+    def work(replica):
+        clock, average = (
+            nn.ParameterDict({"w": torch.zeros(3)}),
+            replica.moving_average(0.9, AveragedModel(replica.model)),
+        )
+        for _ in replica.steps(240):
+            step(replica)
+            clock["w"].data.fill_(replica.global_step)
+            average.update_parameters(clock)
+        return float(clock["w"][0].detach()), float(average.module["w"][0].detach())
+
+    run, results = launch(serve, name, work)
+    assert all(0 <= last - average <= 9.001 for last, average in results)
+    assert float(torch.load(run.folder / "average.pt")["w"][0]) in [average for _, average in results]
+    assert list(torch.load(run.folder / "model.pt")) == ["w"]
+
+
+@pytest.mark.parametrize("other", [torch.arange(9).flip(0), torch.arange(9.0).flip(0), "other", np.arange(8)], ids=str)
+def test_a_worker_that_draws_from_other_data_is_refused_and_the_host_says_so(serve, other):
+    run = serve(RunConfig(METHODS["server"], workers=2, beat=0.05))
+    first, second = (join(run, worker, METHODS["server"]) for worker in range(2))
+    data = {"text": "text", "tokens": torch.arange(9), "pixels": [torch.arange(9.0)]}
+    first.steps(5, data=data)
+    second.steps(5, data=data | {"pixels": [np.arange(9.0) + 1e-7]})
+    key = "text" if isinstance(other, str) else "pixels" if other.dtype == torch.float32 else "tokens"
+    with pytest.raises(ValueError, match="the data differ"):
+        second.steps(5, data=data | {key: other})
+    second.leave(done=False)
+    wait_until(lambda: "worker 1: it is refused, because its data differ from the run's" in run.log_lines, "the host")
