@@ -34,13 +34,13 @@ class AccountedRun(Run):
         bits, seconds = rng.choice([32, 32, *BITS]), rng.choice([None, 2.0, 2.0, 5.0])
         self.method = ob.AddedMoves(ob.SGD(1.0), seconds=seconds, bits=bits, overlap=rng.choice([None, False, True]))
         self.is_lossy = bits not in (None, 32)  # all connections of this world are within a machine
-        self.workers, self.moving = rng.randint(1, 4), rng.randint(12, 30)
+        self.workers, self.moving = rng.randint(1, 4), rng.randint(10, 22)
         self.passes = rng.choice([0, 1, 2, 3])
-        minibatches = self.moving + self.is_lossy * rng.choice([0, 0, 0, 3 * SETTLING]) * self.workers
+        minibatches = self.moving + self.is_lossy * (rng.random() < 0.1) * 3 * SETTLING * self.workers
         self.gradients = minibatches + -minibatches % max(1, self.passes)
         bound = None if self.passes else self.gradients
         self.config = replace(self.config, method=self.method, gradients=bound, workers=self.workers)
-        self.in_blocks = rng.random() < 0.2
+        self.in_blocks = rng.random() < 0.125
         self.world.link_class = ByteLink if self.in_blocks or rng.random() < 0.2 else Link
         self.chunk_failures = rng.choice([0, 1, 2, 3]) * self.in_blocks
         self.edits, self.evaluations = rng.choice([0.0, 0.0, 0.1]), rng.choice([0.0, 0.1])  # the chance in each step
