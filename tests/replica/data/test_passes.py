@@ -451,8 +451,7 @@ def test_only_minibatches_that_were_begun_count_as_lost(serve: Serve) -> None:
         train_step(replica, x)
     assert len(run.server.machine.leases.held[0]) > 1
     replica.worker.exchange._disconnect()
-    wait_until(lambda: not run.server.machine.sessions, "the end of the incarnation")
-    (crash,) = (i for i in run.trace().incidents if i.what == "crashed")
+    (crash,) = wait_until(lambda: [i for i in run.trace().incidents if i.what == "crashed"], "the crash in the trace")
     assert crash.lost == 1
     assert Lease(COUNTED, 0, 0) not in run.server.machine.leases.held
     del batches

@@ -432,3 +432,13 @@ def test_a_reserve_is_at_most_an_equal_share_of_what_is_left() -> None:
     leases.join(0)
     request = LeaseRequest(open=pass_(0, 12), minibatches=100, ahead=True)
     assert [len(leases.handle(0, request).leases) for _ in range(5)] == [6, 3, 2, 1, 0]
+
+
+def test_a_returned_minibatch_is_not_reserved_for_a_worker_that_has_found_nothing_in_its_pass() -> None:
+    leases, opening = Leases(workers=2), Opening(COUNTED, 0, 2, "order")
+    leases.join(0)
+    first, second = leases.handle(0, LeaseRequest(open=opening, minibatches=2)).leases
+    leases.join(1)
+    assert not leases.handle(1, LeaseRequest(open=opening, minibatches=1, served=False)).leases
+    leases.use(0, [first])
+    assert leases.handle(0, LeaseRequest(returned=[second], minibatches=1)).leases == [second]

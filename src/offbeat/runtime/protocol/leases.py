@@ -748,7 +748,9 @@ class Leases:
         (series, number), pass_ = key, self.passes[key]
         two_ahead = max(reached.get(series, -1) for reached in self.reached.values()) > number + 1
         last = {w: reached.get(series, math.inf if series > 0 else -1) for w, reached in self.reached.items()}
-        reserved = sum(w not in pass_.served and last[w] <= number for w in self.held if w != worker)
+        # one that has found nothing in this pass may have ended its loop, and would not come for a returned minibatch
+        may_come = (w for w in self.held if last[w] < number or (last[w] == number and w not in self.starved))
+        reserved = sum(w not in pass_.served for w in may_come if w != worker)
         leases = [Lease(series, number, index) for index in pass_.draw(worker, count, 0 if two_ahead else reserved)]
         self.held[worker].update(dict.fromkeys(leases))
         self.leased += len(leases)
