@@ -8,44 +8,62 @@ states, because each worker's is twice the size of the model.
 
 from __future__ import annotations
 
+import math
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
-from torch import optim
+import torch
+from torch import Tensor
 
 from ..core.clocked import ClockedMethod
 from ..core.descent import Tempo
 from .data.passes import Passes
 from .data.rates import Group
+from .optim.momentum import DECLARATION, Momentum, Setting, momentum_of
 
 MIN_AGE, MAX_STEPS = 10, 100
 """The warm-up lasts as many steps as a worker has taken so far, up to `MAX_STEPS`. There is none before `MIN_AGE`."""
-SUMS, AVERAGES = (optim.SGD, optim.RMSprop), (optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam)
-"""Optimizers whose ``momentum`` adds up gradients, and whose ``betas[0]`` averages them. Others keep their momentum,
-because these keys may mean something else there."""
+LR = Setting("lr")
 
 
 class Adjustment:
-    """Adjusts one optimizer inside `applied`, and through hooks also in the steps that the script takes itself."""
+    """Adjusts one optimizer inside `applied`, and through hooks also in the steps that the script takes itself.
+
+    A setting that is a tensor is changed in place, because a compiled step or a CUDA graph refers to that tensor.
+    A compiled step is compiled again for each new number in its settings. So it gets its learning rate as a tensor,
+    and a momentum that has only a few values.
+    """
 
     def __init__(self, optimizer: Any, passes: Passes, steps_alone: Callable[[], bool]) -> None:
-        """``steps_alone`` returns whether the optimizer gets this worker's own gradients, and no mean of several."""
+        """``steps_alone`` returns whether the optimizer gets this worker's own gradients, and no mean of several.
+        Raises ``ValueError`` if the optimizer declares its momentum wrongly."""
         self.optimizer, self.passes, self.steps_alone = optimizer, passes, steps_alone
         self.warm_up, self.taken = 0, 0  # steps
         self._joins = 0  # those of the worker at its last step
-        self._own: list[tuple[Group, Group]] = []  # groups, with the script's values of what is changed
+        self._undo: list[Callable[[], object]] = []  # each brings back one of the script's settings
         self._depth = 0  # the step of a subclass calls that of its base
+        self._is_applied = self._is_compiled = self._has_warned = False
+        self._rates: dict[int, Tensor] = {}  # for a compiled step, by the number of the group
+        for group in optimizer.param_groups:
+            momentum_of(optimizer, group)
         self._hooks = []
         if hasattr(optimizer, "_optimizer_step_pre_hooks"):
-            self._hooks = [optimizer.register_step_pre_hook(self._enter), optimizer.register_step_post_hook(self._exit)]
+            enter, leave = _not_compiled(self._enter), _not_compiled(self._exit)
+            self._hooks = [
+                optimizer.register_step_pre_hook(partial(self._hook, enter)),
+                optimizer.register_step_post_hook(partial(self._hook, leave)),
+            ]
 
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Inside of ``with``, the optimizer has the settings of the next step. They end even if the step raises."""
         self._restore()
-        self._enter()
         try:
+            self._enter()
+            self._is_applied = True
             yield
         finally:
             self._restore()
@@ -56,23 +74,55 @@ class Adjustment:
         for hook in self._hooks:
             hook.remove()
 
-    def _enter(self, *_: Any) -> None:
+    def _hook(self, action: Callable[[], None], *_: Any) -> None:
+        """The compiler traces this as a part of the step, so it reads nothing that changes between steps."""
+        if torch.compiler.is_compiling():
+            self._is_compiled = True
+        if not self._is_applied:
+            action()
+
+    def _enter(self) -> None:
         self._depth += 1
         if self._depth == 1 and (tempo := self._tempo()) != Tempo():
-            for group in self.optimizer.param_groups:
-                changed = self._settings(group, tempo)
-                self._own.append((group, {key: group[key] for key in changed}))
-                group.update(changed)
+            if self._is_compiled:
+                tempo = tempo._replace(size=2.0 ** round(math.log2(tempo.size)))
+            groups = self.optimizer.param_groups
+            changes = [self._settings(group, tempo) for group in groups]  # first, as groups may share a tensor
+            written: dict[int, float | Tensor] = {}
+            for number, (group, settings) in enumerate(zip(groups, changes, strict=True)):
+                for setting, value in settings.items():
+                    self._set(number, group, setting, value, written)
 
-    def _exit(self, *_: Any) -> None:
+    def _set(
+        self, number: int, group: Group, setting: Setting, value: float | Tensor, written: dict[int, float | Tensor]
+    ) -> None:
+        """Change a setting of the group ``number``. ``written`` has the values of this step's tensors, by their id."""
+        own = setting.read(group)
+        if isinstance(own, Tensor):
+            if id(own) not in written:
+                written[id(own)] = value
+                self._undo.append(partial(own.detach().copy_, own.detach().clone()))
+                own.detach().copy_(torch.as_tensor(value, dtype=own.dtype))
+                return
+            if value == written[id(own)]:
+                return
+            value = torch.as_tensor(value, dtype=own.dtype, device=own.device)
+        elif setting == LR and self._is_compiled:
+            if number not in self._rates:
+                self._rates[number] = torch.zeros((), dtype=torch.float64, device="cpu")
+            value = value if _refuses_tensor(group) else self._rates[number].fill_(value)
+        self._undo.append(partial(group.__setitem__, setting.key, group[setting.key]))
+        group[setting.key] = setting.entry(group, value)
+
+    def _exit(self) -> None:
         self._depth -= 1
         if self._depth <= 0:
             self._restore()
 
     def _restore(self) -> None:
-        for group, own in self._own:
-            group.update(own)
-        self._own, self._depth = [], 0
+        while self._undo:
+            self._undo.pop()()
+        self._depth, self._is_applied = 0, False
 
     def _tempo(self) -> Tempo:
         """The tempo of the step which begins now."""
@@ -91,15 +141,42 @@ class Adjustment:
             tempo = tempo._replace(rate=tempo.rate * (weight**0.5 if is_adaptive else weight))
         return tempo._replace(rate=tempo.rate * self.taken / self.warm_up) if self.taken < self.warm_up else tempo
 
-    def _settings(self, group: Group, tempo: Tempo) -> Group:
-        """The entries of a group that differ at this ``tempo``."""
-        if group.get("lr") is None:
-            return {}
-        if isinstance(self.optimizer, SUMS):
-            alone = float(group["momentum"])
-            return {"lr": group["lr"] * tempo.momentum_rate(alone), "momentum": tempo.momentum(alone)}
-        changed = {"lr": group["lr"] * tempo.rate}
-        if isinstance(self.optimizer, AVERAGES) and tempo.size != 1:
-            first, *others = group["betas"]
-            changed["betas"] = (first * 0 + tempo.momentum(float(first)), *others)  # a tensor stays one
-        return changed
+    def _settings(self, group: Group, tempo: Tempo) -> dict[Setting, Any]:
+        """The settings of a group that differ at this ``tempo``."""
+        momentum = Momentum() if tempo.size == 1 else momentum_of(self.optimizer, group)
+        self._warn_of(momentum)
+        rate, lr = tempo.rate, group.get("lr")
+        if self._is_compiled and _refuses_tensor(group):
+            rate = 4.0 ** round(math.log(rate, 4))
+        if momentum.unknown:
+            rate /= math.sqrt(tempo.size)
+        shortened = momentum.averages if lr is None else momentum.averages + momentum.sums
+        settings: dict[Setting, Any] = {each: tempo.momentum(float(each.read(group))) for each in shortened}
+        for each in momentum.sums:
+            rate = tempo._replace(rate=rate).momentum_rate(float(each.read(group)))
+        return settings if lr is None else settings | {LR: lr * rate}
+
+    def _warn_of(self, momentum: Momentum) -> None:
+        """Say once that the meaning of a key is not known, and what that costs."""
+        if self._has_warned or not (key := momentum.unsure or momentum.unknown):
+            return
+        self._has_warned, name = True, type(self.optimizer).__name__
+        if momentum.unsure:
+            doubt = "adds up gradients, so it is treated as an average, which is safe but slow if it is a sum"
+        else:
+            doubt = "is a momentum, so it stays as it is, and the workers gain less than they could"
+        self.passes.worker.log.warning(
+            f"the automatic mode cannot tell whether {key!r} of {name} {doubt}. To declare it, set optimizer.{DECLARATION} to "
+            f'{{"{key}": "sum"}} if it lengthens the steps as in SGD, to {{"{key}": "average"}} if it does not, as in '
+            "Adam and Muon, or to {} if it is no momentum"
+        )
+
+
+def _refuses_tensor(group: Group) -> bool:
+    """Whether torch's optimizers may raise an error if this group's learning rate is a tensor."""
+    return bool(group.get("foreach")) and not group.get("capturable")
+
+
+def _not_compiled(function: Callable[[], None]) -> Callable[[], None]:
+    """``function``, hidden from torch's compiler. An optimizer of torch has loaded that; loading it takes seconds."""
+    return torch.compiler.disable(function) if "torch._dynamo" in sys.modules else function  # type: ignore[no-untyped-call]
