@@ -28,7 +28,7 @@ def linked(seconds, *faults, speeds=(1.0,) * 2):
 @pytest.mark.parametrize(
     ("cluster", "gradients", "text"),
     [
-        (linked(0.01), 400, "the 2 workers may reach the same loss up to 2.0 times faster"),
+        (linked(0.01), 400, "the 2 workers have 2.0 times the throughput of the fastest one. The speed-up at"),
         (linked(0.01, speeds=(1.0, 30.0)), 400, "no faster than the fastest one alone: the others add only 3 %"),
         (linked(330, speeds=(0.1, 0.1)), 5000, "no faster than the fastest one alone: exchanges take too long"),
         (linked(120), 20, "no faster than the fastest one alone: a run of 20 minibatches is too short"),
@@ -40,6 +40,16 @@ def test_a_run_says_early_what_its_machines_are_worth_and_the_cure(cluster, grad
     assert text in notice.text
     assert ("To fix it, " in notice.text) == ("no faster" in text)
     assert notice.seconds <= 65
+
+
+@pytest.mark.parametrize(
+    "cluster", [linked(0.01, speeds=(1.0, 1.0, 3.0)), linked(4, speeds=(1.0,) * 8)], ids=["uneven", "slow"]
+)
+def test_the_throughput_that_a_run_announces_is_the_one_that_it_has(cluster):
+    run = ob.simulate(ob.Automatic(), ob.tasks.TimeOnly(MODEL // 4), cluster, gradients=1200)
+    announced = re.search(r"have (\S+) times the throughput", run.trace.notices[0].text)
+    assert float(announced[1]) == pytest.approx(800 / (run.trace[1000].seconds - run.trace[200].seconds), rel=0.05)
+    assert "times faster" not in run.trace.notices[0].text
 
 
 def test_the_first_notice_has_the_measured_exchange():
@@ -88,12 +98,13 @@ def test_a_run_does_not_end_during_an_exchange(gradients):
 
 def test_a_run_speaks_again_when_its_gain_is_gone():
     first, second = said(linked(0.01, ob.Straggler(1, 30.0, start=100.0)), 1500)
-    assert "times faster" in first.text
+    assert "times the throughput" in first.text
     assert "no faster" in second.text
 
 
 def test_a_verdict_that_wavers_does_not_put_off_the_first_notice():
     outlook, figures = Outlook(2), {"planned": 2, "size": 2.0, "exchange": 0.01, "round": 0.1, "bits": 32}
+    figures |= {"throughput": 2.0}
     events = (
         SimpleNamespace(worker=0, seconds=k / 10, compute=0.01, extra=figures | {"worth": 1.0 + k % 2})
         for k in range(20)
@@ -105,7 +116,7 @@ def test_a_worker_that_joins_late_is_not_judged_by_its_first_step():
     joins, warms_up = ob.Join(1, at=30.0), ob.Straggler(1, 20.0, start=30.0, end=30.1)
     network = ob.Network(bandwidth=MODEL / 0.001)
     (notice,) = said(ob.Cluster(1, ob.Fixed(0.1), network=network, events=(joins,), faults=(warms_up,)), 1000)
-    assert "the 2 workers may reach the same loss" in notice.text
+    assert "the 2 workers have 2.0 times the throughput" in notice.text
 
 
 def test_an_automatic_run_is_one_of_added_moves():

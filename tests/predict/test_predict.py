@@ -14,7 +14,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.predict import Fit, advise, calibrated, cluster_of, fit, predict
 from offbeat.predict.scaling_map import nearest_cell
-from offbeat.predict.worth import estimated_worth, recorded_recipe
+from offbeat.predict.worth import estimated_throughput, recorded_recipe
 from offbeat.runtime import meter
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.records import checked_load
@@ -471,6 +471,8 @@ def test_advise_separates_computed_reasons_from_rules_of_thumb(run: Path, capsys
     assert output.startswith("Machines like the recorded ones on ethernet-10g in the automatic mode")
     assert "This is an estimate for a long run, from times alone: the record has only times" in output
     assert output.count("about ") >= 3
+    assert "times the throughput" in output
+    assert "times faster" not in output
     assert output.count("computed:") == output.count("Rule of thumb:") == 10
     assert cli.main(["advise", "run/trace.jsonl"]) == 0
     assert "asgd  measured:" in capsys.readouterr().out
@@ -486,6 +488,7 @@ def test_advise_measures_the_worth_of_machines_for_a_recorded_task(
     output = capsys.readouterr().out
     due = ob.simulate(method, task, ob.Cluster(4, ob.Fixed(1.0)), gradients=160, speedup=True).speedup
     assert ["4", str(due)] in [line.split() for line in output.splitlines()]
+    assert "times faster at the same loss" in output
     assert "Measured by simulation, with one seed: 160 gradients of Quadratic() with SGD" in output
     assert cli.main(["predict", "run", "--workers", "4", "--methods", "auto"]) == 0
     assert cli.main(["advise", "run", "--estimate"]) == 0
@@ -506,7 +509,7 @@ def test_the_link_is_found_although_an_automatic_run_changes_its_code(seconds: f
     cluster = ob.Cluster(2, ob.Gamma(1.0, 0.05), network=ob.Network(bandwidth=4e6 / seconds))
     found = fit(ob.simulate(ob.Automatic(), ob.tasks.TimeOnly(10**6), cluster, gradients=200).trace)
     assert found.network.bandwidth == pytest.approx(cluster.network.bandwidth, rel=0.05)
-    assert 1 < estimated_worth(found, 2) <= 2
+    assert 1 < estimated_throughput(found, 2) <= 2
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,8 @@
-"""`Outlook`: tells the user of `AddedMoves` what speed-up to expect, and what to change if there is none."""
+"""`Outlook`: tells the user of `AddedMoves` the throughput of the workers, and what to change if they will not help.
+
+It names no speed-up at the same loss. That depends on the recipe, and an estimate from times alone can be several times
+too high. The planner's estimate serves only as a bound, to say that there will be none.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ not have been timed before."""
 LOST_ROUNDS = 1.5
 """The rounds that a run loses in total: at the start while its gain ramps up, and at the end for its last updates."""
 HELD_BACK = 0.75
-"""A forecast of a speed-up also names the bottleneck if exchanges leave less than this share of the workers' speed."""
+"""A forecast of a gain also names the bottleneck if exchanges leave less than this share of the workers' speed."""
+THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
 FEWER = "train fewer parameters (as with LoRA)"
 ADVICE = {
     Bottleneck.UNKNOWN: ("", f"use a faster link, {FEWER}, use larger minibatches"),
@@ -94,7 +99,7 @@ def _verdict(figures: Mapping[str, float], overall: float, shortest: str, step: 
     """``why`` and ``cures`` are the advice on exchanges. A step takes ``step`` seconds."""
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
-        gain = f"the {workers} may reach the same loss up to {overall:.1f} times faster than the fastest one alone"
+        gain = f"the {workers} have {figures['throughput']:.1f} times the throughput of the fastest one. {THE_REST}"
         if why and figures["worth"] < HELD_BACK * figures["size"] and figures["exchange"] > step:
             return f"{gain}. Exchanges hold them back{why}. To gain more, {', or '.join(cures.rsplit(', ', 1))}"
         return gain

@@ -83,7 +83,7 @@ class Pilot:
         return finding.what == "explosion" or (finding.what in ("collapse", "oscillation") and is_checkable)
 
     def forecast(self, event: Event, total: int | None, in_pass: int | None = None) -> Notice | None:
-        """The expected speed-up, if it should be shown after this gradient: see `Outlook.observe`."""
+        """The throughput and its bottleneck, if they should be shown after this gradient: see `Outlook.observe`."""
         text = isinstance(self.method, AddedMoves) and self.outlook.observe(event, total, in_pass)
         return Notice(event.seconds, self.watchdog.gradients, "choice", text) if text else None
 

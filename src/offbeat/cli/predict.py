@@ -18,7 +18,7 @@ from ..errors import Failure
 from ..names import load, method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
 from ..predict.scaling_map import nearest_cell
-from ..predict.worth import Preset, estimated_worth, measured_worth, recorded_recipe
+from ..predict.worth import Preset, estimated_throughput, measured_worth, recorded_recipe
 from ..simulator.presets import PRESETS
 from ..simulator.speedup import lengths
 from ..trace import Trace
@@ -96,15 +96,15 @@ class Predict(Command):
 
 @dataclass(frozen=True)
 class Advise(Command):
-    """Estimate from a recorded run how much faster more machines would be than one, and rank methods by speed."""
+    """Estimate from a recorded run what more machines would gain over one, and rank methods by speed."""
 
     record: RecordPath
     """The folder or trace file of a recorded run. One minute with at least two workers is enough."""
     workers: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: as in the recorded run)")] = None
-    """Number of workers to rank the methods for. The speed-up is shown for 2, 4, 8, ... machines, up to this number."""
+    """Number of workers to rank the methods for. The gain is shown for 2, 4, 8, ... machines, up to this number."""
     estimate: bool = False
-    """Estimate the speed-up from timings alone, even if the run trained a built-in task. This takes seconds, whereas a
-    measurement trains the task about 7 times."""
+    """Estimate only the throughput, even if the run trained a built-in task. This takes seconds, whereas measuring the
+    speed-up trains the task about 7 times."""
     preset: PlacePreset = None
     imports: ModuleNames = ()
 
@@ -121,12 +121,12 @@ class Advise(Command):
         workers = self.workers or record.workers
         where = f" on {self.preset}" if self.preset else ""
         counts = sorted({2, 4, 8, *(2**k for k in range(1, workers.bit_length())), workers} - {1})
-        source, worths = _worths(record, counts, preset, self.estimate)
+        title, source, worths = _worths(record, counts, preset, self.estimate)
         out.print(
-            f"Machines like the recorded ones{shown(where)} in the automatic mode, against one alone at the same loss:",
+            f"Machines like the recorded ones{shown(where)} in the automatic mode, against one alone:",
             soft_wrap=True,
         )
-        out.print(table(["machines", "times faster"], [[str(n), w] for n, w in zip(counts, worths, strict=True)]))
+        out.print(table(["machines", title], [[str(n), w] for n, w in zip(counts, worths, strict=True)]))
         out.print(shown(source) + "\n", soft_wrap=True)
         out.print(_summary(record, at_record), soft_wrap=True)
         out.print(f"named methods for {workers} workers{shown(where)}, the best first:")
@@ -155,8 +155,8 @@ class Advise(Command):
         return 0
 
 
-def _worths(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) -> tuple[str, list[str]]:
-    """Where the figures come from, and the speed-up for each of the ``counts`` of machines, as texts."""
+def _worths(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) -> tuple[str, str, list[str]]:
+    """What the figures are, where they come from, and one for each of the ``counts`` of machines, as texts."""
     reason = "--estimate was given"
     if not estimate:
         try:
@@ -169,14 +169,16 @@ def _worths(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) 
             with progress(len(counts) * recipe.gradients + sum(lengths(recipe.gradients))) as show_progress:
                 results = list(measured_worth(record, recipe, counts, preset, counting(show_progress)))
             return (
+                "times faster at the same loss",
                 f"Measured by simulation, with one seed: {recipe.gradients:,} gradients of {brief(recipe.problem)} with "
                 f"{type(recipe.rule).__name__} at the recorded learning rates.",
                 [type(result).__name__.lower() if isinstance(result, Failure) else str(result) for result in results],
             )
     return (
-        f"This is an estimate for a long run, from times alone: {reason}. It does not know how your model learns; "
-        "ob.simulate(..., speedup=True) measures that.",
-        [f"about {worth:.1f}" if (worth := estimated_worth(record, n, preset)) > 0 else "unknown" for n in counts],
+        "times the throughput",
+        f"This is an estimate for a long run, from times alone: {reason}. The speed-up at the same loss is usually "
+        "lower, and depends on how your model learns; ob.simulate(..., speedup=True) measures that.",
+        [f"about {k:.1f}" if (k := estimated_throughput(record, n, preset)) > 0 else "unknown" for n in counts],
     )
 
 

@@ -114,6 +114,12 @@ class Timetable(NamedTuple):
         return float(self.closes) if self.messages else math.inf
 
     @property
+    def throughput(self) -> float:
+        """The steps of all workers in the round, over those of the fastest one without exchanges; 0: not known yet."""
+        steps = self._of_planned("step")
+        return float(self.work / self.seconds) * min(steps) if steps and self.worth else 0.0
+
+    @property
     def best_rung(self) -> Tensor:
         """The rung that the planner prefers."""
         return self.rung
@@ -125,6 +131,11 @@ class Timetable(NamedTuple):
 
     def row(self, place: int) -> Row:
         return Row(*self.roster[place, :WIDTH].tolist())
+
+    def _of_planned(self, field: str) -> list[float]:
+        """A field of `Row`, for each worker that the round is planned with."""
+        planned, column = Row._fields.index("is_planned"), Row._fields.index(field)
+        return [numbers[column] for numbers in self.roster.tolist() if numbers[planned]]
 
     def overlap(self, row: Row, guess: int) -> int:
         """`Orders.overlap` for the worker with this ``row``; ``guess`` until its exchange is known. A worker with a fast

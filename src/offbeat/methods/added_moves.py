@@ -587,6 +587,7 @@ class AddedMoves(ClockedMethod):
             "bits": zero + 8 * rungs[rung].bytes / len(s.x),
             "exchange": zero + timetable.row(int(own.row)).exchange,
             "planned": timetable.workers,
+            "throughput": zero + timetable.throughput,
             "worth": timetable.worth,
             "longest_exchange": zero + longest.seconds,
             "bottleneck": zero + longest.bottleneck,

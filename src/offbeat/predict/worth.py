@@ -1,4 +1,4 @@
-"""The speed-up of the automatic mode on machines like the recorded ones, relative to one of them alone."""
+"""The speed-up or throughput of the automatic mode on machines like the recorded ones, relative to one of them alone."""
 
 from __future__ import annotations
 
@@ -72,10 +72,10 @@ def measured_worth(
             yield failure
 
 
-def estimated_worth(fit: Fit, workers: int, preset: Preset = None) -> float:
-    """The speed-up that the planner of the automatic mode expects in a long run, from times alone."""
+def estimated_throughput(fit: Fit, workers: int, preset: Preset = None) -> float:
+    """The minibatches per second of the automatic mode in a long run, relative to one machine, from times alone."""
     if workers == 1:
         return 1.0
     trace = timed(replace(machines_like(fit, workers, preset), faults=()), Automatic(), fit).trace
-    worths = [event.extra["worth"] for event in trace if event.extra.get("worth", 0) > 0]
-    return median(worths[len(worths) // 2 :]) if worths else math.nan
+    planned = [event.extra["throughput"] for event in trace if event.extra.get("throughput", 0) > 0]
+    return median(planned[len(planned) // 2 :]) if planned else math.nan

@@ -43,7 +43,7 @@ TITLES = {
     "round": "seconds per round",
     "bits": "bits per parameter",
     "planned": "workers that a round waits for",
-    "worth": "expected speed-up at the same loss",
+    "throughput": "planned throughput, relative to the fastest worker's",
     "exchange": "seconds from a message to its reply",
     "longest_exchange": "seconds of the longest exchange",
     "cost_bytes": "bytes in an exchange",
@@ -52,8 +52,9 @@ TITLES = {
     "cost_host": "seconds of the host's computing",
 }
 """Titles of the figures of a method that has a gain."""
-NOT_DRAWN = ("bottleneck", "cost_minibatches", "ordered_size")
-"""Figures of such a method that make no curve of their own: a kind, a constant, and an earlier ``size``."""
+NOT_DRAWN = ("bottleneck", "cost_minibatches", "ordered_size", "worth")
+"""Figures of such a method that make no curve of their own: a kind, a constant, an earlier ``size``, and the
+score by which plans are compared."""
 COMMON_TITLES = {"overdue": "share of steps during an exchange", "lr": "learning rate"}
 """Titles of the figures that an engine adds for any method."""
 
