@@ -142,7 +142,7 @@ def test_a_schedule_goes_on_with_the_gradients_of_the_run(name):
     assert rate_of(automatic.running(chosen, 20, 4))(3) == (23 if name == "ServerOptimizer" else 32)
 
 
-@pytest.mark.parametrize("lr", [2.2, 30.0])
+@pytest.mark.parametrize("lr", [3.2, 30.0])
 def test_after_an_alarm_the_run_goes_back_with_a_smaller_rate_and_ends_well(lr):
     rule, cluster = ob.SGD(lr), ob.Cluster(8, faults=(ob.Straggler(0, 4.0),))
     run = ob.simulate(ob.Automatic(rule), PROBLEM, cluster, gradients=2000)

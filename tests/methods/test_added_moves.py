@@ -1,6 +1,7 @@
 """The laws of `AddedMoves`, and how its rounds, codes and gain follow a cluster."""
 
 from dataclasses import dataclass
+from statistics import median
 
 import pytest
 import torch
@@ -104,6 +105,27 @@ def test_the_gain_falls_where_the_sum_of_the_moves_would_overshoot(workers):
         gains[lr] = min(figure(run, "gain", 8))
     assert gains[1.0] < 0.75 * workers < 0.95 * workers < gains[0.001]
     assert run.figures["loss"] < run.trace[0].loss / 100
+
+
+def test_a_rate_at_the_edge_of_stability_is_lowered_and_the_gain_returns():
+    """At the rate 1.9 one machine just converges. With 1.5 times that rate, each step would overshoot further."""
+    problem, method = ob.tasks.Quadratic(d=200, noise=0.1), ob.AddedMoves(ob.SGD(1.9), bits=32)
+    run = ob.simulate(method, problem, cluster(1, 1, 1, 1), gradients=800)
+    late = [event.extra for event in run.trace if event.seconds > 120 and event.extra["gain"] > 0]
+    assert max(each["gain"] * (1 - each["momentum"]) for each in late) < 1
+    assert median(each["gain"] for each in late) > 3
+    assert (
+        run.figures["loss"] < ob.simulate(ob.Local(method.rule), problem, ob.Cluster(1), gradients=800).figures["loss"]
+    )
+
+
+def test_a_move_that_jumps_ends_the_calm():
+    server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=32), Slope().x0())
+    states = {k: server.method.init(server.join(k)) for k in range(2)}
+    rungs_of_rounds(server, states, 6)
+    assert server.state.calm > 3
+    server.visit(0, server.method.push(server.method.local(states[0], 1000 * NOISE)))
+    assert server.state.calm == 0
 
 
 def test_all_workers_have_the_servers_model_after_a_round():

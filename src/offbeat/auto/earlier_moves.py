@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from torch import Tensor
 
 from ..core.descent import count
+from ..core.gain import Gain
 from ..core.method import ServerMethod
 from ..methods.added_moves import AddedMoves, Hub, Member, Move, Mover, UnpackedMove, _replaced
 from ..trace import Trace
@@ -20,7 +21,8 @@ def is_earlier(trace: Trace) -> bool:
 
 @dataclass(frozen=True)
 class EarlierMoves(AddedMoves):
-    """It settles nothing, and drops the model of a lone worker that arrives after its round."""
+    """It settles nothing, and drops the model of a lone worker that arrives after its round. Its gain follows the
+    present agreement alone."""
 
     @classmethod
     def of(cls, method: ServerMethod) -> ServerMethod:
@@ -48,6 +50,12 @@ class EarlierMoves(AddedMoves):
 
     def _ended(self, s: Hub) -> Hub:
         return super()._ended(s._replace(was_own=count(s.x) + bool(s.timetable.is_alone and s.timetable.messages == 1)))
+
+    def _gain(self, s: Hub) -> Gain:
+        size, c = float(s.timetable.size), max(0.0, float(s.agreement))
+        total = max(1.0, size * min(1.0, (1 + 0.2 * (1 - c)) / (1 + (size - 1) * c)))
+        rate = max(min(total, 1.5), total**0.25)
+        return Gain(total, rate, size, 1 - rate / total)
 
     def _settles(self, s: Hub) -> bool:
         return False

@@ -35,8 +35,8 @@ class Tempo(NamedTuple):
     rate: float = 1.0
     """A factor for the learning rate."""
     size: float = 1.0
-    """The number of steps that all workers together take during one step of the fastest worker. In one step, momentum
-    decays as much as it would in ``size`` steps of a single worker."""
+    """The number of steps that all workers together take during one step of a fast worker. In one step, momentum decays
+    as much as it would in ``size`` steps of a single worker."""
 
     def momentum(self, alone: float) -> float:
         """The momentum (or Adam's beta1) to use in place of ``alone``, which is the value for a single worker."""

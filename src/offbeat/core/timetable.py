@@ -109,6 +109,11 @@ class Timetable(NamedTuple):
         return bool(self.size == 1) and self.present == 1
 
     @property
+    def works(self) -> list[float]:
+        """`Row.work` of each worker that the round is planned with."""
+        return self._of_planned("work")
+
+    @property
     def due(self) -> float:
         """When the round ends, unless a message arrives or a worker leaves before."""
         return float(self.closes) if self.messages else math.inf

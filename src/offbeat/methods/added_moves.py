@@ -1,12 +1,11 @@
 """Added moves: the updates of N workers are added, so that each minibatch changes the model as much as on one machine.
 
-A *move* is a worker's update in one round. With n the steps of all workers divided by those of the fastest one, and a
-gain G from 1 to n:
+A *move* is a worker's update in one round. Let n be the steps of all workers divided by those of the fastest one.
+`core/gain.py` chooses a gain G from 1 to n, a factor r, and a divisor m from n to the number of workers:
 
-worker i, for a round:  steps with r = max(min(G, 1.5), G^(1/4)) times the learning rate and the momentum beta^n;
-                        sends Delta_i = theta - theta_i
-server:                 Delta = sum_i Delta_i / n;   mu = 1 - r / G;   v <- mu v + Delta;   theta <- theta - Delta - mu v
-                        c = the mean cosine between the workers' changes of Delta_i;   G falls from n to 1 as c rises to 1
+worker i, for a round:  steps with r times the learning rate and the momentum beta^m;   sends Delta_i = theta - theta_i
+server:                 Delta = sum_i Delta_i / m;   mu = 1 - r n / (G m)
+                        v <- mu v + Delta;   theta <- theta - Delta - mu v
 """
 
 from __future__ import annotations
@@ -23,8 +22,9 @@ from torch import Tensor
 from ..core.clocked import Action, Ahead, Applied, ClockedMethod, Costs
 from ..core.compression import CHUNK, Code, Malformed, decoded, encoded, encoded_size
 from ..core.descent import SGD, Rule, Tempo, axpy, count
+from ..core.gain import Changes, Feedback, Gain
 from ..core.pacing import Fixed, Rung
-from ..core.sketch import SKETCH, sketch
+from ..core.sketch import sketch
 from ..core.timetable import Arrival, Row, Timetable
 from ..core.tree import unused
 from ..core.values import require, require_kind
@@ -46,17 +46,9 @@ FIRST_RUNG, LARGE, FIRST_OVERLAP = 2, 5_000_000, 8
 may take long, so workers keep training meanwhile, and `FIRST_OVERLAP` steps are expected."""
 OVERRUN = 3
 """A worker waits for its reply after this multiple of the steps that were expected until then."""
-INNER, SAFE_RATE = 1 / 4, 1.5
-"""The workers' learning rate supplies the gain G up to `SAFE_RATE`, or G ** `INNER` if that is larger. The server's
-momentum supplies the rest."""
-BOLDNESS = 0.2
-"""The fraction by which the gain exceeds what the workers' agreement c allows, as long as c is small."""
-FIRST_AGREEMENT = 0.25
-"""The value of c until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8
-for two workers, and of less than 4.6 for any number."""
 JUMP, SAFE_MOMENTUM = 5.0, 0.5
-"""A move that is `JUMP` times as long as usual is not added to a momentum above `SAFE_MOMENTUM`. If the script edits
-its weights, such a move is treated as an edit."""
+"""A move that is `JUMP` times as long as usual is a jolt, and is not added to a momentum above `SAFE_MOMENTUM`. If the
+script edits its weights, such a move is treated as an edit."""
 LOG = 16
 """The maximum number of updates that the server keeps for workers that have not received them."""
 SETTLING_SECONDS, SETTLING_SHARE = 0.25, 0.01
@@ -182,7 +174,7 @@ class Member(NamedTuple):
 
     row: Tensor  # its place in `Timetable.roster`
     orders: Orders  # its last ones
-    weight: Tensor  # 1 / n for the move that follows these orders; 0: the worker is not in the plan
+    weight: Tensor  # 1 / m for the move that follows these orders; 0: the worker is not in the plan
     momentum: Tensor  # mu for that move
     replied: Tensor  # when it got them, in seconds of the run
     is_timed: Tensor  # whether that reply and its next message have the same rung, so their time measures it
@@ -197,28 +189,6 @@ class Member(NamedTuple):
     mark: Tensor  # `Mover.mark` if it `is_alone`, else `unused` [d]; `Hub.x` until another worker has moved that
 
 
-class Changes(NamedTuple):
-    """Sums over the sketches of a round's moves, and of the same workers' moves before."""
-
-    new: Tensor  # [1, SKETCH]
-    old: Tensor  # [1, SKETCH]
-    products: Tensor  # of each worker's new and old move, 0-dim
-    lengths: Tensor  # of each worker's change, 0-dim
-    squares: Tensor  # of these lengths, 0-dim
-
-    def add(self, new: Tensor, old: Tensor) -> Changes:
-        length = (new - old).norm()
-        return Changes(*map(torch.add, self, (new, old, (new * old).sum(), length, length * length)))
-
-    def agreement(self) -> float | None:
-        """c of this round; None unless two workers have moved. Small changes on top of a steady move count little."""
-        squares, pairs = float(self.squares), float(self.lengths**2 - self.squares)
-        if not pairs > 1e-9 * squares:
-            return None
-        steady = max(0.0, float((self.new * self.old).sum() - self.products))
-        return max(-1.0, (float((self.new - self.old).square().sum()) - squares) / (pairs + steady))
-
-
 class Hub(NamedTuple):
     x: Tensor  # the point that the workers have (theta) [d]
     owed: Tensor  # the pending update, including what compression dropped from earlier ones [d]
@@ -228,28 +198,21 @@ class Hub(NamedTuple):
     timetable: Timetable
     position: Tensor  # minibatches that have arrived, 0-dim
     changes: Changes  # of the present round
-    agreement: Tensor  # c, 0-dim
-    compared: Tensor  # rounds in which it was measured, 0-dim
+    agreement: Tensor  # `Feedback.agreement`, 0-dim
+    compared: Tensor  # `Feedback.compared`, 0-dim
     was_own: Tensor  # whether the last message was from the only worker, whose model has all that is owed, 0-dim
     settles: Tensor  # whether the update of this round is to have no code, 0-dim
     settled: Tensor  # when the last such round ended, in seconds of the run, 0-dim
     is_read: Tensor  # whether a script has asked for the model after a pass, 0-dim
+    calm: Tensor  # `Feedback.calm`, 0-dim
+    swing: Tensor  # `Feedback.swing`, 0-dim
 
     @property
-    def gain(self) -> float:
-        """G: n if the workers' changes are independent, and 1 if they are all the same."""
-        size, c = float(self.timetable.size), max(0.0, float(self.agreement))
-        return max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
+    def feedback(self) -> Feedback:
+        return Feedback(*(float(getattr(self, name)) for name in Feedback._fields))
 
-    @property
-    def rate(self) -> float:
-        """r, the factor for the workers' learning rate."""
-        return float(max(min(self.gain, SAFE_RATE), self.gain**INNER))
-
-    @property
-    def momentum(self) -> float:
-        """mu, the server's momentum."""
-        return 1 - self.rate / self.gain
+    def with_feedback(self, feedback: Feedback) -> Hub:
+        return self._replace(**dict(zip(Feedback._fields, self.position.new_tensor(feedback), strict=True)))
 
 
 @dataclass(frozen=True)
@@ -261,12 +224,14 @@ class AddedMoves(ClockedMethod):
     method. With one worker it takes exactly the steps of its rule, bit for bit.
     Differences from the paper: AdaScale lowers its gain whenever gradients agree, which they also do on a long slope.
     Here the gain falls only if the workers' updates change in the same way from round to round, which means that the
-    run oscillates. A large gain comes from the server's momentum, because in steep directions each worker has already
-    reached the minimum. An update that is far larger than usual is not added to a high momentum, which acts as a
-    warm-up of the gain. If the script edits its weights, such an update is averaged instead of added, since the other
-    workers may have made the same edit. A round does not wait for a worker whose steps or link are too slow: that
-    worker's update counts in the round in which it arrives. Whatever compression drops from a worker's update stays in
-    the worker's model, and whatever it drops from the server's update stays at the server, until a later round.
+    run oscillates, and the longer a run stays calm, the more of that it tolerates. If the learning rate is at the edge
+    of stability, the workers lower it. A large gain comes from the server's momentum, because in steep directions each
+    worker has already reached the minimum. An update that is far larger than usual is not added to a high momentum,
+    which acts as a warm-up of the gain. If the script edits its weights, such an update is averaged instead of added,
+    since the other workers may have made the same edit. A round does not wait for a worker whose steps or link are too
+    slow: that worker's update counts in the round in which it arrives. Whatever compression drops from a worker's
+    update stays in the worker's model, and whatever it drops from the server's update stays at the server, until a
+    later round.
     Weight decay is part of the inner rule. Evaluation uses the server's model. Schedules count the gradients of all
     workers. A worker that leaves sends its round, and then all that compression has held back. The server adds its own
     remainder when the last one has left. A worker that crashes loses its steps of the round, and its remainder.
@@ -417,7 +382,8 @@ class AddedMoves(ClockedMethod):
         zero, zeros = count(x), torch.zeros_like(x)
         timetable = Timetable.first(zero, self._first_rung(x))
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        return Hub(x, zeros, zeros, *log, timetable, zero, _no_changes(zero), zero + FIRST_AGREEMENT, *[zero] * 5)
+        s = Hub(x, zeros, zeros, *log, timetable, zero, Changes.none(zero), *[zero] * 8)
+        return s.with_feedback(Feedback())
 
     def _first_rung(self, x: Tensor) -> int:
         """The rung for a model ``x`` [d] until a link is timed."""
@@ -501,14 +467,15 @@ class AddedMoves(ClockedMethod):
         """``s`` after the end of its round."""
         zero, zeros = count(s.x), torch.zeros_like(s.x)
         if (c := s.changes.agreement()) is not None:
-            # the first moves have none before them, so they also agree on a steady slope, and count for one round only
-            s = s._replace(agreement=(s.agreement + c) / 2 if s.compared > 1 else zero + c, compared=s.compared + 1)
-        s = s._replace(timetable=self._next_round(s), changes=_no_changes(zero))
+            s = s.with_feedback(
+                s.feedback.after(c, s.changes.persistence(), float(s.timetable.work / s.timetable.size))
+            )
+        s = s._replace(timetable=self._next_round(s), changes=Changes.none(zero))
         if self._settles(s):
             s = _published(s._replace(settles=zero, settled=s.timetable.now), 0)
         else:
             s = _published(s, int(s.timetable.rung))
-        owed, momentum = zeros if s.was_own else s.owed, s.momentum  # the only worker keeps what the code has dropped
+        owed, momentum = zeros if s.was_own else s.owed, self._gain(s).momentum  # the only worker keeps what the code has dropped
         if not momentum:
             return s._replace(owed=owed, velocity=zeros)
         velocity = momentum * s.velocity
@@ -517,6 +484,9 @@ class AddedMoves(ClockedMethod):
     def _settles(self, s: Hub) -> bool:
         """Whether the update of the round that ends has all that is owed."""
         return bool(s.settles or not (s.timetable.present or s.was_own))
+
+    def _gain(self, s: Hub) -> Gain:
+        return s.feedback.gain(s.timetable.works)
 
     def _next_round(self, s: Hub) -> Timetable:
         fixed = Fixed(self.seconds, self.overlap, self.bits is not None)
@@ -534,8 +504,8 @@ class AddedMoves(ClockedMethod):
         reply = _update(s, orders, version if has_sent_model else held if own.has_base else -1)
         own = own._replace(
             orders=orders,
-            weight=1 / timetable.size,
-            momentum=zero + s.momentum,
+            weight=1 / orders.size,
+            momentum=zero + self._gain(s).momentum,
             replied=timetable.began if own.release > own.round else timetable.now,
             is_timed=zero + (not orders.rung or not len(reply.x)),
             mark=_mark(s),
@@ -549,11 +519,12 @@ class AddedMoves(ClockedMethod):
             overlap = 0
         else:
             overlap = timetable.overlap(row, FIRST_OVERLAP if self.overlap or len(s.x) >= LARGE else 0)
+        gain = self._gain(s)
         stride, seconds = float(timetable.work) / row.work, (row.steps + 0.5) * row.step
         numbers = (
             stride,
-            s.rate,
-            float(timetable.size),
+            gain.rate,
+            gain.divisor,
             seconds,
             row.steps,
             overlap,
@@ -577,12 +548,12 @@ class AddedMoves(ClockedMethod):
             timetable, _ = timetable.arrived(int(own.row), _arrival(s, own, msg))
             timetable = self._next_round(s._replace(timetable=timetable))
         rungs, rung = _rungs(len(s.x), s.x.dtype), int(timetable.rung)
-        longest = timetable.longest(rungs)
+        longest, gain = timetable.longest(rungs), self._gain(s)
         return {
-            "gain": zero + self.scale * s.gain,
+            "gain": zero + self.scale * gain.total,
             "size": timetable.size,
             "ordered_size": own.orders.size,
-            "momentum": zero + s.momentum,
+            "momentum": zero + gain.momentum,
             "round": timetable.seconds,
             "bits": zero + 8 * rungs[rung].bytes / len(s.x),
             "exchange": zero + timetable.row(int(own.row)).exchange,
@@ -636,6 +607,7 @@ def _added(s: Hub, own: Member, msg: UnpackedMove, steps: float, is_late: bool) 
     length, usual = float(summary.norm()), float(own.length) * max(1.0, steps / max(1.0, float(own.steps)))
     is_jump = bool(steps) and 0 < JUMP * usual < length
     is_edit = bool(own.edits and is_jump if steps else msg.effort.edits)  # a warm-up makes moves jump too
+    s = s._replace(calm=count(s.x)) if is_jump else s
     if is_edit:  # others that have made it may have left since
         s = s._replace(owed=axpy(1 / max(s.timetable.present, float(own.orders.size)), move, s.owed))
     elif not own.weight:
@@ -652,11 +624,6 @@ def _added(s: Hub, own: Member, msg: UnpackedMove, steps: float, is_late: bool) 
         own = own._replace(sketch=summary / steps)
     zero = count(s.x)  # the usual length follows slowly, because a code sends an edit over several rounds
     return s, own._replace(length=zero + (min(length, 2 * usual) or length), steps=zero + steps)
-
-
-def _no_changes(zero: Tensor) -> Changes:
-    zeros = zero.new_zeros(1, SKETCH)
-    return Changes(zeros, zeros, zero, zero, zero)
 
 
 # codes

@@ -1,0 +1,127 @@
+"""The gain of `AddedMoves`: how much further than the mean of the workers' moves a round takes the model.
+
+The rule's main sign is the *agreement* c: the mean cosine between the changes of the workers' moves from one round to
+the next. Noise and a steady slope give 0. It rises to 1 if all workers correct the same overshoot.
+
+- At the start and after a jolt, any agreement lowers the gain. Training from scratch has some, so it starts gently.
+  Careful fine-tuning has none, so it has the full gain at once.
+- A run that stays calm tolerates more and more agreement, because a healthy run also corrects its steep directions.
+- Strong agreement of moves that do not keep their direction is a *swing*. It shows a learning rate at the edge of
+  stability. For a long time afterwards the workers take shorter steps, and the server's momentum supplies the gain.
+
+`docs/decisions/automatic.md` has the reasons for the constants.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from .sketch import SKETCH
+
+BOLDNESS = 0.2
+"""The fraction by which the gain exceeds what the agreement allows, as long as that is small."""
+FIRST_AGREEMENT = 0.25
+"""The agreement until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8
+for two workers, and of less than 4.6 for any number."""
+TOLERATED, RAMP = 0.35, 80
+"""The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker."""
+JOLT = 0.6
+"""A higher agreement ends the calm."""
+INNER, SAFE_RATE = 1 / 4, 1.5
+"""The workers' learning rate supplies the gain G up to `SAFE_RATE`, or G ** `INNER` if that is larger."""
+STEEP, EDGE, EDGE_RATE = 0.45, 0.75, 0.7
+"""The factor of the learning rate falls to `EDGE_RATE` as the swing rises from `STEEP` to `EDGE`."""
+SHORT_ROUND = 4
+"""In a round of more steps, a worker goes further up the opposite side of a valley. `STEEP` then falls with the square
+root of the steps."""
+FULL_SHARE = float(__import__("os").environ.get("FS", 0.5))
+"""In a steep direction, a worker with this share of the fastest one's steps goes all the way too. So it counts as a
+whole worker in the mean of the moves."""
+MEMORY = 1000
+"""The steps of the fastest worker in which a swing fades by the factor e."""
+
+
+class Changes(NamedTuple):
+    """Sums over the sketches of a round's moves, and of the same workers' moves before."""
+
+    new: Tensor  # [1, SKETCH]
+    old: Tensor  # [1, SKETCH]
+    products: Tensor  # of each worker's new and old move, 0-dim
+    lengths: Tensor  # of each worker's change, 0-dim
+    squares: Tensor  # of these lengths, 0-dim
+
+    @classmethod
+    def none(cls, zero: Tensor) -> Changes:
+        """The sums before the first move. ``zero`` is a 0-dim float64."""
+        zeros = zero.new_zeros(1, SKETCH)
+        return cls(zeros, zeros, zero, zero, zero)
+
+    def add(self, new: Tensor, old: Tensor) -> Changes:
+        length = (new - old).norm()
+        return Changes(*map(torch.add, self, (new, old, (new * old).sum(), length, length * length)))
+
+    def persistence(self) -> float:
+        """The cosine between this round's move and the one before, at least 0. It is 1 if either is missing."""
+        lengths = float(self.new.norm() * self.old.norm())
+        return max(0.0, float((self.new * self.old).sum()) / lengths) if lengths else 1.0
+
+    def agreement(self) -> float | None:
+        """c of this round; None unless two workers have moved. Small changes on top of a steady move count little."""
+        squares, pairs = float(self.squares), float(self.lengths**2 - self.squares)
+        if not pairs > 1e-9 * squares:
+            return None
+        steady = max(0.0, float((self.new * self.old).sum() - self.products))
+        return max(-1.0, (float((self.new - self.old).square().sum()) - squares) / (pairs + steady))
+
+
+class Gain(NamedTuple):
+    """The gain of a round, and how it comes about."""
+
+    total: float
+    """G, from 1 to the combined speed of the workers."""
+    rate: float
+    """r, the factor for the workers' learning rate; at most G."""
+    divisor: float
+    """m, by which the server divides the sum of the moves."""
+    momentum: float
+    """mu, the server's momentum, which supplies the rest."""
+
+
+class Feedback(NamedTuple):
+    """What a run has shown so far."""
+
+    agreement: float = FIRST_AGREEMENT
+    """c, smoothed over the last rounds."""
+    compared: float = 0.0
+    """The rounds in which it was measured."""
+    calm: float = 0.0
+    """The steps of the fastest worker in those rounds, since the last jolt."""
+    swing: float = 0.0
+    """The strongest swing, from 0 to 1, as far as it has not faded."""
+
+    def after(self, agreement: float, persistence: float, steps: float) -> Feedback:
+        """The feedback after a round in which the fastest worker has taken ``steps``. See `Changes` for the rest."""
+        if self.compared > 1:  # the first moves have none before them, so they also agree on a steady slope
+            agreement = (self.agreement + agreement) / 2
+        calm = 0.0 if agreement > JOLT else self.calm + steps
+        swing = max(self.swing * math.exp(-steps / MEMORY), agreement * (1 - persistence))
+        return Feedback(agreement, self.compared + 1, calm, swing)
+
+    def gain(self, work: Sequence[float]) -> Gain:
+        """The gain for a round in which each worker is expected to take the steps in ``work``."""
+        steps = max(work, default=1.0)
+        size = max(1.0, sum(work) / steps)
+        tolerated = TOLERATED * min(1.0, self.calm / RAMP)
+        c = max(0.0, self.agreement - tolerated) / (1 - tolerated)
+        total = max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
+        steep = STEEP * math.sqrt(SHORT_ROUND / max(steps, SHORT_ROUND))
+        strain = min(1.0, max(0.0, self.swing - steep) / (EDGE - steep))
+        bold, careful = max(min(total, SAFE_RATE), total**INNER), max(EDGE_RATE, 1 / size)
+        rate = bold ** (1 - strain) * careful**strain
+        divisor = max(size, sum(min(1.0, each / steps / FULL_SHARE) for each in work))
+        return Gain(total, rate, divisor, 1 - rate / total * (size / divisor))
