@@ -116,7 +116,7 @@ class Load(NamedTuple):
     """How much processor time a process of a real run has used.
 
     The fields from ``wall`` to ``busy`` are seconds since an arbitrary moment. Only the differences between two
-    readings of one process have a meaning.
+    readings of one process have a meaning, except that ``processor`` and ``queued`` count from the same moment.
     """
 
     seconds: float  # since the start of the run
@@ -129,6 +129,11 @@ class Load(NamedTuple):
     busy: float  # processor time of all processes of the machine; nan: unknown
     cores: int  # number that the process may use
     machine: str  # a name that all processes of the machine have in common
+
+    @property
+    def crowding(self) -> float:
+        """The share of the time in which the process was ready to run for which it had no core; 0: unknown."""
+        return self.queued / (self.queued + self.processor) if self.queued > 0 and self.processor > 0 else 0.0
 
 
 class Traffic(NamedTuple):

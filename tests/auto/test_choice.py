@@ -112,6 +112,17 @@ def test_a_verdict_that_wavers_does_not_put_off_the_first_notice():
     assert sum(bool(outlook.observe(event, None, None)) for event in events) == 1
 
 
+@pytest.mark.parametrize("crowding", [0.1, 0.75])
+def test_a_run_says_if_its_workers_share_cores(crowding):
+    figures = {"planned": 2, "size": 2.0, "exchange": 0.01, "round": 0.1, "bits": 32, "throughput": 2.0, "worth": 1.9}
+    outlook, extras = Outlook(2), (figures | {"cost_crowding": crowding * (k == 0)} for k in range(20))
+    text = "".join(
+        outlook.observe(SimpleNamespace(worker=0, seconds=0, compute=0.01, extra=e), None, None) for e in extras
+    )
+    assert "times the throughput" in text
+    assert ("they share cores" in text) == (crowding > 0.5)
+
+
 def test_a_worker_that_joins_late_is_not_judged_by_its_first_step():
     joins, warms_up = ob.Join(1, at=30.0), ob.Straggler(1, 20.0, start=30.0, end=30.1)
     network = ob.Network(bandwidth=MODEL / 0.001)

@@ -15,6 +15,7 @@ from offbeat.core.clocked import Costs
 from offbeat.core.pacing import Bottleneck, Choice, Exchange, Pace, Planner
 from offbeat.core.server import ParameterServer
 from offbeat.methods.added_moves import FIRST_RUNG, LARGE, _rungs
+from offbeat.trace import Load
 
 ENCODE, DECODE = (2.0, 1.5, 1.0, 4.0, 4.0), (2.0, 0.9, 0.4, 0.5, 0.5)
 """Nanoseconds per parameter, for each rung. The first two are mostly for copying and encrypting bytes."""
@@ -189,6 +190,26 @@ def test_a_longer_run_gets_longer_rounds():
     assert seconds(0) == seconds(100) == seconds(pacing.SHORT_RUN)
     assert seconds(16 * pacing.SHORT_RUN) == pytest.approx(2 * seconds(0), rel=0.05)
     assert seconds(10**9) == seconds(pacing.LONG_RUN)
+
+
+def test_workers_that_share_the_hosts_cores_take_short_rounds_without_overlap():
+    def plan(crowding, is_near=True):
+        paces = [Pace(0.08, Exchange(0.16, 0.0, 0.01, 0.14, 0.005, timed=9), is_near or k == 0) for k in range(8)]
+        planner = Planner(paces, Setup(0.1, 1.0, 1).rungs, 100.0, pacing.Fixed(keeps_rung=True), crowding=crowding)
+        return planner.plan(planner.choice(Choice(0, True)))
+
+    free, crowded = plan(0.0), plan(7 / 8)
+    assert (free.choice.overlaps, crowded.choice.overlaps) == (True, False)
+    assert crowded.turns[0].work <= 3 < 4.9 < free.turns[0].work
+    assert plan(0.3) == free == plan(7 / 8, is_near=False)  # a link takes its time, however busy the cores are
+
+
+def test_a_server_keeps_the_last_crowding_that_was_measured():
+    server = ParameterServer.start(ob.AddedMoves(), torch.zeros(4))
+    server.join(0)
+    for queued in 3.0, math.nan:
+        server.inform(0, Costs(100, 0, 0, 0, crowding=Load(0, 0, 0, 9.0, 1.0, 0, queued, 0, 2, "").crowding))
+        assert server.state.crowding == 0.75
 
 
 def test_costs_pass_through_the_figures_of_an_event_and_a_wrong_one_counts_as_0():

@@ -25,4 +25,4 @@ def test_a_new_trace_has_the_costs_of_each_message():
     costs = [Costs.of(event.extra) for event in trace if event.extra["size"] > 0]
     assert not is_earlier(trace)
     assert len(costs) > 10
-    assert costs == [pytest.approx((each.bytes, each.bytes / 1e4, 0.02, 0.06, 100)) for each in costs]
+    assert costs == [pytest.approx((each.bytes, each.bytes / 1e4, 0.02, 0.06, 100, 0)) for each in costs]

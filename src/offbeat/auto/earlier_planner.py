@@ -62,7 +62,13 @@ class EarlierTimetable(Timetable):
         return times
 
     def _planned(
-        self, places: Sequence[int], rungs: Sequence[Rung], fixed: Fixed, is_exact: bool, position: float
+        self,
+        places: Sequence[int],
+        rungs: Sequence[Rung],
+        fixed: Fixed,
+        is_exact: bool,
+        position: float,
+        crowding: float,
     ) -> tuple[Plan, bool, Timetable]:
         now, new = float(self.now), self
         rows = [(self.row(k), self.roster[k, WIDTH:].tolist()) for k in places]

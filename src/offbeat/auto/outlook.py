@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 
 from ..core.clocked import Costs
-from ..core.pacing import Bottleneck
+from ..core.pacing import CROWDED, Bottleneck
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
@@ -26,6 +26,7 @@ LOST_ROUNDS = 1.5
 HELD_BACK = 0.75
 """A forecast of a gain also names the bottleneck if exchanges leave less than this share of the workers' speed."""
 THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
+SHARED = ", but they share cores, so one alone would be faster than it is here"
 FEWER = "train fewer parameters (as with LoRA)"
 ADVICE = {
     Bottleneck.UNKNOWN: ("", f"use a faster link, {FEWER}, use larger minibatches"),
@@ -47,6 +48,7 @@ class Outlook:
         self._messages = 0  # in a row for which that has held
         self._forecast_exchange = QUICK  # the seconds that the last forecast has named
         self._costs: dict[int, Costs] = {}  # of each worker's last message; the newest comes last
+        self._crowding = 0.0  # the last `Costs.crowding` that was known
         self._began: dict[int, float] = {}  # when each worker's first exchange began
 
     def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
@@ -55,6 +57,8 @@ class Outlook:
         figures, overall = event.extra, event.extra.get("worth", 0.0)
         if figures.get("exchange", math.nan) >= 0:
             self._began.setdefault(event.worker, event.seconds - figures["exchange"])
+        if figures.get("cost_crowding", 0.0) > 0:
+            self._crowding = figures["cost_crowding"]
         if not overall > 0 or figures["planned"] < 2:
             return ""
         if (costs := Costs.of(figures)) is not None:
@@ -76,6 +80,7 @@ class Outlook:
         if not is_first and (not is_news or self._messages < ROUNDS * seen[0]):
             return ""
         self._gains, self._forecast_exchange = seen[1], max(figures["exchange"], QUICK)
+        figures["crowding"] = self._crowding
         return f"{_facts(figures)}; {_verdict(figures, overall, shortest, event.compute, *self._advice(figures))}"
 
     def _advice(self, figures: Mapping[str, float]) -> tuple[str, str]:
@@ -99,7 +104,10 @@ def _verdict(figures: Mapping[str, float], overall: float, shortest: str, step: 
     """``why`` and ``cures`` are the advice on exchanges. A step takes ``step`` seconds."""
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
-        gain = f"the {workers} have {figures['throughput']:.1f} times the throughput of the fastest one. {THE_REST}"
+        gain = f"the {workers} have {figures['throughput']:.1f} times the throughput of the fastest one"
+        if figures["crowding"] > CROWDED:
+            return f"{gain}{SHARED}. To gain more, give each worker a core of its own. {THE_REST}"
+        gain = f"{gain}. {THE_REST}"
         if why and figures["worth"] < HELD_BACK * figures["size"] and figures["exchange"] > step:
             return f"{gain}. Exchanges hold them back{why}. To gain more, {', or '.join(cures.rsplit(', ', 1))}"
         return gain

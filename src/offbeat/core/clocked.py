@@ -36,6 +36,7 @@ class Costs(NamedTuple):
     worker: float  # seconds for which the worker was decoding that reply and encoding the message
     host: float  # seconds for which the server was computing in its last round, for all workers
     minibatches: float = 0.0  # of the whole run; 0: unknown
+    crowding: float = 0.0  # the share of its time without a core, when the worker was ready to run; 0: unknown
 
     def figures(self) -> dict[str, float]:
         """The costs as figures for the message's event in a trace."""

@@ -39,7 +39,7 @@ STEEP, EDGE, EDGE_RATE = 0.45, 0.75, 0.7
 SHORT_ROUND = 4
 """In a round of more steps, a worker goes further up the opposite side of a valley. `STEEP` then falls with the square
 root of the steps."""
-FULL_SHARE = float(__import__("os").environ.get("FS", 0.5))
+FULL_SHARE = 0.5
 """In a steep direction, a worker with this share of the fastest one's steps goes all the way too. So it counts as a
 whole worker in the mean of the moves."""
 MEMORY = 1000

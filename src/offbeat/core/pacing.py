@@ -54,6 +54,8 @@ FEW_PACKETS = 1 << 16
 """A message of fewer bytes may pass in one burst, so that it seems to take no time even on a slow link."""
 HEAVY = 20_000_000
 """The bytes of a dense message from which a code may pay even on one machine, since copies take longer than coding."""
+CROWDED = 0.4
+"""Workers share too few cores if `Costs.crowding` is above this. With two workers for each core it is about 0.5."""
 HOST_EFFORT = 2.0
 """The host's processor time in a round that does not depend on the compression, in the units of `Rung.effort`."""
 
@@ -236,7 +238,7 @@ def delay_cost(minibatches: float) -> float:
 class Planner(NamedTuple):
     """Plans rounds for workers with these ``paces``. The set of workers has not changed for ``settled`` seconds. The
     whole run has ``minibatches``; 0: unknown. ``has_untimed``: a worker has joined, maybe one without a pace yet,
-    whose steps and link are not known."""
+    whose steps and link are not known. ``crowding``: see `Costs`."""
 
     paces: Sequence[Pace]
     rungs: Sequence[Rung]
@@ -244,6 +246,13 @@ class Planner(NamedTuple):
     fixed: Fixed = Fixed()
     minibatches: float = 0.0
     has_untimed: bool = False
+    crowding: float = 0.0
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether all workers share too few cores with the host. While one waits, others use its core. So most of an
+        exchange's time is not lost, and steps during it would only take the cores from others."""
+        return self.crowding > CROWDED and len(self.paces) > 1 and all(pace.is_near for pace in self.paces)
 
     @property
     def is_measured(self) -> bool:
@@ -317,7 +326,8 @@ class Planner(NamedTuple):
             rungs = [finest] if stays_exact else list(range(finest, len(self.rungs)))
         if self.fixed.overlap is not None:
             return [Choice(rung, self.fixed.overlap) for rung in rungs]
-        overlapping = [Choice(rung, True) for rung in rungs if self.is_measured and (rung or not is_alone)]
+        may_overlap = self.is_measured and not self.is_crowded
+        overlapping = [Choice(rung, True) for rung in rungs if may_overlap and (rung or not is_alone)]
         return [Choice(rung, False) for rung in rungs] + overlapping
 
     def _score(self, plan: Plan) -> float:
@@ -338,7 +348,8 @@ class Planner(NamedTuple):
         """The seconds of a round at which a longer one would lose as much by its delay as it saves in exchanges."""
         step, exchange, blocked = awaited
         others = sum(step / each.step for each in times) - 1
-        steps = math.sqrt(blocked / step / (delay_cost(self.minibatches) * max(others, FEW_OTHERS)))
+        lost = blocked * (1 - self.crowding) if self.is_crowded else blocked
+        steps = math.sqrt(lost / step / (delay_cost(self.minibatches) * max(others, FEW_OTHERS)))
         seconds = max(blocked + steps * step, exchange + step, OVERLAP_ROUNDS * exchange * overlaps)
         if others < FEW_OTHERS:
             seconds = max(seconds, min(blocked / max(ALONE_COST, others / 4), self.settled / 2, ALONE_SECONDS))

@@ -213,9 +213,11 @@ class Timetable(NamedTuple):
             usual = Exchange(wire, wire, host=min(host, INSTANT), rung=rung)
         return [*usual, 0.0, 0.0, 0.0]
 
-    def next_round(self, rungs: Sequence[Rung], fixed: Fixed, is_exact: bool, position: float) -> Timetable:
+    def next_round(
+        self, rungs: Sequence[Rung], fixed: Fixed, is_exact: bool, position: float, crowding: float = 0.0
+    ) -> Timetable:
         """The timetable with its next round, which begins now, after ``position`` minibatches have arrived. For
-        ``is_exact`` see `Planner.choice`."""
+        ``is_exact`` see `Planner.choice`, and for ``crowding`` `Costs`."""
         now, table, recent = float(self.now), self.roster.tolist(), float(self.version) + 1 - ABSENT
         rows = {k: Row(*numbers[:WIDTH]) for k, numbers in enumerate(table) if numbers[0]}
         places = [k for k, row in rows.items() if row.step and (row.deadline >= now or row.round >= recent)]
@@ -225,7 +227,7 @@ class Timetable(NamedTuple):
             table[k][:WIDTH] = row._replace(is_waiting=0.0, is_planned=0.0)
         if not places:
             return new._with_plan(table, float(self.rung), False, 0.0, 1.0, 0.0, 1.0, 0)
-        plan, is_timed, new = new._planned(places, rungs, fixed, is_exact, position)
+        plan, is_timed, new = new._planned(places, rungs, fixed, is_exact, position, crowding)
         patience = plan.seconds / 2 if is_timed else now - float(self.began)
         fastest = min(rows[k].step for k in places)
         for k, turn in zip(places, plan.turns, strict=True):
@@ -242,7 +244,13 @@ class Timetable(NamedTuple):
         return bool(Exchange(*numbers[WIDTH:COSTS]).timed)
 
     def _planned(
-        self, places: Sequence[int], rungs: Sequence[Rung], fixed: Fixed, is_exact: bool, position: float
+        self,
+        places: Sequence[int],
+        rungs: Sequence[Rung],
+        fixed: Fixed,
+        is_exact: bool,
+        position: float,
+        crowding: float,
     ) -> tuple[Plan, bool, Timetable]:
         """The plan for the workers in ``places``, whether it rests on a timed exchange, and the timetable with what the
         planner must remember."""
@@ -250,7 +258,9 @@ class Timetable(NamedTuple):
         rows = [(Row(*table[k][:WIDTH]), Exchange(*table[k][WIDTH:COSTS])) for k in places]
         paces = [Pace(row.step, exchange, bool(row.is_near)) for row, exchange in rows]
         is_untimed = any(each[0] and not self._is_timed(each) for each in table)
-        planner = Planner(paces, rungs, float(self.now - self.changed), fixed, float(self.minibatches), is_untimed)
+        planner = Planner(
+            paces, rungs, float(self.now - self.changed), fixed, float(self.minibatches), is_untimed, crowding
+        )
         may_code = self.far or fixed.keeps_rung or planner.may_code_nearby
         present = Choice(int(self.rung) if may_code else 0, bool(self.overlaps))
         plan = planner.plan(planner.choice(present, is_exact), planner.minibatches - position)

@@ -206,6 +206,7 @@ class Hub(NamedTuple):
     is_read: Tensor  # whether a script has asked for the model after a pass, 0-dim
     calm: Tensor  # `Feedback.calm`, 0-dim
     swing: Tensor  # `Feedback.swing`, 0-dim
+    crowding: Tensor  # the last `Costs.crowding` that was known, 0-dim
 
     @property
     def feedback(self) -> Feedback:
@@ -382,7 +383,7 @@ class AddedMoves(ClockedMethod):
         zero, zeros = count(x), torch.zeros_like(x)
         timetable = Timetable.first(zero, self._first_rung(x))
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        s = Hub(x, zeros, zeros, *log, timetable, zero, Changes.none(zero), *[zero] * 8)
+        s = Hub(x, zeros, zeros, *log, timetable, zero, Changes.none(zero), *[zero] * 9)
         return s.with_feedback(Feedback())
 
     def _first_rung(self, x: Tensor) -> int:
@@ -422,7 +423,8 @@ class AddedMoves(ClockedMethod):
         return self._ended(s) if is_owing and not s.timetable.present else s
 
     def informed(self, s: Hub, own: Member, costs: Costs) -> Hub:
-        return s._replace(timetable=s.timetable.informed(int(own.row), costs))
+        crowding = count(s.x) + min(1.0, costs.crowding) if costs.crowding else s.crowding
+        return s._replace(timetable=s.timetable.informed(int(own.row), costs), crowding=crowding)
 
     def message_unpacker(self, s: Hub) -> Callable[[Move], Move | UnpackedMove]:
         like = torch.zeros_like(s.x)
@@ -475,7 +477,10 @@ class AddedMoves(ClockedMethod):
             s = _published(s._replace(settles=zero, settled=s.timetable.now), 0)
         else:
             s = _published(s, int(s.timetable.rung))
-        owed, momentum = zeros if s.was_own else s.owed, self._gain(s).momentum  # the only worker keeps what the code has dropped
+        owed, momentum = (
+            zeros if s.was_own else s.owed,
+            self._gain(s).momentum,
+        )  # the only worker keeps what the code has dropped
         if not momentum:
             return s._replace(owed=owed, velocity=zeros)
         velocity = momentum * s.velocity
@@ -490,7 +495,9 @@ class AddedMoves(ClockedMethod):
 
     def _next_round(self, s: Hub) -> Timetable:
         fixed = Fixed(self.seconds, self.overlap, self.bits is not None)
-        return s.timetable.next_round(_rungs(len(s.x), s.x.dtype), fixed, not s.compared, float(s.position))
+        return s.timetable.next_round(
+            _rungs(len(s.x), s.x.dtype), fixed, not s.compared, float(s.position), float(s.crowding)
+        )
 
     def ready(self, s: Hub, own: Member, clock: int, slowest: int) -> bool:
         return bool(s.timetable.version >= own.release and not own.is_leaving)

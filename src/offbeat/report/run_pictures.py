@@ -52,9 +52,9 @@ TITLES = {
     "cost_host": "seconds of the host's computing",
 }
 """Titles of the figures of a method that has a gain."""
-NOT_DRAWN = ("bottleneck", "cost_minibatches", "ordered_size", "worth")
-"""Figures of such a method that make no curve of their own: a kind, a constant, an earlier ``size``, and the
-score by which plans are compared."""
+NOT_DRAWN = ("bottleneck", "cost_minibatches", "cost_crowding", "ordered_size", "worth")
+"""Figures of such a method that make no curve of their own: a kind, constants, an earlier ``size``, and the score by
+which plans are compared."""
 COMMON_TITLES = {"overdue": "share of steps during an exchange", "lr": "learning rate"}
 """Titles of the figures that an engine adds for any method."""
 

@@ -434,7 +434,8 @@ class ServerMachine(HostMachine[WorkerSession]):
         if not isinstance(self.server.method, ClockedMethod) or report.handed_in or not visit.push.gradients:
             return {}
         size, wire = session.reply_bytes + visit.bytes, report.wire + session.wire
-        costs = Costs(size, wire, report.coding, self.computed - before, self.leases.expected or 0)
+        crowding = 0.0 if report.load is None else report.load.crowding
+        costs = Costs(size, wire, report.coding, self.computed - before, self.leases.expected or 0, crowding)
         self.server.inform(session.worker, costs)
         return costs.figures()
 
