@@ -209,9 +209,9 @@ def test_the_study_of_the_automatic_mode_says_where_another_method_wins() -> Non
         results = {key: outcome(key) for grid in study.grids(scale, (0,)) for key in grid.keys}
         assert len(study.table(results)) == 1 + len(auto.CASES)
     table = {(line[0], line[1]): line[2:] for line in study.table(results)}
-    assert float(table["automatic, equal", "8"][-1]) == pytest.approx((32 * 4**4) ** (1 / 5), rel=0.01)
+    assert float(table["automatic, equal", "8"][-1]) == pytest.approx((32 * 4**6) ** (1 / 7), rel=0.01)
     assert table["SlowMo, equal", "8"][2] == table["SlowMo, equal", "8"][-1] == "1 of 1 failed"
-    assert [cell.endswith("†") for cell in table["automatic, crashes", "8"]] == [False, True, False, False, False, True]
+    assert [cell.endswith("†") for cell in table["automatic, crashes", "8"]] == [False, True, *[False] * 5, True]
     _, win = study.remarks(results)
     assert re.fullmatch(r"With 8 equal workers, GEM beats the automatic mode on digits \([\d.]+ against [\d.]+\).", win)
 
@@ -223,6 +223,17 @@ def test_a_recipe_knows_the_size_of_its_model(name: str) -> None:
         assert len(RECIPES[name].task.x0()) == RECIPES[name].parameters
     except ob.tasks.DataMissing:
         pytest.skip("its files were not found: set OFFBEAT_DATA")
+
+
+def test_every_gradient_of_the_recurrent_recipe_is_clipped() -> None:
+    task = replace(RECIPES["recurrent"].task, clip=0.01)
+    try:
+        x = task.x0()
+    except ob.tasks.DataMissing:
+        pytest.skip("its files were not found: set OFFBEAT_DATA")
+    whole, clipped = task.problem.grad(x, 0, 0)[0], task.grad(x, 0, 0)[0]
+    assert whole.norm() > 0.02
+    torch.testing.assert_close(clipped, 0.01 * whole / whole.norm())
 
 
 def test_the_evidence_page_matches_the_stored_findings() -> None:

@@ -9,7 +9,7 @@ from statistics import geometric_mean
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from ..auto.choice import Automatic
-from ..core.descent import Rule
+from ..core.descent import SGD, Rule
 from ..core.method import Local, Method
 from ..core.schedule import scaled
 from ..core.server_optimizer import with_server_rule
@@ -33,15 +33,23 @@ PEERS = 8
 """The number of equal workers with which other methods are run too."""
 LONGER: dict[Scale, int] = {"laptop": 1, "paper": 10}
 
+
+def with_momentum(rule: Rule) -> Rule:
+    """``rule`` for a method that needs momentum. Plain SGD gets 0.9, and a rate at which its steps are as long."""
+    if isinstance(rule, SGD) and not rule.momentum:
+        return replace(rule, lr=scaled(rule.lr, 0.1), momentum=0.9)
+    return rule
+
+
 METHODS: dict[str, Callable[[Rule], Method]] = {
     AUTO: Automatic,
     "all-reduce": AllReduce,
     "all-reduce, scaled rate": lambda rule: AllReduce(
         replace(rule, lr=scaled(rule.lr, math.sqrt(PEERS) if rule.adaptive else PEERS))
     ),
-    "DANA-Zero": lambda rule: with_server_rule(DanaZero(), rule),
-    "DANA-GA": lambda rule: with_server_rule(DanaGA(), rule),
-    "GEM": lambda rule: with_server_rule(GEM(), rule),
+    "DANA-Zero": lambda rule: with_server_rule(DanaZero(), with_momentum(rule)),
+    "DANA-GA": lambda rule: with_server_rule(DanaGA(), with_momentum(rule)),
+    "GEM": lambda rule: with_server_rule(GEM(), with_momentum(rule)),
     "SlowMo": lambda rule: SlowMo(Local(rule), buffering="maintain" if rule.adaptive else "reset"),
 }
 """Each method with the rule of a recipe."""
@@ -85,11 +93,12 @@ class AutoStudy(Study):
         scale: "a figure is the time that the fastest machine alone needs for a run's final test loss, with its whole "
         "schedule, over the time of the run. "
         + " ".join(f"{name.capitalize()}: {r.about}, {longer * r.gradients:,} steps." for name, r in RECIPES.items())
-        + f" Rates are the best of a grid with steps of about 3 for one machine{' at a tenth of this length' * (longer > 1)}"
-        f", and a tenth of that for careful. The recipe {KEPT_ASIDE} was kept aside while the method was tuned. A "
-        "gradient takes 1 s, and the model 0.01 s on a link. Uneven: every second machine is three times slower. Slow "
+        + f" The first five rates are the best of a grid with steps of about 3 for one machine{' at a tenth of this length' * (longer > 1)}"
+        f", and a tenth of that for careful. The last {len(KEPT_ASIDE)} recipes were kept aside while the method was "
+        "tuned. A gradient takes 1 s, and the model 0.01 s on a link. Uneven: every second machine is three times slower. Slow "
         "link: the model takes 4 s. Crashes: one gradient of 200 ends in a crash of 20 s. The scaled rate is "
-        f"{PEERS} times that of SGD, and the root of {PEERS} times that of AdamW. All other settings are the defaults"
+        f"{PEERS} times that of SGD, and the root of {PEERS} times that of Adam. For DANA and GEM, plain SGD gets "
+        "the momentum 0.9 and a tenth of its rate. All other settings are the defaults"
         for scale, longer in LONGER.items()
     }
 
@@ -112,7 +121,7 @@ class AutoStudy(Study):
         return [row for case in CASES for row in findings(results, case).values()]
 
     def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
-        lines = [["method", "workers", *(name + " (kept aside)" * (name == KEPT_ASIDE) for name in RECIPES), MEAN]]
+        lines = [["method", "workers", *(name + " (kept aside)" * (name in KEPT_ASIDE) for name in RECIPES), MEAN]]
         for case in CASES:
             marks = {name: any(s.is_extrapolated for s in speedups(results, case, name)) for name in RECIPES}
             marks[MEAN] = any(marks.values())
@@ -143,12 +152,14 @@ class AutoStudy(Study):
         axes = figure.subplots()
         looks: dict[str, dict[str, Any]] = {
             name: {"color": colour, "marker": marker, "ms": 5}
-            for name, colour, marker in zip(RECIPES, COLOURS, "os^vD", strict=False)
+            for name, colour, marker in zip(RECIPES, COLOURS, "os^vDPX", strict=False)
         }
         looks[MEAN] = {"color": "black", "marker": "|", "ms": 15, "mew": 2.5}
         rows, places = [findings(results, case) for case in CASES], range(len(CASES))
         for k, (name, look) in enumerate(looks.items()):
-            shift = 0.0 if name == MEAN else 0.1 * (k - 2)  # so that equal figures do not hide each other
+            shift = (
+                0.0 if name == MEAN else 0.08 * (k - len(RECIPES) // 2)
+            )  # so that equal figures do not hide each other
             axes.plot([row[name].mean for row in rows], [y + shift for y in places], ls="", label=name, **look)
         ideal = [case.workers * (2 / 3 if case.machines == UNEVEN else 1) for case in CASES]
         axes.barh(places, ideal, 0.75, color=FAINT, alpha=0.2, label="all speeds added", zorder=0)

@@ -1,8 +1,8 @@
-"""Five recipes for one machine: a task, an optimizer with its schedule, and a length."""
+"""Seven recipes for one machine: a task, an optimizer with its schedule, and a length."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -11,9 +11,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ..core.descent import SGD, AdamW, Rule
+from ..core.descent import SGD, Adam, AdamW, Rule
 from ..core.method import Local
-from ..core.schedule import Cosine, Schedule, Warmup
+from ..core.problem import Point
+from ..core.schedule import Cosine, MultiStep, Schedule, Warmup
 from ..simulator.cluster import Cluster
 from ..simulator.simulation import simulate
 from ..tasks import Cifar10, MnistMLP, Recipe, Supervised, TinyShakespeare, language, mnist
@@ -87,6 +88,71 @@ class MirroredDigits(Recipe):
         return replace(upright, train=train, test=test, seed=self.seed)
 
 
+class LetterLSTM(nn.Module):
+    """Characters ``Tensor[n, t]`` in, scores of the next ones ``Tensor[n, t, letters]`` out."""
+
+    def __init__(self, letters: int, width: int = 32) -> None:
+        super().__init__()
+        self.embed, self.head = nn.Embedding(letters, width), nn.Linear(width, letters)
+        self.lstm = nn.LSTM(width, width, batch_first=True)
+        for weight in (self.embed.weight, self.head.weight):
+            nn.init.uniform_(weight, -0.1, 0.1)
+
+    def forward(self, text: Tensor) -> Tensor:
+        return self.head(self.lstm(self.embed(text))[0])  # type: ignore[no-any-return]
+
+
+@dataclass(frozen=True)
+class RecurrentPlays(Recipe):
+    """An LSTM learns the text of `PLAYS`. Its gradients are clipped to the length ``clip``."""
+
+    seed: int = 0
+    clip: float = 0.25
+
+    def build(self) -> Supervised:
+        letters = len(language.characters(folder()).vocabulary)
+        return replace(PLAYS.problem, model=partial(LetterLSTM, letters), batch=16, seed=self.seed)
+
+    def grad(self, x: Tensor, worker: int, step: int) -> tuple[Tensor, Tensor]:
+        return self._clipped(*super().grad(x, worker, step))
+
+    def grads(self, points: Sequence[Point]) -> tuple[Tensor, Tensor]:
+        return self._clipped(*super().grads(points))
+
+    def threaded_grad(self, point: Point) -> None:
+        return None  # that gradient would not be clipped
+
+    def _clipped(self, g: Tensor, loss: Tensor) -> tuple[Tensor, Tensor]:
+        return g * (self.clip / g.norm(dim=-1, keepdim=True)).clamp(max=1.0), loss
+
+
+@dataclass(frozen=True)
+class NoisyDigits(Recipe):
+    """A perceptron removes noise of a random strength from MNIST's digits, at half their size."""
+
+    seed: int = 0
+
+    def build(self) -> Supervised:
+        data = mnist.load(folder())
+        train, test = (
+            nn.functional.avg_pool2d(x / 127.5 - 1, 2).flatten(1) for x in (data.train[0], data.test[0][:2000])
+        )
+        noisy = _with_noise(test, torch.Generator().manual_seed(0))
+        return Supervised(
+            _denoiser, nn.functional.mse_loss, (train, train), (noisy, test), 16, self.seed, {}, _with_noise
+        )
+
+
+def _denoiser() -> nn.Module:
+    return nn.Sequential(nn.Linear(196, 64), nn.SiLU(), nn.Linear(64, 64), nn.SiLU(), nn.Linear(64, 196))
+
+
+def _with_noise(images: Tensor, generator: torch.Generator) -> Tensor:
+    """``images`` [n, pixels] as a diffusion model sees them: each is mixed with its own share of noise."""
+    signal = torch.rand(len(images), 1, generator=generator)
+    return signal.sqrt() * images + (1 - signal).sqrt() * torch.randn(images.shape, generator=generator)
+
+
 @cache
 def _pretrained(task: Recipe, rule: Rule, gradients: int, data: Path) -> Supervised:
     """The problem of ``task`` with a model that has been trained on it, once for each process and folder of ``data``."""
@@ -136,7 +202,22 @@ RECIPES = {
         768,
         "two convolutions fine-tuned on mirrored MNIST, momentum SGD",
     ),
+    "recurrent": Training(
+        RecurrentPlays(),
+        12_673,
+        SGD(20.0 * MultiStep((512, 768), 0.25)),
+        1024,
+        "an LSTM on Tiny Shakespeare, clipped SGD at the rate 20 of PyTorch's example",
+    ),
+    "denoising": Training(
+        NoisyDigits(),
+        29_508,
+        Adam(0.001),
+        1024,
+        "a perceptron that denoises MNIST, Adam at its constant default rate",
+    ),
 }
-"""Each rate is the best for one machine among 1 and 3 times the powers of ten. That of ``careful`` is a tenth of it."""
-KEPT_ASIDE = "mirrored"
-"""The recipe that has no part in choosing the constants of the automatic mode."""
+"""The last two have the rates of common scripts. Each other rate is the best for one machine among 1 and 3 times the
+powers of ten, and that of ``careful`` is a tenth of it."""
+KEPT_ASIDE = ("mirrored", "recurrent", "denoising")
+"""The recipes that have no part in choosing the constants of the automatic mode."""
