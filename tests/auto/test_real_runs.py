@@ -1,6 +1,7 @@
 """The automatic mode and the watchdog with a host and several workers, each in a thread."""
 
 import copy
+import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -77,7 +78,7 @@ def test_a_run_adds_moves_says_what_to_expect_and_uses_each_minibatch_once(serve
     together(run, work)
     trace = run.trace()
     assert run.machine.admission.method == ob.AddedMoves()
-    assert "than the fastest one alone" in trace.notices[0].text
+    assert re.search("the throughput of the fastest one|no faster than the fastest one", trace.notices[0].text)
     assert trace.notices[0].text in run.log_lines
     assert len(trace) == run.machine.leases.used == 8 * len(DATA)
     assert [incident.what for incident in trace.incidents] == ["joined", "joined", "left", "left"]

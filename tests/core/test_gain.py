@@ -5,10 +5,11 @@ import random
 import pytest
 import torch
 
-from offbeat.core.gain import EDGE_RATE, MEMORY, RAMP, Changes, Feedback
+from offbeat.core.gain import EDGE_RATE, MEMORY, RAMP, Changes, Feedback, whole_workers
 from offbeat.core.sketch import SKETCH
 
-EIGHT = [2.0] * 8
+EIGHT = 8.0, 2.0, 8.0
+"""Eight workers take two steps each."""
 
 
 def after(rounds, agreement, persistence=0.0, feedback=None):
@@ -20,43 +21,43 @@ def after(rounds, agreement, persistence=0.0, feedback=None):
 
 
 def test_a_run_whose_changes_do_not_agree_has_the_full_gain_at_once():
-    assert after(1, 0.01).gain(EIGHT).total == 8
+    assert after(1, 0.01).gain(*EIGHT).total == 8
 
 
 def test_a_run_whose_changes_agree_starts_gently_and_reaches_the_full_gain():
-    gains = [after(rounds, 0.3).gain(EIGHT).total for rounds in (1, RAMP // 8, RAMP // 4, RAMP // 2)]
+    gains = [after(rounds, 0.3).gain(*EIGHT).total for rounds in (1, RAMP // 8, RAMP // 4, RAMP // 2)]
     assert gains[0] < 3.1 < gains[1] < gains[2] < 5 < gains[3] == 8
 
 
 def test_after_a_jolt_the_gain_starts_gently_again():
     calm = after(RAMP, 0.3)
     jolted = after(2, 0.95, feedback=calm)
-    assert jolted.gain(EIGHT).total < 1.5
-    assert after(8, 0.3, feedback=jolted).gain(EIGHT).total < 4
-    assert after(RAMP, 0.3, feedback=jolted).gain(EIGHT).total == 8
+    assert jolted.gain(*EIGHT).total < 1.5
+    assert after(8, 0.3, feedback=jolted).gain(*EIGHT).total < 4
+    assert after(RAMP, 0.3, feedback=jolted).gain(*EIGHT).total == 8
 
 
 def test_a_swing_lowers_the_rate_for_a_long_time_but_not_the_gain():
     swung = after(4, 0.9)
-    soon, late = (after(rounds, 0.1, feedback=swung).gain(EIGHT) for rounds in (RAMP // 2, MEMORY // 2))
+    soon, late = (after(rounds, 0.1, feedback=swung).gain(*EIGHT) for rounds in (RAMP // 2, MEMORY // 2))
     assert (soon.total, soon.rate) == (8, pytest.approx(EDGE_RATE))
     assert (late.total, late.rate) == (8, pytest.approx(8**0.25))
 
 
 def test_moves_that_keep_their_direction_are_no_swing():
-    assert after(RAMP, 0.1, feedback=after(4, 0.9, 0.8)).gain(EIGHT).rate == pytest.approx(8**0.25)
+    assert after(RAMP, 0.1, feedback=after(4, 0.9, 0.8)).gain(*EIGHT).rate == pytest.approx(8**0.25)
 
 
 def test_longer_rounds_put_less_of_the_gain_into_the_rate_unless_the_slope_is_steady():
-    rates = [after(RAMP, 0.3).gain([steps] * 4).rate for steps in (1, 4, 16, 64)]
+    rates = [after(RAMP, 0.3).gain(4, steps, 4).rate for steps in (1, 4, 16, 64)]
     assert 1.5 == rates[0] == rates[1] > rates[2] > rates[3]
-    assert after(RAMP, 0.0).gain([64] * 4).rate == 1.5
+    assert after(RAMP, 0.0).gain(4, 64, 4).rate == 1.5
 
 
 @pytest.mark.parametrize(("work", "divisor"), [([8, 4, 4, 4], 4), ([4, 1], 1.5), ([40, 1], 1.05)], ids=str)
 def test_a_worker_with_half_the_steps_counts_whole_in_the_mean(work, divisor):
     """Else the sum of the weights would be up to 2, and a round would overshoot in steep directions."""
-    assert Feedback().gain(work).divisor == pytest.approx(divisor)
+    assert Feedback().gain(sum(work) / max(work), max(work), whole_workers(work)).divisor == pytest.approx(divisor)
 
 
 def test_rate_divisor_and_momentum_always_make_up_the_gain():
@@ -64,7 +65,8 @@ def test_rate_divisor_and_momentum_always_make_up_the_gain():
     for _ in range(300):
         feedback = Feedback(draw.uniform(-1, 1), 9, draw.uniform(0, 2 * RAMP), draw.random())
         work = [draw.uniform(0.1, 30) for _ in range(draw.randint(1, 40))]
-        gain, size = feedback.gain(work), sum(work) / max(work)
+        size = sum(work) / max(work)
+        gain = feedback.gain(size, max(work), whole_workers(work))
         assert 1 <= gain.total <= size
         assert 0 <= gain.momentum < 1
         assert gain.rate / gain.divisor / (1 - gain.momentum) == pytest.approx(gain.total / size, rel=1e-9)
@@ -72,7 +74,7 @@ def test_rate_divisor_and_momentum_always_make_up_the_gain():
 
 @pytest.mark.parametrize("work", [[], [7.0]], ids=str)
 def test_a_worker_alone_takes_its_own_steps_whatever_has_happened(work):
-    assert after(4, 0.9).gain(work) == (1, 1, 1, 0)
+    assert after(4, 0.9).gain(1.0, 7.0, whole_workers(work)) == (1, 1, 1, 0)
 
 
 @pytest.mark.parametrize(

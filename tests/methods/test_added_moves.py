@@ -119,6 +119,15 @@ def test_a_rate_at_the_edge_of_stability_is_lowered_and_the_gain_returns():
     )
 
 
+def test_the_gain_of_a_round_holds_when_a_worker_leaves():
+    server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=32), Slope().x0())
+    rungs_of_rounds(server, {k: server.method.init(server.join(k)) for k in range(3)})
+    before = server.join(3).orders
+    server.leave(0)
+    after = server.join(4).orders
+    assert (after.size, after.rate) == (before.size, before.rate) == (3, 1.5)
+
+
 def test_a_move_that_jumps_ends_the_calm():
     server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=32), Slope().x0())
     states = {k: server.method.init(server.join(k)) for k in range(2)}

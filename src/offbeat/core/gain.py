@@ -112,10 +112,9 @@ class Feedback(NamedTuple):
         swing = max(self.swing * math.exp(-steps / MEMORY), agreement * (1 - persistence))
         return Feedback(agreement, self.compared + 1, calm, swing)
 
-    def gain(self, work: Sequence[float]) -> Gain:
-        """The gain for a round in which each worker is expected to take the steps in ``work``."""
-        steps = max(work, default=1.0)
-        size = max(1.0, sum(work) / steps)
+    def gain(self, size: float, steps: float, whole: float) -> Gain:
+        """The gain for a round in which the fastest worker takes ``steps``, and all take ``size`` times as many. They
+        count as ``whole`` workers: see `whole_workers`."""
         tolerated = TOLERATED * min(1.0, self.calm / RAMP)
         c = max(0.0, self.agreement - tolerated) / (1 - tolerated)
         total = max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
@@ -123,5 +122,11 @@ class Feedback(NamedTuple):
         strain = min(1.0, max(0.0, self.swing - steep) / (EDGE - steep))
         bold, careful = max(min(total, SAFE_RATE), total**INNER), max(EDGE_RATE, 1 / size)
         rate = bold ** (1 - strain) * careful**strain
-        divisor = max(size, sum(min(1.0, each / steps / FULL_SHARE) for each in work))
+        divisor = max(size, whole)
         return Gain(total, rate, divisor, 1 - rate / total * (size / divisor))
+
+
+def whole_workers(work: Sequence[float]) -> float:
+    """How many workers a round has for the mean of its moves, if each is expected to take the steps in ``work``."""
+    enough = FULL_SHARE * max(work, default=0.0)
+    return sum(min(1.0, steps / enough) for steps in work)

@@ -109,6 +109,11 @@ class Timetable(NamedTuple):
         return bool(self.size == 1) and self.present == 1
 
     @property
+    def steps(self) -> float:
+        """The steps that the fastest worker is expected to take in the round."""
+        return float(self.work / self.size)
+
+    @property
     def works(self) -> list[float]:
         """`Row.work` of each worker that the round is planned with."""
         return self._of_planned("work")

@@ -22,7 +22,7 @@ from torch import Tensor
 from ..core.clocked import Action, Ahead, Applied, ClockedMethod, Costs
 from ..core.compression import CHUNK, Code, Malformed, decoded, encoded, encoded_size
 from ..core.descent import SGD, Rule, Tempo, axpy, count
-from ..core.gain import Changes, Feedback, Gain
+from ..core.gain import Changes, Feedback, Gain, whole_workers
 from ..core.pacing import Fixed, Rung
 from ..core.sketch import sketch
 from ..core.timetable import Arrival, Row, Timetable
@@ -204,6 +204,7 @@ class Hub(NamedTuple):
     settles: Tensor  # whether the update of this round is to have no code, 0-dim
     settled: Tensor  # when the last such round ended, in seconds of the run, 0-dim
     is_read: Tensor  # whether a script has asked for the model after a pass, 0-dim
+    whole: Tensor  # `whole_workers` of the round's plan, which holds even if some leave, 0-dim
     calm: Tensor  # `Feedback.calm`, 0-dim
     swing: Tensor  # `Feedback.swing`, 0-dim
     crowding: Tensor  # the last `Costs.crowding` that was known, 0-dim
@@ -383,7 +384,7 @@ class AddedMoves(ClockedMethod):
         zero, zeros = count(x), torch.zeros_like(x)
         timetable = Timetable.first(zero, self._first_rung(x))
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        s = Hub(x, zeros, zeros, *log, timetable, zero, Changes.none(zero), *[zero] * 9)
+        s = Hub(x, zeros, zeros, *log, timetable, zero, Changes.none(zero), *[zero] * 10)
         return s.with_feedback(Feedback())
 
     def _first_rung(self, x: Tensor) -> int:
@@ -469,10 +470,9 @@ class AddedMoves(ClockedMethod):
         """``s`` after the end of its round."""
         zero, zeros = count(s.x), torch.zeros_like(s.x)
         if (c := s.changes.agreement()) is not None:
-            s = s.with_feedback(
-                s.feedback.after(c, s.changes.persistence(), float(s.timetable.work / s.timetable.size))
-            )
-        s = s._replace(timetable=self._next_round(s), changes=Changes.none(zero))
+            s = s.with_feedback(s.feedback.after(c, s.changes.persistence(), s.timetable.steps))
+        timetable = self._next_round(s)
+        s = s._replace(timetable=timetable, whole=zero + whole_workers(timetable.works), changes=Changes.none(zero))
         if self._settles(s):
             s = _published(s._replace(settles=zero, settled=s.timetable.now), 0)
         else:
@@ -491,7 +491,7 @@ class AddedMoves(ClockedMethod):
         return bool(s.settles or not (s.timetable.present or s.was_own))
 
     def _gain(self, s: Hub) -> Gain:
-        return s.feedback.gain(s.timetable.works)
+        return s.feedback.gain(float(s.timetable.size), s.timetable.steps, float(s.whole))
 
     def _next_round(self, s: Hub) -> Timetable:
         fixed = Fixed(self.seconds, self.overlap, self.bits is not None)
