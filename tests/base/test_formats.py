@@ -194,6 +194,30 @@ def test_the_shared_states_of_methods_are_those_that_snapshots_have() -> None:
         assert state_paths(read(text).for_probe(64).init_server(torch.zeros(64))) == paths.split(), text
 
 
+def test_an_automatic_run_of_format_4_resumes_with_its_agreement_and_a_gentle_gain(
+    serve: Callable[..., ServerThread],
+) -> None:
+    run, model = serve(RunConfig(beat=0.05)), torch.nn.Linear(2, 1)
+    with ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=run.rendezvous(0)) as replica:
+        for _ in replica.steps(3):
+            model(torch.ones(2)).sum().backward()
+            replica.step()
+    run.join()
+    recorded = json.loads(Path(__file__).with_name("server_states.json").read_text("utf-8"))
+    paths = recorded["offbeat snapshot 5"]["AddedMoves()"].split()
+    newest = snapshot.list_snapshots(run.folder / "snapshots")[0]
+    content = snapshot.read(newest)
+    content["state"] = content["state"][: paths.index("was_own:0") + 1]  # where it ended in format 4
+    content["state"][paths.index("agreement:0")] = torch.tensor(0.3, dtype=torch.float64)
+    renumber(snapshot.write(newest.parent, int(newest.stem), content), 4)
+    resumed = Host(RunConfig(), "", run.folder, read, make_logger())
+    assert resumed.resume()
+    state = resumed.machine.server.state
+    resumed.close()
+    assert state.feedback == (0.3, 0, 0, 0)
+    assert state.feedback.gain(8.0, 2.0, float(state.whole))[::2] == pytest.approx((8 * 1.14 / 3.1, 8))
+
+
 def state_paths(tree: Any, path: str = "") -> list[str]:
     """The place of each tensor in a state, with its number of dimensions."""
     if isinstance(tree, torch.Tensor):
