@@ -280,6 +280,27 @@ def test_the_optimizer_steps_at_the_tempo_of_the_run_and_keeps_its_own_settings_
             assert min(group[key] for group in used) < own[key]
 
 
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_momentum_of_unknown_meaning_limits_the_gain(serve, is_declared):
+    run, barrier = serve(RunConfig(workers=3, beat=0.05)), threading.Barrier(3)
+
+    def work(worker):
+        with MAKING:
+            model = nn.Linear(1000, 1)
+        optimizer = torch.optim.SGD([{"params": model.parameters(), "mu": 0.9}], 0.01)
+        optimizer.offbeat_momentum = {"mu": "sum"} if is_declared else None
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker))
+        barrier.wait(60)
+        for _ in replica.steps(150):
+            model(torch.randn(1000)).sum().backward()
+            time.sleep(0.005)
+            replica.step()
+        replica.leave()
+
+    together(run, work, 3)
+    assert (max(event.extra["gain"] for event in run.trace() if event.extra["gain"] > 0) > 1.5) == is_declared
+
+
 @pytest.mark.parametrize("launched", [False, True], ids=["alone", "launched"])
 def test_a_gradient_that_is_not_finite_does_not_reach_the_optimizer(serve, launched):
     run = serve(RunConfig(beat=0.05)) if launched else None

@@ -44,6 +44,10 @@ def test_a_swing_lowers_the_rate_for_a_long_time_but_not_the_gain():
     assert (late.total, late.rate) == (8, pytest.approx(8**0.25))
 
 
+def test_a_momentum_that_is_not_shortened_gets_none_on_top():
+    assert after(RAMP, 0.0).gain(*EIGHT, keeps_momentum=True) == (1.5, 1.5, 8, 0)
+
+
 def test_moves_that_keep_their_direction_are_no_swing():
     assert after(RAMP, 0.1, feedback=after(4, 0.9, 0.8)).gain(*EIGHT).rate == pytest.approx(8**0.25)
 

@@ -21,6 +21,9 @@ class Paced(ob.AddedMoves):
     def tempo(self, w):
         return w
 
+    def unshortened(self, w):
+        return w
+
 
 class Own(optim.Optimizer):
     def __init__(self, params, **defaults):
@@ -102,7 +105,7 @@ def test_the_adafactor_of_transformers_gets_a_shorter_momentum():
 
 
 @pytest.mark.parametrize(
-    ("key", "expected"), [("momentum", {"lr": 1.5, "momentum": 0.9**4}), ("mu", {"lr": 0.75})], ids=["sum?", "any?"]
+    ("key", "expected"), [("momentum", {"lr": 1.5, "momentum": 0.9**4}), ("mu", {"lr": 1.5})], ids=["sum?", "any?"]
 )
 def test_a_key_of_unknown_meaning_never_lengthens_the_steps_and_is_named_once(key, expected):
     changed, (warning,) = changes(Own(weights(), **{key: 0.9}))

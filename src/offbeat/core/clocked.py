@@ -89,6 +89,10 @@ class ClockedMethod(ServerMethod):
         """The vectors of ``w`` that only exchanges use. An engine may compute them while the worker trains."""
         return []
 
+    def unshortened(self, w: Any) -> Any:
+        """The state of a worker whose optimizer may have a momentum that does not follow `Tempo.size`."""
+        return w
+
     def informed(self, s: Any, own: Any, costs: Costs) -> Any:
         """The shared state with the ``costs`` of the worker whose message is served next."""
         return s

@@ -112,12 +112,17 @@ class Feedback(NamedTuple):
         swing = max(self.swing * math.exp(-steps / MEMORY), agreement * (1 - persistence))
         return Feedback(agreement, self.compared + 1, calm, swing)
 
-    def gain(self, size: float, steps: float, whole: float) -> Gain:
+    def gain(self, size: float, steps: float, whole: float, keeps_momentum: bool = False) -> Gain:
         """The gain for a round in which the fastest worker takes ``steps``, and all take ``size`` times as many. They
-        count as ``whole`` workers: see `whole_workers`."""
+        count as ``whole`` workers: see `whole_workers`.
+
+        A worker that ``keeps_momentum`` does not shorten it. The server's momentum on top of that would make the run
+        swing slowly, which the agreement does not show. So the gain is then only what the learning rate can supply.
+        """
         tolerated = TOLERATED * min(1.0, self.calm / RAMP)
         c = max(0.0, self.agreement - tolerated) / (1 - tolerated)
         total = max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
+        total = min(total, SAFE_RATE) if keeps_momentum else total
         steep = STEEP * math.sqrt(SHORT_ROUND / max(steps, SHORT_ROUND))
         strain = min(1.0, max(0.0, self.swing - steep) / (EDGE - steep))
         bold, careful = max(min(total, SAFE_RATE), total**INNER), max(EDGE_RATE, 1 / size)

@@ -86,6 +86,7 @@ class Effort(NamedTuple):
     is_last: Tensor  # whether the worker leaves, and gets no reply
     settles: Tensor  # whether all workers are to get the whole update of this round
     is_read: Tensor  # whether its script has asked for that
+    keeps_momentum: Tensor  # see `ClockedMethod.unshortened`
 
 
 class Packed(NamedTuple):
@@ -207,6 +208,7 @@ class Hub(NamedTuple):
     whole: Tensor  # `whole_workers` of the round's plan, which holds even if some leave, 0-dim
     calm: Tensor  # `Feedback.calm`, 0-dim
     swing: Tensor  # `Feedback.swing`, 0-dim
+    keeps_momentum: Tensor  # `Effort.keeps_momentum` of the last message with steps, 0-dim
     crowding: Tensor  # the last `Costs.crowding` that was known, 0-dim
 
     @property
@@ -297,6 +299,9 @@ class AddedMoves(ClockedMethod):
     def hurried(self, w: Mover) -> Mover:
         return w._replace(effort=w.effort._replace(is_hurried=count(w.x) + 1))
 
+    def unshortened(self, w: Mover) -> Mover:
+        return w._replace(effort=w.effort._replace(keeps_momentum=count(w.x) + 1))
+
     def is_sent(self, w: Mover) -> bool:
         return not (w.effort.steps or w.effort.edits)
 
@@ -384,7 +389,7 @@ class AddedMoves(ClockedMethod):
         zero, zeros = count(x), torch.zeros_like(x)
         timetable = Timetable.first(zero, self._first_rung(x))
         log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        s = Hub(x, zeros, zeros, *log, timetable, zero, Changes.none(zero), *[zero] * 10)
+        s = Hub(x, zeros, zeros, *log, timetable, zero, Changes.none(zero), *[zero] * 11)
         return s.with_feedback(Feedback())
 
     def _first_rung(self, x: Tensor) -> int:
@@ -436,6 +441,7 @@ class AddedMoves(ClockedMethod):
         is_own = _is_only_source(s, own)
         settles = bool(s.settles or effort.settles or (is_own and (msg.is_model or effort.is_last)))
         s = s._replace(was_own=zero + is_own, settles=zero + settles, is_read=zero + bool(s.is_read or effort.is_read))
+        s = s._replace(keeps_momentum=zero + bool(effort.keeps_momentum)) if arrival.steps else s
         s, msg = self._as_move(s, own, msg)
         mark = own.mark - msg.dense if effort.is_last and msg.rung and own.orders.is_alone else own.mark
         s, own = _added(s, own._replace(edits=own.edits + (effort.edits > 0)), msg, arrival.steps, arrival.is_late)
@@ -491,7 +497,7 @@ class AddedMoves(ClockedMethod):
         return bool(s.settles or not (s.timetable.present or s.was_own))
 
     def _gain(self, s: Hub) -> Gain:
-        return s.feedback.gain(float(s.timetable.size), s.timetable.steps, float(s.whole))
+        return s.feedback.gain(float(s.timetable.size), s.timetable.steps, float(s.whole), bool(s.keeps_momentum))
 
     def _next_round(self, s: Hub) -> Timetable:
         fixed = Fixed(self.seconds, self.overlap, self.bits is not None)

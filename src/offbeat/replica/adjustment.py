@@ -47,8 +47,8 @@ class Adjustment:
         self._depth = 0  # the step of a subclass calls that of its base
         self._is_applied = self._is_compiled = self._has_warned = False
         self._rates: dict[int, Tensor] = {}  # for a compiled step, by the number of the group
-        for group in optimizer.param_groups:
-            momentum_of(optimizer, group)
+        found = [momentum_of(optimizer, group) for group in optimizer.param_groups]
+        self._keeps_momentum = any(momentum.unknown for momentum in found)
         self._hooks = []
         if hasattr(optimizer, "_optimizer_step_pre_hooks"):
             enter, leave = _not_compiled(self._enter), _not_compiled(self._exit)
@@ -137,6 +137,8 @@ class Adjustment:
         self.taken += 1
         method = worker.node.method
         tempo = method.tempo(worker.node.state) if isinstance(method, ClockedMethod) else Tempo()
+        if self._keeps_momentum and isinstance(method, ClockedMethod):
+            worker.node.state = method.unshortened(worker.node.state)
         if (weight := self.passes.weight) != 1 and self.steps_alone():  # the linear rule, or for Adam the square root
             tempo = tempo._replace(rate=tempo.rate * (weight**0.5 if is_adaptive else weight))
         return tempo._replace(rate=tempo.rate * self.taken / self.warm_up) if self.taken < self.warm_up else tempo
@@ -148,8 +150,6 @@ class Adjustment:
         rate, lr = tempo.rate, group.get("lr")
         if self._is_compiled and _refuses_tensor(group):
             rate = 4.0 ** round(math.log(rate, 4))
-        if momentum.unknown:
-            rate /= math.sqrt(tempo.size)
         shortened = momentum.averages if lr is None else momentum.averages + momentum.sums
         settings: dict[Setting, Any] = {each: tempo.momentum(float(each.read(group))) for each in shortened}
         for each in momentum.sums:
@@ -164,7 +164,7 @@ class Adjustment:
         if momentum.unsure:
             doubt = "adds up gradients, so it is treated as an average, which is safe but slow if it is a sum"
         else:
-            doubt = "is a momentum, so it stays as it is, and the workers gain less than they could"
+            doubt = "is a momentum, so it stays as it is, and the gain stays at 1.5 or less"
         self.passes.worker.log.warning(
             f"the automatic mode cannot tell whether {key!r} of {name} {doubt}. To declare it, set optimizer.{DECLARATION} to "
             f'{{"{key}": "sum"}} if it lengthens the steps as in SGD, to {{"{key}": "average"}} if it does not, as in '
