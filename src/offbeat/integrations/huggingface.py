@@ -110,7 +110,7 @@ def _main_process_first(args: Any, *more: Any, **named: Any) -> Iterator[None]:
 
 
 _among_ranks = transformers.TrainingArguments.main_process_first
-transformers.TrainingArguments.main_process_first = _main_process_first  # type: ignore[method-assign]
+transformers.TrainingArguments.main_process_first = _main_process_first  # type: ignore[method-assign, assignment]
 
 
 class _Distributed:

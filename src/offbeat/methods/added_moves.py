@@ -483,10 +483,8 @@ class AddedMoves(ClockedMethod):
             s = _published(s._replace(settles=zero, settled=s.timetable.now), 0)
         else:
             s = _published(s, int(s.timetable.rung))
-        owed, momentum = (
-            zeros if s.was_own else s.owed,
-            self._gain(s).momentum,
-        )  # the only worker keeps what the code has dropped
+        owed = zeros if s.was_own else s.owed  # the only worker keeps what the code has dropped
+        momentum = self._gain(s).momentum
         if not momentum:
             return s._replace(owed=owed, velocity=zeros)
         velocity = momentum * s.velocity
