@@ -528,6 +528,24 @@ def test_the_status_of_a_stopped_worker_makes_its_engine_replace_it(
         assert end.value.code == status
 
 
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_stopped_worker_that_loses_its_run_ends_with_its_stop_status(
+    is_stopped: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose(*args):
+        raise ob.errors.LinkLost("the server is disconnected")
+
+    monkeypatch.setenv("OFFBEAT_STOP_STATUS", "75")
+    model = nn.Linear(1, 1)
+    replica = ob.Replica(model, ob.methods.ASGD())
+    monkeypatch.setattr(replica._guard, "terminating", lambda: is_stopped)
+    monkeypatch.setattr(replica.worker, "step", lose)
+    model(torch.ones(1)).backward()
+    with pytest.raises(SystemExit if is_stopped else ob.errors.LinkLost, match="75" if is_stopped else "disconnected"):
+        replica.step()
+    replica.leave(done=False)
+
+
 def test_an_invalid_stop_status_is_refused_when_the_replica_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OFFBEAT_STOP_STATUS", "256")
     with pytest.raises(ValueError, match="OFFBEAT_STOP_STATUS = '256': must be a whole number from 0 to 255"):

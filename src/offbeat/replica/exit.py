@@ -37,6 +37,7 @@ from multiprocessing.util import Finalize
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from ..errors import LinkLost
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
 
@@ -136,11 +137,19 @@ class ExitGuard:
 
     @contextlib.contextmanager
     def driving(self) -> Iterator[None]:
-        """Use the driver; no other thread makes the worker leave meanwhile. Raises as `check` does."""
+        """Use the driver; no other thread makes the worker leave meanwhile. Raises as `check` does, also if the run is
+        lost after SIGTERM."""
         assert self.driver is not None
         with self.driver.lock:
             self.check()
-            yield
+            try:
+                yield
+            except LinkLost as lost:
+                if not self.terminating():
+                    raise
+                self.log.warning(str(lost))
+                self.end(lost)
+                raise SystemExit(self.stop_status) from None
 
     def check(self) -> None:
         """Raise ``RuntimeError`` in a forked process, and when the worker has left; ``SystemExit`` if it left because
