@@ -86,7 +86,7 @@ COMMANDS = {
     "advise": CommandEntry(
         "predict",
         "Advise",
-        "Estimate from a recorded run how much faster more machines would be than one, and rank methods by speed.",
+        "Estimate from a recorded run what more machines would gain over one, and rank methods by speed.",
     ),
 }
 
