@@ -50,7 +50,7 @@ def test_each_example_is_used_once_in_steps_of_the_workers_own_size(serve: Serve
 
 
 def test_a_loader_that_drops_short_minibatches_gets_none(serve: Serve) -> None:
-    run = serve(run_config(has_invitation=True))
+    run = serve(run_config(has_invitation=True, linger=0.0))
     first, second = make_replicas(run)
     list(train_on(first, itertools.islice(first.shard(loader(30, 6, drop_last=True), epoch=0), 2)))
     first.leave(done=False)
@@ -60,7 +60,7 @@ def test_a_loader_that_drops_short_minibatches_gets_none(serve: Serve) -> None:
 
 
 def test_the_rest_of_a_minibatch_goes_to_another_worker(serve: Serve) -> None:
-    run = serve(run_config(has_invitation=True))
+    run = serve(run_config(has_invitation=True, linger=0.0))
     first, second = make_replicas(run)
     large = train_on(first, first.shard(loader(24, 6), epoch=0))
     seen = [next(large)]
