@@ -233,8 +233,9 @@ def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Mess
     due = method.fragments - free  # no step has followed the message of the last one
     while not method.is_settled(node.state) if isinstance(method, ClockedMethod) else due > 0:
         node.state, due = method.parting(node.state), due - 1
-        yield (msg := method.push(node.state))
-        node.state = method.pull_after(node.state, msg, None)
+        msg = method.push(node.state)
+        node.state = method.pull_after(node.state, msg, None)  # first, so that the old state is freed while it is sent
+        yield msg
         del msg
 
 

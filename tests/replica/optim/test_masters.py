@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat.replica.optim.masters import MasterWeights
 from tests.support.cases import matrix_pairs
 from tests.support.loaders import Serve, run_config
 from tests.support.optimizers import HiddenMasters, MastersInList, MastersInOptimizer, MastersInState, MastersInVector
@@ -117,3 +118,13 @@ def test_hidden_masters_do_not_replace_the_model_of_a_run(serve: Serve) -> None:
         replica.step()
     replica.leave(done=False)
     assert torch.equal(run.x()[:], vector(models[0]))
+
+
+def test_masters_round_to_the_weights_that_the_method_has_written() -> None:
+    p = nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
+    optimizer = torch.optim.SGD([p], 0.1)
+    master = optimizer.state[p]["master"] = torch.full((2,), 1 + 2**-9)
+    masters = MasterWeights(optimizer)
+    p.data.copy_(torch.tensor([1.5, 0.25]))
+    masters.follow()
+    assert master.tolist() == [1.5 + 2**-9, 0.25]

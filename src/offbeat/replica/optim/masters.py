@@ -51,7 +51,8 @@ class MasterWeights:
 
     @torch.no_grad()
     def follow(self) -> None:
-        """Move the masters to the model, which the method has changed. They keep their extra precision."""
+        """Move the masters to the model, which the method has changed. They keep their extra precision, unless
+        it is more than the rounding of the new weight."""
         for place, p, master in self._candidates():
             if place in self._places or (not self._steps and NAMED.search(str(place[-1]))):
                 weights = p.reshape(master.shape).to(master.device)
@@ -59,6 +60,7 @@ class MasterWeights:
                     master.copy_(weights)
                 else:
                     master.add_(weights.to(master.dtype) - master.to(p.dtype))
+                    torch.where(master.to(p.dtype) == weights, master, weights, out=master)
         if self._stepped is not None:
             self._written = self._sample()
 
