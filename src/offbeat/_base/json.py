@@ -17,7 +17,7 @@ def dumps(value: Any, indent: int | None = None, compact: bool = False) -> str:
         return json.dumps(_finite(value), indent=indent, separators=separators, allow_nan=False)
 
 
-def dumps_note(value: Any, default: Callable[[Any], Any]) -> str:
+def dumps_note(value: Any, default: Callable[[Any], Any] | None = None) -> str:
     """``value`` as Python's own JSON, which keeps nan and the infinities. It is for notes that only workers read."""
     return json.dumps(value, default=default)
 

@@ -28,6 +28,7 @@ FULL = Progress(
     failed=[Lease(0, 0, 2)],
     skipped=[Lease(0, 0, 3)],
     trained=[Opening(0, 0, 4, "")],
+    warnings=["a scheduler is past its end"],
     may_return=True,
     sent=[5],
     wire=0.4,
@@ -99,8 +100,11 @@ def run_with(serve, method, prepare, epochs=2):
 @pytest.mark.parametrize("differs", [False, True])
 def test_all_reduce_fails_if_the_optimizers_of_its_peers_take_different_steps(serve, differs):
     def prepare(replica):
-        replica.param_groups[0]["weight_decay"] = 1.0 * differs * replica.id
-        return lambda _: replica.step()
+        def step(_):
+            replica.step()
+            replica.param_groups[0]["weight_decay"] = 1.0 * differs * replica.id  # at the start it would be corrected
+
+        return step
 
     trace = run_with(serve, ob.AllReduce(), prepare)
     assert [notice.what for notice in trace.notices] == ["alarm", "failed"] * differs

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..._base.json import dumps_note
 from .passes import Passes
 from .samples import ROUNDING
 
@@ -31,7 +32,7 @@ def require_same(data: Any, passes: Passes) -> None:
     for exact, magnitude in map(_summary, _pieces(data)):
         digest, size = zlib.crc32(exact, digest), size + magnitude
     if not passes.alone:
-        run_digest, run_size = json.loads(passes.first_note("data of steps", json.dumps([digest, size])))
+        run_digest, run_size = json.loads(passes.first_note("data of steps", dumps_note([digest, size])))
         if digest != run_digest or not math.isclose(size, run_size, rel_tol=ROUNDING / 100):
             passes.worker.report.warnings.append("it is refused, because its data differ from the run's")
             raise ValueError(

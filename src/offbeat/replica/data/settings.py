@@ -11,6 +11,7 @@ import json
 import math
 from typing import Any
 
+from ..._base.json import dumps_note
 from ...runtime.protocol.leases import START
 from .following import advance, steps_taken
 from .passes import Passes
@@ -43,7 +44,7 @@ class RunSettings:
             self._own, self._asked = self._own or self._describe(number), self._asked + 1
             if self._asked.bit_count() == 1:  # a request may have to wait for a reply, so they become rare
                 is_main = self.passes.worker.terms.worker == 0
-                if text := self.passes.first_note(START, json.dumps(self._own) if is_main else None):
+                if text := self.passes.first_note(START, dumps_note(self._own) if is_main else None):
                     self._is_agreed = is_first = is_new = True
                     self._agree(self._own, json.loads(text))
         if is_new and self._is_agreed and self._own is not None and self.rates.of_unknown_schedulers():
@@ -124,7 +125,7 @@ class RunSettings:
     def _share_rates(self, number: int, is_first: bool) -> None:
         """At the beginning of a pass, give the run the rates of an unregistered scheduler, or take them if it is behind."""
         if self._taken is None:
-            self.passes.note(RATES, json.dumps([number, [_number(g.get("lr")) for g in self.optimizer.param_groups]]))
+            self.passes.note(RATES, dumps_note([number, [_number(g.get("lr")) for g in self.optimizer.param_groups]]))
         elif text := self.passes.note(RATES):
             noted, rates = json.loads(text)
             if (
