@@ -7,7 +7,7 @@ PARALLEL := --numprocesses auto --dist loadfile --no-loadscope-reorder
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: install demo test test-system test-all test-clusters test-gpu lint check bench performance docs dist clean
+.PHONY: install demo test test-system test-all test-clusters test-windows test-gpu lint check bench performance docs dist clean
 
 install: .venv/installed
 
@@ -53,6 +53,17 @@ test-all: install
 test-clusters: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[clusters]'
 	$(BIN)/python -m pytest $(PARALLEL) tests/system/clusters
+
+# On Windows, under Wine: the quick tests, those of sockets, real runs, and "Two PCs" with Linux, both ways round.
+# See tests/system/wine/install.sh for what it needs.
+build/wine/installed: pyproject.toml constraints.txt tests/system/wine/install.sh | .venv/installed
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt uv
+	PATH="$(abspath $(BIN)):$$PATH" tests/system/wine/install.sh build/wine
+	touch $@
+
+test-windows: install build/wine/installed
+	build/wine/python -m pytest $(PARALLEL) $(QUICK) tests/runtime/io tests/system/test_every_system.py -m "not matrix" </dev/null
+	$(BIN)/python -m pytest tests/system/wine
 
 # On a machine with a GPU: see docs/gpus.md.
 test-gpu: install

@@ -49,7 +49,7 @@ def watch(
 
     ``meanwhile`` is called with the IDs of all processes at each sample.
     """
-    footprint, started, limit = Footprint(), list[subprocess.Popen[bytes]](), time.monotonic() + TIMEOUT
+    footprint, started, limit = Footprint(), list[subprocess.Popen[bytes]](), time.perf_counter() + TIMEOUT
     room, log = available(), folder / "output"
     try:
         with open(log, "ab") as out:
@@ -67,7 +67,7 @@ def watch(
             footprint.sample(processes)
             if available() < RESERVE:
                 raise Failed(f"it needs more than the {room / 1e9:.1f} GB of memory that are available")
-            if time.monotonic() > limit:
+            if time.perf_counter() > limit:
                 raise Failed(f"it was not done within {TIMEOUT:g} s")
             meanwhile(processes)
             time.sleep(INTERVAL)

@@ -81,7 +81,7 @@ CASES = {
 
 
 class Step(NamedTuple):
-    """A line of a learner's log. The first two are moments of `time.monotonic`."""
+    """A line of a learner's log. The first two are moments of `time.perf_counter`."""
 
     began: float
     ended: float
@@ -234,7 +234,7 @@ def alone(run: Run, work: Work, minibatches: int) -> Result:
     run.start_learner(0, Job(work.model, str(work.tokens), minibatches, is_alone=True))
     run.wait(lambda: run.has_ended(0))
     steps, loss = run.steps(0), work.loss(run.scratch / "model.pt")
-    return Result(steps[-1].ended - steps[0].began, loss, time.monotonic() - run.began)
+    return Result(steps[-1].ended - steps[0].began, loss, time.perf_counter() - run.began)
 
 
 def together(run: Run, work: Work, case: Case) -> Result:
@@ -245,16 +245,16 @@ def together(run: Run, work: Work, case: Case) -> Result:
     run.start_learner(1, second)
     if case.kill is not None:
         run.wait(lambda: len(run.steps(0)) + len(run.steps(1)) >= case.kill * MINIBATCHES)
-        killed = time.monotonic()
+        killed = time.perf_counter()
         run.start_learner(1, second)
     run.wait(lambda: run.has_ended(SERVER))
-    ended, steps = time.monotonic(), (run.steps(0), run.steps(1))
+    ended, steps = time.perf_counter(), (run.steps(0), run.steps(1))
     run.close()
     first, loss = min(step.began for own in steps for step in own), work.loss(run.scratch / "run" / "model.pt")
     computed = [sum(step.computed for step in own) for own in steps]
     absent = next((step.began - killed for step in steps[1] if step.began > killed), None)
     seconds = run.origin + run.last - first
-    return Result(seconds, loss, time.monotonic() - run.began, computed, ended - first, absent)
+    return Result(seconds, loss, time.perf_counter() - run.began, computed, ended - first, absent)
 
 
 class Run:
@@ -263,7 +263,7 @@ class Run:
     def __init__(self, scratch: Path, place: Path) -> None:
         self.scratch, self.place, self.trace = scratch, place, scratch / "run" / "trace.jsonl"
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
-        self.began = time.monotonic()
+        self.began = time.perf_counter()
         self.origin, self.last = math.inf, math.nan
         """When the host's clock began, at the latest, and the time of its last gradient by that clock."""
 
@@ -303,7 +303,7 @@ class Run:
                     raise Failed(last_line((self.place / f"{rank}.err").read_text()))
             if is_met:
                 return
-            if time.monotonic() - self.began > PATIENCE:
+            if time.perf_counter() - self.began > PATIENCE:
                 raise Failed(f"the run has not ended within {PATIENCE:g} s")
             time.sleep(0.2)
 
@@ -312,7 +312,7 @@ class Run:
         *lines, _ = self.trace.read_text().split("\n") if self.trace.exists() else [""]
         if line := next((line for line in reversed(lines) if '"lag":' in line), None):
             self.last = json.loads(line)["seconds"]
-            self.origin = min(self.origin, time.monotonic() - self.last)
+            self.origin = min(self.origin, time.perf_counter() - self.last)
 
     def close(self) -> None:
         for rank in list(self.processes):

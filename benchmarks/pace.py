@@ -90,7 +90,7 @@ class Run:
     """The processes of one run of a ``case``. Their files and their output are in ``folder``."""
 
     def __init__(self, case: Case, folder: Path) -> None:
-        self.case, self.folder, self.began = case, folder, time.monotonic()
+        self.case, self.folder, self.began = case, folder, time.perf_counter()
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, words: Sequence[str], *options: str, **variables: str) -> None:
@@ -115,7 +115,7 @@ class Run:
                     raise Failed(f"machine {rank} has the status {process.returncode}: {''.join(lines[-1:])[:200]}")
             if is_met:
                 return
-            if time.monotonic() - self.began > PATIENCE:
+            if time.perf_counter() - self.began > PATIENCE:
                 raise Failed(f"the run has not ended within {PATIENCE:g} s")
             time.sleep(0.1)
 

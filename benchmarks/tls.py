@@ -155,13 +155,13 @@ def delay(a: int, b: int, stop: threading.Event) -> None:
     """Pass each packet of one tunnel to the other one after half a round trip."""
     packets: deque[tuple[float, int, bytes]] = deque()
     while not stop.is_set():
-        pause = max(0.0, packets[0][0] - time.monotonic()) if packets else 0.1
+        pause = max(0.0, packets[0][0] - time.perf_counter()) if packets else 0.1
         for source in select.select([a, b], [], [], pause)[0]:
-            due, sink = time.monotonic() + ROUND_TRIP / 2, b if source == a else a
+            due, sink = time.perf_counter() + ROUND_TRIP / 2, b if source == a else a
             with suppress(BlockingIOError):
                 for _ in range(64):
                     packets.append((due, sink, os.read(source, 1 << 14)))
-        while packets and packets[0][0] <= time.monotonic():
+        while packets and packets[0][0] <= time.perf_counter():
             os.write(*packets.popleft()[1:])
 
 
@@ -226,10 +226,10 @@ def receive(host: str, chunks: int, repeats: int, kind: str) -> None:
         link.sinks[f.Model], results[link] = lambda index, chunk: None, Series([], [], [], [])
     for _ in range(1 + repeats):
         for link, series in results.items():
-            before, began = end.processor_times(link), time.monotonic()
+            before, began = end.processor_times(link), time.perf_counter()
             link.send(f.BeginRound(chunks))
             end.next_event()
-            series.seconds.append(time.monotonic() - began)
+            series.seconds.append(time.perf_counter() - began)
             after = end.processor_times(link)
             series.sender.append(after[0] - before[0])
             series.receiver.append(after[1] - before[1])

@@ -40,17 +40,17 @@ def train(task: ob.tasks.Digits, rank: int, steps: int, seconds: float) -> None:
     optimizer = torch.optim.SGD(net.parameters(), lr=LR, momentum=MOMENTUM, nesterov=True)
     rise = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: min(1.0, (k + 1) / max(1, round(WARM_UP * steps))))
     dist.barrier()
-    began = time.monotonic()
+    began = time.perf_counter()
     for step in range(steps):
-        start = time.monotonic()
+        start = time.perf_counter()
         inputs, targets = problem.minibatch(rank, step)
         optimizer.zero_grad()
         loss = problem.loss(net(inputs), targets)
-        time.sleep(max(0.0, seconds - 3 * (time.monotonic() - start)))
+        time.sleep(max(0.0, seconds - 3 * (time.perf_counter() - start)))
         loss.backward()
         optimizer.step()
         rise.step()
-    took = time.monotonic() - began
+    took = time.perf_counter() - began
     accuracy = task.evaluate(parameters_to_vector(module.parameters()).detach())["accuracy"]
     Path(f"{rank}.json").write_text(json.dumps([took, accuracy]))
 

@@ -45,20 +45,20 @@ def main(job: Job) -> None:
     model(x, labels=x).loss.backward()  # the first gradient of a process is slow
     model.zero_grad()
     moments = [0.0, 0.0]  # of the optimizer's last step, which a replica calls
-    optimizer.register_step_pre_hook(lambda *_: moments.__setitem__(0, time.monotonic()))
-    optimizer.register_step_post_hook(lambda *_: moments.__setitem__(1, time.monotonic()))
+    optimizer.register_step_pre_hook(lambda *_: moments.__setitem__(0, time.perf_counter()))
+    optimizer.register_step_post_hook(lambda *_: moments.__setitem__(1, time.perf_counter()))
 
     replica = None if job.is_alone else ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
     for x in loader if job.is_alone else replica.shard(loader):
-        began = time.monotonic()
+        began = time.perf_counter()
         loss = model(x, labels=x).loss
         loss.backward()
-        time.sleep((job.slowdown - 1) * (time.monotonic() - began + moments[1] - moments[0]))
-        gradient = time.monotonic() - began
+        time.sleep((job.slowdown - 1) * (time.perf_counter() - began + moments[1] - moments[0]))
+        gradient = time.perf_counter() - began
         optimizer.step() if job.is_alone else replica.step(loss)
         optimizer.zero_grad()
         scheduler.step()
-        print(began, time.monotonic(), gradient + moments[1] - moments[0], flush=True)
+        print(began, time.perf_counter(), gradient + moments[1] - moments[0], flush=True)
     if job.is_alone:
         torch.save(model.state_dict(), "model.pt")
 

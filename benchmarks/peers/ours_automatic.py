@@ -40,7 +40,7 @@ def main(is_alone: bool, seed: int, minibatches: int) -> None:
     optimizer = torch.optim.Adadelta(model.parameters(), lr=1.0)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.7)
     replica = None if is_alone else ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
-    began = time.monotonic()
+    began = time.perf_counter()
     for _ in range(EPOCHS):
         for x, y in loader if is_alone else replica.shard(loader):
             optimizer.zero_grad()
@@ -50,7 +50,7 @@ def main(is_alone: bool, seed: int, minibatches: int) -> None:
         scheduler.step()
     if not is_alone:
         replica.finish()
-    Path(f"{os.getpid()}.times").write_text(json.dumps([began, time.monotonic()]))
+    Path(f"{os.getpid()}.times").write_text(json.dumps([began, time.perf_counter()]))
     if is_alone:
         torch.save(model.state_dict(), "model.pt")
 

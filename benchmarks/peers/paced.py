@@ -75,11 +75,11 @@ def main() -> None:
 
     starts = []
     for k, _ in enumerate(minibatches):
-        starts.append(time.monotonic())
+        starts.append(time.perf_counter())
         model[k % TENSORS].grad = noise[37 * k % SHIFTS :][:size].clone()
-        card(max(0.0, starts[-1] + args.seconds - time.monotonic()))
+        card(max(0.0, starts[-1] + args.seconds - time.perf_counter()))
         step()
-    times = {"steps": len(starts), "began": min(starts, default=time.monotonic()), "ended": time.monotonic()}
+    times = {"steps": len(starts), "began": min(starts, default=time.perf_counter()), "ended": time.perf_counter()}
     (args.folder / f"times-{rank}.json").write_text(json.dumps(times))
     if args.period:
         torch.distributed.destroy_process_group()

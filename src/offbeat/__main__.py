@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 
@@ -10,6 +11,9 @@ from . import cli
 
 def main() -> None:
     """Run the command in ``sys.argv`` and exit with its status."""
+    for stream in sys.stdout, sys.stderr:  # a pipe or file on Windows has an encoding that lacks most characters
+        if isinstance(stream, io.TextIOWrapper) and stream.encoding.lower() != "utf-8":
+            stream.reconfigure(errors="backslashreplace")
     try:
         try:
             sys.exit(cli.main(sys.argv[1:]))

@@ -36,7 +36,7 @@ from .names import read
 from .replica.exit import leave_all
 from .runtime.host.host import Host
 from .runtime.protocol.config import RunConfig
-from .runtime.rendezvous import Rendezvous
+from .runtime.rendezvous import Rendezvous, refuse_on_windows
 from .runtime.shutdown import LEAVING
 from .trace import Trace
 
@@ -90,7 +90,7 @@ class HostActor:
             self.host.resume(restarted=not restarted)  # whether the workers are new too
             self.host.machine.resumed |= restarted  # a store has no trace before the first snapshot
         self.placed: set[int] = set()  # workers whose tasks have started
-        self.has_begun, self.started = bool(restarted), time.monotonic()
+        self.has_begun, self.started = bool(restarted), time.perf_counter()
         self.gauges = {name: Gauge(f"offbeat_{name}", f"{name} of the run") for name in ("gradients", "workers")}
         self.last_shown, self.stored_snapshot = 0.0, 0  # time of the last metrics, and last snapshot in the store
         self.thread = threading.Thread(target=self._run, daemon=True)
@@ -109,8 +109,8 @@ class HostActor:
                 self.store.put(self.folder)
             except Exception as error:  # a store may raise anything; the next snapshot is another attempt
                 SERVER.warning(f"a snapshot was not stored ({error!r})")
-        if time.monotonic() - self.last_shown > 1:
-            self.last_shown, status = time.monotonic(), self.host.status()
+        if time.perf_counter() - self.last_shown > 1:
+            self.last_shown, status = time.perf_counter(), self.host.status()
             self.gauges["gradients"].set(status["gradients"])
             self.gauges["workers"].set(len(status["workers"]))
 
@@ -123,7 +123,7 @@ class HostActor:
 
         Raises ``RuntimeError``, for all workers, if they have not within ``patience`` seconds after this actor.
         """
-        if not self.has_begun and time.monotonic() > self.started + patience:
+        if not self.has_begun and time.perf_counter() > self.started + patience:
             raise RuntimeError(
                 f"the cluster had resources for {len(self.placed)} of {least} workers within {patience:g} s"
             )
@@ -240,6 +240,7 @@ def create_host(
 
     This waits for the actor, because workers could take its room. Raises ``RuntimeError`` if it does not start.
     """
+    refuse_on_windows("a run on Ray")
     folder = str(out) if "://" in str(out) else str(Path(out).absolute())
     config = RunConfig(method, gradients, workers, every=every, linger=linger)
     defaults = {"num_cpus": 1, "max_restarts": -1, "max_task_retries": -1, "max_concurrency": workers + 8}

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import math
+import mmap
 import os
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
-from offbeat._base.cpus import cpus, memory
+from offbeat._base.cpus import IdleCpus, cpus, memory, memory_in_use
+
+MB = 1 << 20
 
 
 @pytest.fixture
@@ -17,6 +24,8 @@ def _eight_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def machine(root: Path, groups: str, **files: str) -> Path:
     """Write the files of a machine whose process is in the control groups ``groups``. Returns its root folder."""
+    if groups and sys.platform != "linux":
+        pytest.skip("only Linux has control groups")
     for name, text in {"proc/self/cgroup": groups, **files}.items():
         path = root / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -102,5 +111,34 @@ def test_a_system_without_affinity_uses_all_cpus_of_the_machine(
 def test_the_machine_and_its_control_groups_limit_the_memory(
     groups: str, files: dict[str, str], limit: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(os, "sysconf", {"SC_PAGE_SIZE": 4096, "SC_PHYS_PAGES": 1000}.__getitem__)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=4096 * 1000))
     assert memory(machine(tmp_path, groups, **files)) == limit
+
+
+def test_every_system_tells_its_memory_and_what_this_process_uses() -> None:
+    before, data = memory_in_use(), b"x" * (64 * MB)
+    assert before + 48 * MB < memory_in_use() < memory() < math.inf
+    del data
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell them apart")
+def test_memory_in_use_leaves_out_mapped_files(tmp_path: Path) -> None:
+    (path := tmp_path / "weights").write_bytes(b"x" * (64 * MB))
+    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapping:
+        before = memory_in_use()
+        assert mapping.find(b"y") == -1  # reads each page
+        assert memory_in_use() < before + 16 * MB
+
+
+@pytest.mark.usefixtures("_eight_cpus")
+def test_without_a_count_of_running_threads_the_idle_time_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = SimpleNamespace(seconds=0.0, idle=1000.0)
+    monkeypatch.setattr("offbeat._base.cpus.time", SimpleNamespace(perf_counter=lambda: now.seconds))
+    monkeypatch.setattr(psutil, "cpu_times", lambda: now)
+    available, seen = IdleCpus(tmp_path), []
+    for idle in 0.0, 3.1, 0.0, 0.0, 8.0:
+        now.seconds, now.idle = now.seconds + 1, now.idle + idle
+        seen.append(available())
+    assert seen == [1, 4, 4, 1, 8]

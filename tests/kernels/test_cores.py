@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 
 import pytest
@@ -71,6 +72,7 @@ def test_a_parcel_keeps_its_order():
     assert torch.equal(dense(form.unpack(form.pack(x))), random(0) * 2)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts its running threads")
 @pytest.mark.parametrize(("allowed", "running", "idle"), [(8, 1, 8), (8, 4, 5), (8, 20, 1), (2, 4, 2)])
 def test_only_idle_cores_are_used(allowed, running, idle, tmp_path, monkeypatch):
     monkeypatch.setattr("os.cpu_count", lambda: 8)

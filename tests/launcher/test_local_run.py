@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -20,10 +19,10 @@ import pytest
 import offbeat as ob
 from offbeat._base.log import Lines, lines_to
 from offbeat.errors import LinkLost
-from offbeat.launcher.folder import FolderInUse, check_shards, choose, claim, holds_run, lock
+from offbeat.launcher.folder import FolderInUse, FolderLock, check_shards, choose, claim, holds_run
 from offbeat.launcher.hosting import host
 from offbeat.launcher.local_run import LocalRun, without_report
-from offbeat.launcher.processes import LogFile, Process
+from offbeat.launcher.processes import LogFile
 from offbeat.launcher.supervisor import Ending, Supervisor
 from offbeat.runtime.jobs import Job
 from offbeat.runtime.rendezvous import Rendezvous
@@ -38,7 +37,7 @@ signal.signal(signal.SIGTERM, end)
 open("server.words", "a").write(" ".join(sys.argv[1:]) + "\\n")
 print(json.dumps({"address": "127.0.0.1:7", "over": False}), flush=True)
 while not os.path.exists("over"):
-    status = {"made": time.monotonic(), "joins": {}, "steps": {}, "finished": [], "ending": "", "workers": []}
+    status = {"made": time.perf_counter(), "joins": {}, "steps": {}, "finished": [], "ending": "", "workers": []}
     print(json.dumps(status), flush=True)
     time.sleep(0.02)
 """
@@ -100,7 +99,7 @@ def test_workers_that_are_too_late_for_a_resumed_run_are_terminated() -> None:
         "import json, time\n"
         "status = {'joins': {0: 1, 1: 1}, 'steps': {}, 'finished': [], 'ending': '', 'workers': []}\n"
         "for more in ({'address': '127.0.0.1:7'}, {}):\n"
-        "    print(json.dumps(status | more | {'made': time.monotonic()}), flush=True)\n"
+        "    print(json.dumps(status | more | {'made': time.perf_counter()}), flush=True)\n"
     )
     python = [sys.executable, "-S", "-c"]
     worker = [*python, "import time; time.sleep(60); raise SystemExit(3)"]
@@ -241,20 +240,6 @@ def test_output_waits_in_memory_while_a_log_cannot_be_written(monkeypatch: pytes
     assert log.tail(log.size()) == ""
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a signal of the kernel when a parent dies")
-def test_a_process_gets_sigterm_when_its_launcher_dies() -> None:
-    launcher = os.fork()
-    if launcher == 0:
-        process = Process(Path("log"))
-        code = "import os, signal, time; signal.signal(15, lambda *_: os._exit(0)); open('pid', 'w').write(str(os.getpid())); time.sleep(99)"
-        process.start([sys.executable, "-SE", "-c", code], dict(os.environ))
-        while not Path("pid").exists() or not Path("pid").read_text():
-            time.sleep(0.01)
-        os.kill(os.getpid(), signal.SIGKILL)
-    os.waitpid(launcher, 0)
-    wait_until(lambda: not is_alive(int(Path("pid").read_text())), "the end of the launcher's child")
-
-
 def test_the_repr_of_a_run_hides_its_token() -> None:
     run = LocalRun(Path("run"), [], [], 1, environment={"OFFBEAT_TOKEN": "a secret"})
     assert "a secret" not in repr(run)
@@ -338,10 +323,20 @@ def test_a_folder_holds_a_run_if_it_has_a_snapshot_or_a_model(name: str, holds: 
 def test_a_folder_in_use_is_refused_by_name_and_skipped_among_defaults() -> None:
     folder, lock_file = claim(None, Path("runs/launch"), "launch", create)
     with pytest.raises(FolderInUse, match=f"launch is in use by another offbeat launch, process {os.getpid()}"):
-        lock(folder, "launch")
+        FolderLock(folder, "launch")
     assert use_folder() == "runs/launch-2"
     lock_file.close()
     assert use_folder() == "runs/launch"
+
+
+def test_a_folder_that_cannot_be_locked_is_used_with_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*args: Any, **options: Any) -> None:
+        raise OSError(37, "No locks available")
+
+    monkeypatch.setattr("filelock.FileLock.acquire", refuse)
+    monkeypatch.setattr("offbeat.launcher.folder.LAUNCH", make_logger(lines := []))
+    assert use_folder("mine") == "mine"
+    assert lines == ["mine cannot be locked ([Errno 37] No locks available): make sure that no other run uses it"]
 
 
 @pytest.mark.parametrize(("trace", "before", "now"), [("trace.jsonl", 1, 2), ("shard-0/trace.jsonl", 2, 1)])

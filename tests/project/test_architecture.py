@@ -18,13 +18,14 @@ FILES = sorted(ROOT.rglob("*.py"))
 PARTS = {path.stem if path.parent == ROOT else path.relative_to(ROOT).parts[0] for path in FILES}
 
 ALL_PARTS, ANY_PACKAGE = PARTS | {"__version__"}, None
+PYWIN32 = {"pywintypes", "win32api", "win32con", "win32file", "win32job", "win32pipe", "win32security"}
 
 ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     # part of the package: (parts it may import, third-party packages it may import)
     "core": ({"core"}, {"torch"}),
     "auto": ({"auto", "core", "methods", "trace"}, {"torch"}),
     "methods": ({"core", "methods"}, {"torch"}),
-    "_base": ({"_base", "__version__"}, {"torch"}),
+    "_base": ({"_base", "__version__"}, {"psutil", "torch", *PYWIN32}),
     "errors": ({"trace"}, set()),
     "trace": ({"_base"}, {"msgspec", "torch"}),
     "model": ({"core", "kernels", "model"}, {"torch"}),
@@ -40,9 +41,9 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "simulator": ({"_base", "auto", "core", "errors", "kernels", "model", "simulator", "trace"}, {"torch"}),
     "runtime": (
         {"_base", "auto", "core", "errors", "kernels", "model", "runtime", "trace"},
-        {"msgspec", "torch"},
+        {"msgspec", "psutil", "torch"},
     ),
-    "launcher": ({"_base", "errors", "launcher", "runtime", "watch"}, {"fsspec"}),
+    "launcher": ({"_base", "errors", "launcher", "runtime", "watch"}, {"filelock", "fsspec"}),
     "replica": (
         {"auto", "_base", "core", "errors", "kernels", "launcher", "model", "names", "replica", "runtime"},
         {"filelock", "torch"},

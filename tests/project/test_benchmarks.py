@@ -74,8 +74,8 @@ def test_each_result_with_a_figure_gets_a_page_with_its_method_and_picture(tmp_p
     assert "a | b, cores: 2" in text
 
 
-def test_the_performance_page_names_every_benchmark() -> None:
-    text = (ROOT / "docs" / "performance.md").read_text("utf-8")
+def test_the_performance_page_or_the_guide_for_contributors_names_every_benchmark() -> None:
+    text = "".join((ROOT / name).read_text("utf-8") for name in ("docs/performance.md", "CONTRIBUTING.md"))
     assert [name for name in benchmarks() if f"(performance/{name}.md)" not in text and f"`{name}`" not in text] == []
 
 

@@ -1,19 +1,19 @@
-"""Help texts need no torch, and simulations need nothing that only POSIX systems have."""
+"""Help texts need no torch, and what Windows cannot do is refused there."""
 
 from __future__ import annotations
 
 import inspect
-import os
 import runpy
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
-import torch
 
 import offbeat as ob
 from offbeat import cli
-from offbeat.runtime.rendezvous import Rendezvous, require_posix
+from offbeat.runtime import rendezvous
+from offbeat.runtime.rendezvous import Rendezvous
 from tests import ROOT
 
 
@@ -64,49 +64,29 @@ def test_the_overview_shows_the_docstrings_of_the_commands() -> None:
         assert inspect.getdoc(entry.load()) == entry.about, name
 
 
-WITHOUT_POSIX = """
-import os, select, signal, sys
-import multiprocessing.connection, multiprocessing.sharedctypes, torch, sklearn.datasets, tyro, rich.live  # they support Windows
-for name in ("fcntl", "resource", "pwd", "grp", "termios", "tty", "posix", "readline"):
-    sys.modules[name] = None
-lacking = ("fork", "forkpty", "register_at_fork", "sched_getaffinity", "sched_yield", "getuid", "geteuid", "getpgid", "killpg", "setsid",
-           "memfd_create", "posix_fallocate", "mkfifo")
-for where, names in ((os, lacking), (signal, ("SIGKILL", "SIGHUP", "SIGCHLD", "SIGALRM", "pthread_sigmask", "setitimer")), (select, ("poll", "epoll"))):
-    for name in {*names} & {*vars(where)}:
-        delattr(where, name)
-sys.platform = "win32"
-
-import offbeat as ob
-run = ob.simulate(ob.methods.DanaZero(lr=0.05), ob.tasks.Digits(), ob.Cluster(workers=4), gradients=40)
-assert len(run.trace) == 40
-ob.simulate(ob.LocalSGD(), ob.tasks.Quadratic(), ob.Cluster(workers=2), gradients=20)
-from offbeat import cli
-assert cli.main(["methods"]) == 0
-assert cli.main(["simulate", "--task", "quadratic", "--gradients", "20", "--out", sys.argv[1]]) == 0
-"""
+@pytest.mark.parametrize(
+    ("variables", "what"),
+    [
+        (
+            {"SLURM_PROCID": "0", "SLURM_NTASKS": "2", "SLURM_STEP_ID": "0", "SLURM_STEP_NODELIST": "pc"},
+            "a job of SLURM",
+        ),
+        ({"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, "MPI"),
+        ({"OFFBEAT_BACKEND": "nccl"}, "OFFBEAT_BACKEND = 'nccl'"),
+    ],
+)
+def test_clusters_are_refused_on_windows(variables: dict[str, str], what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rendezvous, "sys", SimpleNamespace(platform="win32"))
+    assert Rendezvous.read({"OFFBEAT_SERVER": "127.0.0.1:7460"}).servers
+    with pytest.raises(ValueError, match=f"{what}.* is not supported on Windows: start the workers with offbeat"):
+        Rendezvous.read(variables)
 
 
-def test_the_simulator_runs_on_a_system_without_posix(tmp_path: object) -> None:
-    """Such as Windows. The script first removes from the standard library what only POSIX systems have."""
-    done = subprocess.run(
-        [sys.executable, "-c", WITHOUT_POSIX, f"{tmp_path}/run"],
-        capture_output=True,
-        text=True,
-        timeout=240,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-
-
-@pytest.mark.skipif(os.name != "posix", reason="this system has no real runs")
-def test_real_runs_are_refused_on_other_systems(monkeypatch: pytest.MonkeyPatch) -> None:
-    require_posix()
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "name", "nt")
-        for start in (require_posix, lambda: Rendezvous.read({}), lambda: ob.Replica(torch.nn.Linear(1, 1), ob.ASGD())):
-            with pytest.raises(OSError, match="real runs need Linux or macOS, and this is 'nt'") as refused:
-                start()
-            assert "the simulator" in str(refused.value)
+@pytest.mark.parametrize("flag", ["--on ray", "--ranks 2"])
+def test_flags_for_clusters_are_refused_on_windows(flag: str, monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    monkeypatch.setattr(rendezvous, "sys", SimpleNamespace(platform="win32"))
+    assert cli.main(["launch", *flag.split(), "train.py"]) == 2
+    assert f"{flag} is not supported on Windows" in capsys.readouterr().err
 
 
 def test_the_fake_device_can_be_imported_with_a_torch_that_lacks_its_classes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
+from offbeat._base.stopping import Request, Requests
 from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
 from offbeat.replica.model_sync import ModelSync
 from offbeat.runtime.protocol.config import RunConfig
@@ -55,8 +56,8 @@ def _clean_state() -> Iterator[None]:
         (ScriptEnd(steps=0, unfinished=False), ""),  # restarted after the end of its last pass
         (ScriptEnd(steps=9, unfinished=None), ""),  # a loop without a loader
         (ScriptEnd(steps=9, unfinished=False, status=0), ""),
-        (ScriptEnd(steps=9, unfinished=False, sigterm=True), ""),
-        (ScriptEnd(steps=9, unfinished=None, sigterm=True), "SIGTERM"),
+        (ScriptEnd(steps=9, unfinished=False, is_stopped=True), ""),
+        (ScriptEnd(steps=9, unfinished=None, is_stopped=True), "asked to stop"),
         (ScriptEnd(steps=9, unfinished=True), "interrupted"),
         (ScriptEnd(steps=0, unfinished=None), "no step"),
         (ScriptEnd(steps=9, unfinished=False, status=1), "status 1"),
@@ -677,7 +678,7 @@ def test_a_worker_leaves_if_all_processes_of_its_job_receive_sigterm(processes: 
     (script,) = processes.running("script")
     os.killpg(script, signal.SIGTERM)
     assert processes.wait(process) == 0, processes.output(process)
-    assert "leaves because of SIGTERM" in processes.output(process)
+    assert "leaves because it was asked to stop" in processes.output(process)
     assert "Traceback" not in processes.output(process)
     assert done_after_leaving(run) == 0
 
@@ -711,3 +712,33 @@ def test_the_launcher_judges_a_status_that_python_hides(status: int, steps: int,
     launch = processes.offbeat("launch", "--workers", "1", "--out", "run", "script.py", str(status))
     assert processes.wait(launch) == 0, processes.output(launch)
     assert len(ob.Trace.read(processes.folder / "run" / "trace.jsonl")) == steps
+
+
+ASKED = """
+import signal, sys, time, torch
+import offbeat as ob
+if sys.argv[1] == "own handler":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+replica = ob.Replica(model := torch.nn.Linear(2, 1), ob.ASGD())
+if sys.argv[1] == "left":
+    replica.leave()
+print("ready", flush=True)
+while not replica.passes.guard.terminating():
+    time.sleep(0.01)
+if sys.argv[1] == "signal too":  # as from a scheduler, while the main thread was busy in native code
+    time.sleep(1.2)
+    signal.raise_signal(signal.SIGTERM)
+model(torch.ones(2)).sum().backward()
+replica.step()
+sys.exit("the worker has not left")
+"""
+
+
+@pytest.mark.parametrize(("case", "status"), [("plain", 0), ("signal too", 0), ("own handler", 7), ("left", -15)])
+def test_the_message_of_a_launcher_acts_like_sigterm(processes: Processes, case: str, status: int) -> None:
+    """But a signal after it is not a second one, which would end the process at once."""
+    with contextlib.closing(Requests()) as requests:
+        process = processes.start("-c", ASKED, case, OFFBEAT_GRACE="200", **requests.variables)
+        wait_until(lambda: "ready" in processes.output(process), "the worker")
+        assert requests.send(Request.STOP)
+        assert processes.wait(process) == status, processes.output(process)

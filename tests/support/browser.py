@@ -32,9 +32,9 @@ class Browser:
             "about:blank",
         ]
         self.process = subprocess.Popen(command, stdout=self.log, stderr=self.log)
-        port_file, end = folder / "chromium" / "DevToolsActivePort", time.monotonic() + 60
+        port_file, end = folder / "chromium" / "DevToolsActivePort", time.perf_counter() + 60
         while not port_file.exists() or "\n" not in port_file.read_text():
-            assert time.monotonic() < end, "Chromium has not started within 60 s"
+            assert time.perf_counter() < end, "Chromium has not started within 60 s"
             assert self.process.poll() is None, (folder / "chromium.log").read_text()
             time.sleep(0.05)
         port = port_file.read_text().splitlines()[0]

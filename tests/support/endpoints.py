@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import gc
 import math
-import os
+import socket
+import ssl
+import sys
 from collections.abc import Callable
 from typing import Any
 
+import psutil
 import pytest
 from torch import Tensor
 
@@ -56,9 +59,11 @@ class Endpoint:
 
 
 def open_files() -> int:
-    """The number of open file descriptors of this process."""
+    """The number of open file descriptors of this process. On Windows, where each lock has a handle, that of sockets."""
     gc.collect()
-    return len(os.listdir("/proc/self/fd" if os.path.isdir("/proc/self/fd") else "/dev/fd"))
+    if sys.platform == "win32":
+        return sum(type(each) in (socket.socket, ssl.SSLSocket) and each.fileno() >= 0 for each in gc.get_objects())
+    return psutil.Process().num_fds()
 
 
 def serve_until(*endpoints: Endpoint, condition: Callable[[], object]) -> None:

@@ -41,12 +41,12 @@ request = marshal.dumps((sys.argv, dict(os.environ), os.getcwd()))
 socket.send_fds(parent, [len(request).to_bytes(8, "little")], [0, 1, 2])
 parent.sendall(request)
 child = int.from_bytes(parent.recv(8, socket.MSG_WAITALL), "little")
-for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+for number in (signal.SIGTERM, signal.SIGINT):
     signal.signal(number, forward)
 status = parent.recv(8, socket.MSG_WAITALL)
 code = int.from_bytes(status, "little", signed=True) if len(status) == 8 else -signal.SIGKILL
 if code < 0:
-    if -code in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+    if -code in (signal.SIGTERM, signal.SIGINT):
         signal.signal(-code, signal.SIG_DFL)
     os.kill(os.getpid(), -code)
 os._exit(code)
@@ -61,7 +61,7 @@ def die_with_parent() -> None:
 PRELOADED = [
     *("offbeat.cli.launch", "offbeat.cli.run", "offbeat.runtime.host.host", "offbeat.replica.replica", "offbeat.api"),
     *("torch.distributed.run", "torch._dynamo"),  # torch imports _dynamo when the first optimizer is created
-    *("pytest", "typeguard", "tyro._backends._argparse_formatter"),
+    *("filelock", "pytest", "typeguard", "tyro._backends._argparse_formatter"),
     "gate",  # the command line knows a class of speeds once it is imported
 ]
 """Modules that are imported before the first fork. None starts a thread when it is imported; children would lack it."""

@@ -77,9 +77,9 @@ class Run:
 
     def wait(self) -> tuple[Tensor, ob.Trace]:
         """Wait for the end of all threads, and return the final model and the trace."""
-        end = time.monotonic() + RUN_TIMEOUT
+        end = time.perf_counter() + RUN_TIMEOUT
         for thread in [*self.threads[1:], self.threads[0]]:
-            thread.join(max(0.1, end - time.monotonic()))
+            thread.join(max(0.1, end - time.perf_counter()))
             assert not self.errors, self.errors
             assert not thread.is_alive(), self.log_lines[-5:]
         return self.host.x(), self.trace

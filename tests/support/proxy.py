@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
 
@@ -46,6 +47,8 @@ class Proxy:
         self.stop_listening()
         self.is_silent = False
         self.cut()
+        for sock in self._sockets if sys.platform == "win32" else ():  # there only this ends a `recv` that waits
+            sock.close()
         for thread in self._threads:
             thread.join()
         for sock in self._sockets:

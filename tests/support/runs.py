@@ -22,6 +22,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import psutil
+import pytest
 import torch
 from torch import Tensor
 
@@ -53,9 +55,9 @@ def wait_until(condition: Callable[[], Any], awaited: str, seconds: float = 120.
 
     Raises ``TimeoutError`` after ``seconds``. Its message begins with ``awaited``, the event that the test waits for.
     """
-    end = time.monotonic() + seconds
+    end = time.perf_counter() + seconds
     while not (value := condition()):
-        if time.monotonic() > end:
+        if time.perf_counter() > end:
             raise TimeoutError(f"{awaited}: not within {seconds:g} s")
         time.sleep(0.005)
     return value
@@ -238,19 +240,25 @@ def time_limit(seconds: float = TEST_TIMEOUT) -> Iterator[None]:
             print(file.read(), file=sys.stderr)
         raise TimeoutError(f"the test has lasted {seconds:g} s")
 
-    before = signal.signal(signal.SIGALRM, time_out)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
-    try:
+    alarm = getattr(signal, "SIGALRM", signal.SIGABRT)  # Windows lacks the first, and interrupts no wait for any
+    before = signal.signal(alarm, time_out)
+    with contextlib.ExitStack() as stack:
+        stack.callback(signal.signal, alarm, before)
+        if sys.platform == "win32":
+            (timer := threading.Timer(seconds, signal.raise_signal, [alarm])).start()
+            stack.callback(timer.cancel)
+        else:
+            signal.setitimer(signal.ITIMER_REAL, seconds)
+            stack.callback(signal.setitimer, signal.ITIMER_REAL, 0)
         yield
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
 
 
 class ForkServer:
     """Starts processes for tests within milliseconds, as `fork_server.py` explains. It imports ``modules`` in advance."""
 
     def __init__(self, folder: Path, *modules: str) -> None:
+        if sys.platform != "linux":
+            pytest.skip("the fork server needs Linux; tests/system/test_every_system.py has real runs for this system")
         self.folder, self.python = folder, str(folder / "python")
         self.parent = subprocess.Popen(
             [sys.executable, str(Path(__file__).with_name("fork_server.py")), str(folder), *modules],
@@ -459,13 +467,15 @@ def state_of(pid: int) -> str:
 
 def is_alive(pid: int) -> bool:
     """Whether the process exists and is not a zombie."""
-    return state_of(pid) not in "ZX"
+    try:
+        return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    except psutil.NoSuchProcess:
+        return False
 
 
 def descendants(pid: int) -> list[int]:
     """The IDs of all processes that descend from a process."""
     try:
-        children = [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    except (FileNotFoundError, ProcessLookupError):
+        return [child.pid for child in psutil.Process(pid).children(recursive=True)]
+    except psutil.NoSuchProcess:
         return []
-    return [pid for child in children for pid in (child, *descendants(child))]

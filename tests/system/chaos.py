@@ -128,7 +128,7 @@ def cause_failures(plan: Plan, home: Path, run: subprocess.Popen[str], mark: str
     asked_to_leave, full_until = 0, 0.0  # until when the disk is full; 0: it has not been full yet, -1: it was
     while failures["killed worker"] + failures["killed host"] < plan.kills and run.poll() is None:
         time.sleep(rng.uniform(0, plan.pause))
-        now = time.monotonic()
+        now = time.perf_counter()
         for pid, until in list(hung.items()):
             if now > until:
                 with contextlib.suppress(ProcessLookupError):

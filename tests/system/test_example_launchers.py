@@ -259,7 +259,7 @@ def test_a_module_that_keeps_workers_in_lockstep_is_refused() -> None:
 
 def test_the_process_that_hosts_a_job_stays_while_others_train(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also after its own loop has ended. If no worker joins again, it ends the run. `cat` stands in for the server."""
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    clock = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
 
     def pass_a_second(_: float) -> None:
         clock.now += 1.0

@@ -199,7 +199,10 @@ def test_a_script_leaves_after_sigterm(processes: Processes, method: str) -> Non
     assert processes.wait(process) == 0, processes.output(process)
     assert "all workers have ended, not all by the end of their loops: the run is over" in processes.output(process)
     for i in range(2):
-        assert f"worker {i} leaves because of SIGTERM" in (processes.folder / f"run/logs/worker-{i}.log").read_text()
+        assert (
+            f"worker {i} leaves because it was asked to stop"
+            in (processes.folder / f"run/logs/worker-{i}.log").read_text()
+        )
 
 
 EPOCHS = """

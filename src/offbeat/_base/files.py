@@ -1,42 +1,95 @@
-"""Files that are written completely or not at all."""
+"""Files that are written completely or not at all, and that survive a power cut."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
+PATIENCE = 10.0
+"""Seconds to wait for a file that another program has open. Windows neither replaces nor deletes such a file, and virus
+scanners and indexers open each new one."""
+BRIEF_PATIENCE = 1.0
+"""The same for a file that need not be durable, such as a status."""
+IN_USE = (5, 32, 33, 1224)
+"""The errors of Windows for it: access is denied, sharing or a lock is violated, or a part is mapped."""
+
 
 @contextmanager
-def whole_file(path: Path, durable: bool = True, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """A file to write to and read back, with the permissions ``mode``. After ``with``, its name is ``path``.
+def whole_file(path: Path, durable: bool = True, private: bool = False) -> Iterator[BinaryIO]:
+    """A file to write to and read back. After ``with``, its name is ``path``.
 
     After an error nothing is left of it, and an earlier file of that name is unchanged. ``durable``: it is on the disk
-    by then, and survives a power cut.
+    by then, and survives a power cut. ``private``: other users cannot read it.
     """
     part = path.with_name(f"{path.name}.part")
     try:
-        part.unlink(missing_ok=True)  # an earlier one would keep its permissions
-        with open(part, "x+b", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        remove(part)  # an earlier one would keep its permissions
+        with open(part, "x+b", opener=_create_private if private else None) as file:
             yield file
             if durable:
                 file.flush()
                 os.fsync(file.fileno())
-        os.replace(part, path)
+        replace(part, path, PATIENCE if durable else BRIEF_PATIENCE)
     except BaseException:
-        part.unlink(missing_ok=True)
+        with suppress(OSError):
+            part.unlink()
         raise
-    if durable and os.name == "posix":  # the new name is in the folder
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+    if durable:
+        sync(path.parent)  # the new name is in the folder
 
 
-def replace_text(path: Path, text: str, mode: int = 0o666) -> None:
+def replace_text(path: Path, text: str, private: bool = False) -> None:
     """Write a `whole_file` of text, without waiting for the disk."""
-    with whole_file(path, durable=False, mode=mode) as file:
+    with whole_file(path, durable=False, private=private) as file:
         file.write(text.encode())
+
+
+def replace(source: Path, target: Path, patience: float = PATIENCE) -> None:
+    """As ``os.replace``, but waits ``patience`` seconds for another program that has one of the files open."""
+    _patiently(partial(os.replace, source, target), target, patience)
+
+
+def remove(path: Path, patience: float = PATIENCE) -> None:
+    """Delete a file if it exists. Waits as `replace` does."""
+    _patiently(partial(path.unlink, missing_ok=True), path, patience)
+
+
+def sync(path: Path) -> None:
+    """Make a file, or the names in a folder, survive a power cut. Raises ``OSError``."""
+    is_windows = sys.platform == "win32"
+    if is_windows and path.is_dir():  # it cannot be opened, and NTFS keeps a journal of names
+        return
+    descriptor = os.open(path, os.O_RDWR if is_windows else os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _patiently(change: Callable[[], None], path: Path, patience: float) -> None:
+    until, pause = time.perf_counter() + patience, 0.005
+    while True:
+        try:
+            return change()
+        except OSError as error:
+            if getattr(error, "winerror", None) not in IN_USE:
+                raise
+            if time.perf_counter() >= until:
+                why = f"{path} is read-only, or another program has had it open for {patience:g} s; close that program"
+                raise PermissionError(error.errno, why) from None
+        time.sleep(pause)
+        pause = min(2 * pause, 0.2)
+
+
+def _create_private(name: str, flags: int) -> int:
+    if sys.platform == "win32":
+        from .windows import create_private
+
+        return create_private(os.fspath(name))
+    return os.open(name, flags, 0o600)

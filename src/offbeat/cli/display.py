@@ -102,7 +102,7 @@ ShowProgress = Callable[[int, str], None]
 @contextmanager
 def progress(total: int) -> Iterator[ShowProgress]:
     """Yields a function that shows the progress of ``total`` gradients: as a bar, or without a terminal as lines."""
-    start = time.monotonic()
+    start = time.perf_counter()
     due = 0.0
     if not err.is_terminal or os.environ.get("CI"):
 
@@ -110,7 +110,7 @@ def progress(total: int) -> Iterator[ShowProgress]:
             nonlocal due
             if done >= due:
                 due = total * (10 * done // total + 1) / 10
-                rate = done / max(1e-9, time.monotonic() - start)
+                rate = done / max(1e-9, time.perf_counter() - start)
                 err.print(f"{done:,} of {total:,} gradients, {rate:,.0f}/s{escape(remark)}")
 
         due = total / 10
@@ -123,7 +123,7 @@ def progress(total: int) -> Iterator[ShowProgress]:
 
         def move(done: int, remark: str) -> None:
             nonlocal due
-            now = time.monotonic()
+            now = time.perf_counter()
             if now >= due or done >= total:
                 due = now + 0.25
                 rate = done / max(1e-9, now - start)
@@ -229,8 +229,8 @@ def _board() -> Iterator[Callable[[dict[str, Any]], None]]:
 
         def line(status: dict[str, Any]) -> None:
             nonlocal due
-            if time.monotonic() >= due:
-                due = time.monotonic() + 5
+            if time.perf_counter() >= due:
+                due = time.perf_counter() + 5
                 err.print(headline(status))
                 for name, workers, rate, share, link in machine_lines(status.get("machines", ())):
                     err.print(shown(f"  {name}: workers {workers}, speed {rate}, share {share}, link {link}"))

@@ -9,6 +9,7 @@ import re
 import secrets
 import shlex
 import socket
+import sys
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ PORTS = range(7460, 7480)
 ADVICE = """What usually helps:
   - The first machine's command must be running.
   - Its firewall must allow incoming connections on this TCP port.
+  - On Windows, its network must be marked as private, and Python must be allowed in the firewall.
   - In WSL, it needs networkingMode=mirrored in .wslconfig, and a rule in the Hyper-V firewall.
   - From another network, its router must forward the port, and its command needs --advertise PUBLIC_ADDRESS.
   - Or put both machines into a VPN such as Tailscale, and start the first one again for a new invitation."""
@@ -110,7 +112,7 @@ class Invitation:
 
     def store(self, folder: Path) -> None:
         """Keep the invitation in the run's ``folder``."""
-        with whole_file(folder / FILE, mode=0o600) as file:
+        with whole_file(folder / FILE, private=True) as file:
             file.write(f"{self.word}\n".encode())
 
     def show(self, folder: Path, script: Sequence[str]) -> None:
@@ -119,7 +121,8 @@ class Invitation:
             f"offbeat: this run is at {shown(', '.join(self.hosts))}, port {self.port}. On each other machine, run"
         )
         is_private = err.file.isatty()
-        err.print(f"\n  offbeat join {self.word if is_private else 'INVITATION'} {shown(shlex.join(script))}\n")
+        words = shlex.join([Path(script[0]).as_posix(), *script[1:]])  # PowerShell reads these quotes and slashes too
+        err.print(f"\n  offbeat join {self.word if is_private else 'INVITATION'} {shown(words)}\n")
         if not is_private:
             err.print(f"offbeat: this output is not a terminal, so the invitation is only in {shown(folder / FILE)}")
         if all(map(is_loopback, self.hosts)):
@@ -145,8 +148,9 @@ def invitation(address: str, has_token: bool, where: Path | None = None) -> str:
     command = f"offbeat worker --server {shlex.quote(address)} SCRIPT"
     if not has_token:
         return f"to join from {place}, run\n  {command}"
+    setting = '$env:OFFBEAT_TOKEN = "TOKEN";' if sys.platform == "win32" else "OFFBEAT_TOKEN=TOKEN"
     source = "this server's OFFBEAT_TOKEN" if where is None else f"the token in {where}"
-    return f"to join from {place}, run this with {source} for TOKEN\n  OFFBEAT_TOKEN=TOKEN {command}"
+    return f"to join from {place}, run this with {source} for TOKEN\n  {setting} {command}"
 
 
 def plain_text_warning(*hosts: str) -> str:

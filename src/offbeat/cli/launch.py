@@ -25,6 +25,7 @@ from ..experiment.summaries import WATCHDOG, entries
 from ..names import load, method_of
 from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import MODEL, unite_files
+from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
 from ..simulator.faults import Fault, Straggler
 from ..simulator.run import Run
@@ -223,6 +224,9 @@ class LaunchCommand(Command):
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():
             self._refuse_beside_invitation()
+            for name in "on", "ranks":
+                if (value := getattr(self, name)) != getattr(type(self), name):
+                    refuse_on_windows(f"--{name} {value}")
             if self.script:
                 self._refuse_unused(argv)
         if self.on == "ray":

@@ -30,7 +30,7 @@ ALL = "all"
 
 def clocks() -> dict[str, float]:
     """The time, and the processor time of this process and its finished children, which other work does not change."""
-    return {"seconds": time.monotonic(), "processor_seconds": sum(os.times()[:4])}
+    return {"seconds": time.perf_counter(), "processor_seconds": sum(os.times()[:4])}
 
 
 @dataclass(frozen=True)

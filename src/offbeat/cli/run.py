@@ -21,6 +21,7 @@ from tyro.conf import arg
 
 from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
+from .._base.stopping import Request, follow_parent
 from .._base.token import is_loopback, read_token
 from ..core.problem import Problem, widened
 from ..errors import Failure
@@ -225,10 +226,10 @@ class Serve(Command):
                 invited.store(folder)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: server.stop(LEAVING))
+        follow_parent(lambda request: server.finish() if request is Request.FINISH else server.ask_to_stop(LEAVING))
         if invited is None:
             address = self._address(host, server.port)
         else:  # at which the workers of this machine reach it
-            signal.signal(signal.SIGUSR1, lambda *_: server.finish())
             listens = server.listener.host
             own = "127.0.0.1" if listens in ("0.0.0.0", "::") else listens
             address = replace(invited, hosts=(own,)).addresses[0]
@@ -262,7 +263,7 @@ class Serve(Command):
                 while not server.stop_requested:
                     time.sleep(0.2)
         lock.close()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):  # Python removes handlers before it exits
+        for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
         failed = INCOMPLETE if is_over and server.is_written and server.machine.miscounted else FAILED
         if complete and server.verdict and not self.status:  # a launcher reads it in the trace
@@ -303,7 +304,7 @@ class Work(Command):
         os.environ.update({name: value for name, value in variables.items() if value})
         if not os.environ.get("OFFBEAT_SERVER"):
             raise UsageError("no server is named: give --server HOST:PORT, or set OFFBEAT_SERVER")
-        if self.script and self.restarts:
+        if self.script and (self.restarts or sys.platform == "win32"):  # which cannot replace a process's program
             from ..launcher.keeper import keep
 
             return abs(keep([sys.executable, *self.script], self.restarts))
@@ -347,16 +348,16 @@ def train(
     With ``speed`` a gradient takes at least as long as on that simulated machine, and ``faults`` slow it further: the
     rest of the time is slept.
     """
-    number, began = worker.terms.worker, time.monotonic()
+    number, began = worker.terms.worker, time.perf_counter()
     times = speed.stream(worker.terms.seed, number) if speed else None
     while not (stopped() and worker.free) and (lease := worker.draw()) is not None:
         worker.use(lease)
-        start = time.monotonic()
+        start = time.perf_counter()
         g, loss = problem.grad(worker.x, number, worker.node.gradient)
-        duration = max(time.monotonic() - start, next(times) if times else 0.0)
+        duration = max(time.perf_counter() - start, next(times) if times else 0.0)
         for fault in faults:
             duration *= fault.slowdown(number, start - began)
-        time.sleep(max(0.0, duration - (time.monotonic() - start)))
+        time.sleep(max(0.0, duration - (time.perf_counter() - start)))
         with worker.lock:
             if worker.left:  # another thread has called `leave`
                 return
@@ -383,9 +384,9 @@ def _reporter(
         with server.lock:
             run = server.machine
             previous, members = members, (sorted(run.sessions), dict(run.joins), set(run.finished), server.ending)
-        if members == previous and time.monotonic() - reported < 1.0:
+        if members == previous and time.perf_counter() - reported < 1.0:
             return
-        reported = time.monotonic()
+        reported = time.perf_counter()
         forward_log()
         try:
             current = server.status()
@@ -444,4 +445,4 @@ def _read(text: str) -> Any:
 
 
 def _print_status(status: dict[str, Any]) -> None:
-    print(dumps({**status, "made": time.monotonic()}), flush=True)
+    print(dumps({**status, "made": time.perf_counter()}), flush=True)

@@ -62,8 +62,10 @@ class Unblocked(io.RawIOBase):
     def _run(self) -> None:
         while data := self._take():
             try:
-                while data:
-                    data = data[os.write(self._descriptor, data) :]
+                # unlike `os.write`, this passes UTF-8 to a console of Windows as characters
+                with open(self._descriptor, "wb", buffering=0, closefd=False) as file:
+                    while data:
+                        data = data[file.write(data) or len(data) :]
             except BrokenPipeError as error:
                 self._broken = error
             except OSError:

@@ -83,6 +83,8 @@ def warming(length: int, count: int) -> Iterator[None]:
 
 def trim() -> None:
     """Give the memory that no block uses back to the system, after a peak that will not recur soon."""
+    if sys.platform == "win32":  # it takes no such advice, and moves unused pages out when memory is short
+        return
     for room, free in list(_free.items()):
         taken = []
         with contextlib.suppress(IndexError):  # other threads take and return memory meanwhile
@@ -94,7 +96,7 @@ def trim() -> None:
 
 
 def _is_pooled(length: int) -> bool:
-    return SMALL < length <= SLAB and hasattr(mmap, "MAP_ANONYMOUS")
+    return SMALL < length <= SLAB
 
 
 def _room(length: int) -> int:
@@ -102,7 +104,7 @@ def _room(length: int) -> int:
 
 
 def _add_slab(room: int) -> None:
-    slab = mmap.mmap(-1, SLAB, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    slab = mmap.mmap(-1, SLAB) if sys.platform == "win32" else mmap.mmap(-1, SLAB, flags=mmap.MAP_PRIVATE)
     if sys.platform == "linux":
         for advice in MADV_HUGEPAGE, MADV_WIPEONFORK:
             with contextlib.suppress(OSError):  # the kernel lacks it

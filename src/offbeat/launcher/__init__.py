@@ -4,8 +4,8 @@
 orders of events. `local_run` carries out its effects. torchrun only starts the ranks of one worker, because it stops
 all processes when one dies.
 
-Each process has its own session, and on Linux gets a signal when the launcher dies. Its process group is killed before
-the leader is reaped, because the ID could be reused afterwards. It prints to a pipe, so a full disk does not end it.
+A process is asked to stop by a message (`_base.stopping`), and ends with the launcher (`_base.children`). It prints to
+a pipe, so a full disk does not end it.
 Signal handlers only set a flag, because taking a lock or printing could deadlock. A server that still has a thread
 inside torch ends with ``os._exit``, because Python's shutdown would abort it.
 

@@ -83,7 +83,7 @@ class Start:
 
 @dataclass(frozen=True)
 class Terminate:
-    """Send SIGTERM to the process."""
+    """Ask the process to stop."""
 
     name: str
 

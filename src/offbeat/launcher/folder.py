@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Self
 
-from ..runtime.rendezvous import require_posix
-
-try:
-    import fcntl
-except ImportError:  # on Windows folders are not locked
-    fcntl = None  # type: ignore[assignment]
+from .._base.log import LAUNCH
 
 RESULTS = (
     "trace.jsonl",
@@ -30,6 +26,37 @@ CURE = "name another folder with --out, or continue it with --resume"
 
 class FolderInUse(ValueError):
     """Another process has locked the folder."""
+
+
+class FolderLock:
+    """Locks ``folder`` until `close`, or the end of this process. Raises `FolderInUse` if another process has locked it
+    for the same ``user``, the kind of process, such as "server"."""
+
+    def __init__(self, folder: Path, user: str) -> None:
+        from filelock import FileLock, Timeout  # it takes long to import, and a simulation does not need it
+
+        self._lock, holder = FileLock(folder / f".{user}.lock", thread_local=False), folder / f".{user}.pid"
+        try:
+            self._lock.acquire(blocking=False)
+        except Timeout:
+            process = ""
+            with contextlib.suppress(OSError):
+                process = f", process {holder.read_text('utf-8')}"
+            raise FolderInUse(f"{folder} is in use by another offbeat {user}{process}: name another folder") from None
+        except (OSError, NotImplementedError) as error:
+            LAUNCH.warning(f"{folder} cannot be locked ({error}): make sure that no other run uses it")
+        with contextlib.suppress(OSError):
+            holder.write_text(str(os.getpid()), "utf-8")
+
+    def close(self) -> None:
+        """Release the folder."""
+        self._lock.release()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
 
 
 def holds_run(folder: Path) -> bool:
@@ -69,14 +96,13 @@ def claim(
     resume: bool = False,
     same: Callable[[Path], bool] = lambda folder: False,
     cure: str = CURE,
-) -> tuple[Path, IO[Any]]:
-    """The folder that `choose` returns, once created, and the `lock` on it. Skips default folders in use."""
-    require_posix()
+) -> tuple[Path, FolderLock]:
+    """The folder that `choose` returns, once created, and the lock on it. Skips default folders in use."""
     taken: set[Path] = set()
     while True:
         folder = choose(named, default, resume, same, cure, taken)
         try:
-            return folder, lock(create(folder), user)
+            return folder, FolderLock(create(folder), user)
         except FolderInUse:
             if named is not None or resume:
                 raise
@@ -102,28 +128,6 @@ def check_shards(folder: Path, shards: int) -> None:
             f"{folder} holds a run with --shards {before} (or --ranks {before}), not {shards}: resume it with the same "
             "number, or name another folder with --out"
         )
-
-
-def lock(folder: Path, user: str) -> IO[Any]:
-    """Lock the folder until the returned file is closed. Raises `FolderInUse` if another process has locked it for the
-    same ``user``, the kind of process, such as "server"."""
-    file = open(folder / f".{user}.lock", "a+")  # noqa: SIM115
-    if fcntl is not None:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            file.seek(0)
-            number = file.read().strip()
-            file.close()
-            raise FolderInUse(
-                f"{folder} is in use by another offbeat {user}, process {number}: name another folder"
-            ) from None
-        except OSError:
-            pass  # the file system has no locks
-    file.truncate(0)
-    file.write(str(os.getpid()))
-    file.flush()
-    return file
 
 
 def _numbered(default: Path) -> Iterator[Path]:

@@ -21,6 +21,7 @@ from .._base.files import whole_file
 from .._base.formats import OtherVersion
 from .._base.json import dumps
 from .._base.log import LAUNCH
+from .._base.stopping import Request
 from ..errors import LinkLost
 from ..runtime.host.model_file import MODEL, export_file
 from ..runtime.host.reception import PART
@@ -57,11 +58,11 @@ def answering(addresses: Sequence[str], token: str) -> str:
 
     for address in addresses:
         threading.Thread(target=dial, args=(address,), daemon=True).start()  # looking a name up may block
-    end = time.monotonic() + DIAL_TIMEOUT
+    end = time.perf_counter() + DIAL_TIMEOUT
     failures = {address: f"no answer from {address} within {DIAL_TIMEOUT:g} s" for address in addresses}
     with contextlib.suppress(queue.Empty):
         for _ in addresses:
-            address, error = answers.get(timeout=max(0.0, end - time.monotonic()))
+            address, error = answers.get(timeout=max(0.0, end - time.perf_counter()))
             if error is None:
                 return address
             if isinstance(error, OtherVersion):
@@ -110,14 +111,14 @@ class Guest(Process):
     def _ask(self) -> f.News:
         """Ask the host for news, on a new connection if there is none."""
         self._host = host = self._host or HostLink(self._network, self.address, "the host")
-        began = time.monotonic()
+        began = time.perf_counter()
         self.request.round_trip = min(self._round_trips, default=0.0)
         host.send(self.request)
         host.network.wait(host.readable)
         if host.frames and isinstance(frame := host.frames[0][0], f.Refused) and frame.code == "refused":
             raise ValueError(f"this machine does not match the run:\n{frame.reason}")
         news, _ = host.receive(f.News, "the status of the run")
-        self._round_trips.append(time.monotonic() - began)
+        self._round_trips.append(time.perf_counter() - began)
         host.timeout = news.timeout
         if self.request.first not in (None, news.first):
             raise ValueError(
@@ -131,7 +132,7 @@ class Guest(Process):
         self._report(news, address=self.address, over=news.result is not None)
         while not self._stopping.is_set():
             try:
-                news, asked = self._ask(), time.monotonic()
+                news, asked = self._ask(), time.perf_counter()
                 if lost_at is not None:
                     self.logger.warning("the host is back")
                 lost_at = None
@@ -143,18 +144,18 @@ class Guest(Process):
             except LinkLost as lost:
                 self._disconnect()
                 if lost_at is None:
-                    lost_at = time.monotonic()
+                    lost_at = time.perf_counter()
                     self.logger.warning(
                         f"the host is gone: {str(lost).partition(';')[0]}. This machine waits for up to "
                         f"{self.patience:,g} s for it to come back; press Ctrl-C to leave"
                     )
-                elif time.monotonic() - lost_at > self.patience:
+                elif time.perf_counter() - lost_at > self.patience:
                     raise LinkLost(f"the host has not come back within {self.patience:,g} s (--patience)") from None
                 self._report(news, workers=[], machines=[], work={}, ending="waiting for the host")
                 self._stopping.wait(BEAT)
 
     def _report(self, news: f.News, **more: Any) -> None:
-        self._lines.append(dumps(json.loads(news.status) | {"made": time.monotonic()} | more).encode())
+        self._lines.append(dumps(json.loads(news.status) | {"made": time.perf_counter()} | more).encode())
 
     def _fetch(self, result: f.Result) -> bool:
         """Write the model and its other files. Returns False if this machine is to leave before."""
@@ -162,7 +163,7 @@ class Guest(Process):
         assert host is not None
         if defect := result.description._replace(dtypes=()).defect([]):
             raise ValueError(defect)
-        transfer = Transfer("receiving the model", result.size, time.monotonic())
+        transfer = Transfer("receiving the model", result.size, time.perf_counter())
         try:
             with whole_file(self.folder / MODEL) as file:
                 for offset in offsets[:WINDOW]:
@@ -174,7 +175,7 @@ class Guest(Process):
                         raise ValueError(f"the host's {MODEL} has changed while it was sent: copy it from there")
                     if (later := offset + WINDOW * PART) < result.size:
                         host.send(f.AskResult(later))
-                    if line := transfer.line(file.tell(), time.monotonic()):
+                    if line := transfer.line(file.tell(), time.perf_counter()):
                         self.logger.info(line)
         except InterruptedError:
             return False
@@ -224,7 +225,7 @@ class Guest(Process):
         self._thread = None
         return 0
 
-    def terminate(self, number: int = 0) -> None:
+    def ask(self, request: Request) -> None:
         self._stopping.set()
 
     def kill(self) -> None:

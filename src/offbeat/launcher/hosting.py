@@ -12,8 +12,8 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Any
 
+from .._base import stopping
 from .._base.log import SERVER
 from ..errors import LinkLost
 from ..runtime.io.network import any_host
@@ -21,7 +21,7 @@ from ..runtime.jobs import Job
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.host_link import connected
 from ..watch.status import RunStatus
-from .folder import FolderInUse, claim, holds_run
+from .folder import FolderInUse, FolderLock, claim, holds_run
 
 NAME = "job.txt"
 """The file with the name of the job whose run a folder has."""
@@ -62,10 +62,11 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
     command += ["--import", *run.imports] if run.imports else []
     command += ["--resume"] if resumed else []
     environment = {**os.environ, "OFFBEAT_TOKEN": run.token}
+    environment.pop(stopping.VARIABLE, None)  # the server outlives this process, and its restarts
     with open(out / "server.log", "ab") as log:
-        streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": log}
-        # The server inherits the file, so the folder stays locked until it ends.
-        process = subprocess.Popen(command, env=environment, pass_fds=[lock.fileno()], **streams)
+        process = subprocess.Popen(
+            command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
+        )
     server = JobServer(process, run.patience, failed, lock)
     if not server.listening.wait(max(run.patience, 60.0)) or process.poll() is not None:
         process.kill()
@@ -75,7 +76,7 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
     atexit.register(server.wait)
 
 
-def _claim_folder(run: Rendezvous, job: Job) -> tuple[Path, IO[Any], bool] | None:
+def _claim_folder(run: Rendezvous, job: Job) -> tuple[Path, FolderLock, bool] | None:
     """The run's folder, the lock on it, and whether to resume the run in it.
 
     None if the run already has a server, which an earlier process of the job has started.
@@ -91,7 +92,7 @@ def _claim_folder(run: Rendezvous, job: Job) -> tuple[Path, IO[Any], bool] | Non
             return bool(job.name) and (folder / NAME).read_text(encoding="utf-8") == job.name
         return False
 
-    until = time.monotonic() + run.patience
+    until = time.perf_counter() + run.patience
     while True:
         if (job.name or job.restarted) and _is_running(run):
             return None
@@ -99,7 +100,7 @@ def _claim_folder(run: Rendezvous, job: Job) -> tuple[Path, IO[Any], bool] | Non
             out, lock = claim(Path(named) if named else None, Path("runs/job"), "job", _create, resume, same, cure)
             break
         except FolderInUse:  # by the previous server, which writes its last snapshot
-            if time.monotonic() > until:
+            if time.perf_counter() > until:
                 raise
             time.sleep(0.2)
     resumed = (resume or same(out)) and holds_run(out)
@@ -132,14 +133,14 @@ class JobServer:
         process: subprocess.Popen[bytes],
         patience: float,
         failed: Callable[[], bool],
-        lock: IO[Any] | None = None,
+        lock: FolderLock | None = None,
     ) -> None:
         """``patience`` is in seconds; ``failed`` as for `host`; ``lock`` is the lock of the run's folder."""
         self.process, self.patience, self.failed, self.lock = process, patience, failed, lock
         self.owner = os.getpid()
         self.listening = threading.Event()
         """Set when the server accepts workers, and when it has ended."""
-        self.last_seen = time.monotonic()
+        self.last_seen = time.perf_counter()
         """When it last had a worker."""
         threading.Thread(target=self._read, daemon=True).start()
 
@@ -150,7 +151,7 @@ class JobServer:
                 with contextlib.suppress(ValueError):
                     status = json.loads(text)
                     if status.get("workers"):
-                        self.last_seen = time.monotonic()
+                        self.last_seen = time.perf_counter()
                     if "address" in status:
                         self.listening.set()
         self.process.wait()
@@ -169,8 +170,8 @@ class JobServer:
                 f"this script has failed: the run's server stays, as process {self.process.pid}, for other workers"
             )
             return
-        began = time.monotonic()
-        while time.monotonic() - max(began, self.last_seen) < self.patience:
+        began = time.perf_counter()
+        while time.perf_counter() - max(began, self.last_seen) < self.patience:
             if self.process.poll() is not None:
                 return
             time.sleep(0.05)
@@ -180,5 +181,7 @@ class JobServer:
 
 
 def _create(folder: Path) -> Path:
+    """Create the folder. Raises `FolderInUse` while the server of an earlier process of the job still has it."""
     folder.mkdir(parents=True, exist_ok=True)
+    FolderLock(folder, "server").close()
     return folder

@@ -4,40 +4,29 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import subprocess
-import threading
 import time
 from collections.abc import Sequence
-from types import FrameType
 
+from .._base.children import TICK, Child
 from .._base.log import LAUNCH
+from ..runtime.shutdown import SAME_SIGNAL
 from .records import ProcessRecord
 
 
 def keep(command: Sequence[str], restarts: int) -> int:
     """Run a worker until it ends with status 0, and restart it if it dies, at most ``restarts`` times an hour.
 
-    Returns the last exit status. SIGTERM is passed on to the worker, which is then not restarted. Only the main thread
-    can call this, because it handles signals.
+    Returns the last exit status. After SIGTERM the worker is asked to stop, and Ctrl-C reaches it directly. It is then
+    not restarted. Only the main thread can call this, because it handles signals.
     """
-    record, terminated = ProcessRecord("the worker", 0, False, ""), threading.Event()
-    process: subprocess.Popen[bytes] | None = None
-
-    def pass_on(number: int, frame: FrameType | None) -> None:
-        terminated.set()
-        if process is not None:
-            with contextlib.suppress(OSError):
-                process.send_signal(number)
-
-    before = signal.signal(signal.SIGTERM, pass_on)
-    try:
+    record, signals = ProcessRecord("the worker", 0, False, ""), list[int]()
+    with contextlib.ExitStack() as handlers:
+        for number in signal.SIGINT, signal.SIGTERM:
+            handlers.callback(signal.signal, number, signal.signal(number, lambda number, _: signals.append(number)))
         while True:
-            record.started = time.monotonic()
-            process = subprocess.Popen(command)
-            if terminated.is_set():
-                process.terminate()
-            record.code, record.ended = process.wait(), time.monotonic()
-            if not record.code or terminated.is_set():
+            record.started = time.perf_counter()
+            record.code, record.ended = _run(command, signals), time.perf_counter()
+            if not (record.code and restarts) or signals:
                 return record.code
             if not record.count_restart(restarts):
                 LAUNCH.warning(
@@ -46,8 +35,21 @@ def keep(command: Sequence[str], restarts: int) -> int:
                 return record.code
             pause = record.back_off()
             LAUNCH.warning(f"{record.name} {record.outcome}: it is started again in {pause:g} s")
-            terminated.wait(pause)
-            if terminated.is_set():
+            while not signals and time.perf_counter() < record.ended + pause:
+                time.sleep(TICK)
+            if signals:
                 return record.code
-    finally:
-        signal.signal(signal.SIGTERM, before)
+
+
+def _run(command: Sequence[str], signals: Sequence[int]) -> int:
+    """Run the worker once, and return its exit status. The first SIGTERM asks it to stop, and a later one kills it."""
+    child, asked, seen = Child(command, shares_terminal=True), 0.0, 0
+    while (code := child.wait(TICK)) is None:
+        if (count := signals.count(signal.SIGTERM)) > seen:
+            if not seen:
+                child.ask()
+                asked = time.perf_counter()
+            elif time.perf_counter() - asked >= SAME_SIGNAL:
+                child.kill()
+            seen = count
+    return code

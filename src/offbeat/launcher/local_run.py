@@ -15,8 +15,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from .._base.children import TICK
 from .._base.json import numbers
 from .._base.log import LAUNCH
+from .._base.stopping import Request, stop_signals
 from .._base.token import read_token
 from ..runtime.shutdown import GRACE
 from .events import (
@@ -35,9 +37,6 @@ from .events import (
 )
 from .processes import LogFile, Process
 from .supervisor import Ending, Supervisor
-
-TICK = 0.02
-"""Seconds between two looks at the processes."""
 
 
 @dataclass
@@ -61,7 +60,7 @@ class LocalRun:
     environment: dict[str, str] = field(default_factory=dict, repr=False)
     """Environment variables for all processes, in addition to those of this one."""
     grace: float = GRACE
-    """Seconds between SIGTERM and SIGKILL for a worker."""
+    """Seconds after which a worker that was asked to stop is killed."""
     resume: bool = False
     """Whether the servers resume from the last snapshot."""
     log: logging.Logger = LAUNCH
@@ -82,8 +81,8 @@ class LocalRun:
     def run(self) -> Supervisor:
         """Start all processes, and return when none is left. The supervisor then knows how the run has ended.
 
-        SIGINT, SIGTERM and SIGHUP end the run cleanly, and a second signal at once. No process is left in any
-        case; if this process is killed, that depends on the system: see `Process.start`.
+        Each of the `stop_signals` ends the run cleanly, and a second one at once. No process is left in any case, even
+        if this one is killed: see `Child`.
         """
         logs = self.folder / "logs"
         logs.mkdir(parents=True, exist_ok=True)
@@ -99,23 +98,20 @@ class LocalRun:
             self._processes[self._servers[0]] = self.guest
         self._commands = {worker.name: self._worker_command() for worker in supervisor.workers}
         signals: list[int] = []  # handlers only append: a lock might be held by the code that they interrupt
-        numbers = [signal.SIGINT, signal.SIGTERM]
-        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup ignores it
-            numbers.append(signal.SIGHUP)
-        handlers = {n: signal.signal(n, lambda number, frame: signals.append(number)) for n in numbers}
+        handlers = {n: signal.signal(n, lambda number, frame: signals.append(number)) for n in stop_signals()}
         try:
-            self._carry_out(supervisor.begin(time.monotonic()))
+            self._carry_out(supervisor.begin(time.perf_counter()))
             while not supervisor.ended:
                 for event in (*self._events(), None):
-                    self._carry_out(supervisor.handle(event, time.monotonic()))
+                    self._carry_out(supervisor.handle(event, time.perf_counter()))
                 while signals:
-                    self._carry_out(supervisor.handle(Signalled(signals.pop(0)), time.monotonic()))
+                    self._carry_out(supervisor.handle(Signalled(signals.pop(0)), time.perf_counter()))
             return supervisor
         finally:
             for process in self._processes.values():
                 process.kill()
-            until = time.monotonic() + GRACE
-            while any(p.running for p in self._processes.values()) and time.monotonic() < until:
+            until = time.perf_counter() + GRACE
+            while any(p.running for p in self._processes.values()) and time.perf_counter() < until:
                 for process in self._processes.values():
                     process.poll()
                 time.sleep(TICK)
@@ -181,7 +177,7 @@ class LocalRun:
                 self._start(effect.name, process)
             elif isinstance(effect, Terminate):
                 is_final = self.invited and effect.name in self._servers and self._supervisor.ending is Ending.OVER
-                process.terminate(signal.SIGUSR1 if is_final else signal.SIGTERM)  # see `Host.finish`
+                process.ask(Request.FINISH if is_final else Request.STOP)
             elif isinstance(effect, Kill):
                 process.kill()
 

@@ -15,6 +15,8 @@ HEALTHY = 60.0
 """After a process has run for this number of seconds, the pause before its restart is reset to `PAUSE`."""
 PAUSE, MAX_PAUSE = 0.25, 10.0
 """Seconds before the first restart, and at most; they double with each restart."""
+CRASHED = 0xC000_0000
+"""Exit statuses from this one on are errors of Windows, such as an access violation."""
 PROGRAM_ERRORS = (
     TypeError,
     ValueError,
@@ -53,7 +55,7 @@ class ProcessRecord:
     code: int = -1  # of the last exit, as in `Exited`
     lines: tuple[str, ...] = ()  # the end of its output then
 
-    terminated: bool = False  # SIGTERM was sent
+    terminated: bool = False  # it was asked to stop
     killed: bool = False  # by the launcher
     grace: float = 0.0  # seconds between the two
     deadline: float = math.inf  # when they are over
@@ -73,6 +75,8 @@ class ProcessRecord:
     @property
     def outcome(self) -> str:
         """How the process has ended, as the end of a sentence."""
+        if self.code >= CRASHED:
+            return f"has crashed with status 0x{self.code:X}"
         return f"was killed by {signal_name(-self.code)}" if self.code < 0 else f"ended with status {self.code}"
 
     @property

@@ -38,7 +38,7 @@ from .records import ProcessRecord, ProcessState, signal_name
 START_TIMEOUT = 120.0
 """Seconds within which all servers must listen."""
 SERVER_GRACE = 120.0
-"""Seconds between SIGTERM and SIGKILL for a server, which writes a snapshot and the model meanwhile."""
+"""Seconds after which a server that was asked to stop is killed. It writes a snapshot and the model meanwhile."""
 SETTLING = 2.0
 """Seconds after the end of all workers in which the server may find that the run is complete."""
 GUEST_SETTLING = 120.0
@@ -82,7 +82,7 @@ class Supervisor:
         first_worker: int = 0,
         is_guest: bool = False,
     ) -> None:
-        """``logs`` is the folder of the processes' logs. ``grace``: seconds that workers have to leave after SIGTERM.
+        """``logs`` is the folder of the processes' logs. ``grace``: seconds that workers have to leave when asked to.
         ``first_worker`` is the number of the first one. ``is_guest``: whether another machine hosts the run."""
 
         def record(kind: str, number: int) -> ProcessRecord:
@@ -357,7 +357,7 @@ class Supervisor:
         self._report(text)
 
     def _enforce(self, p: ProcessRecord, now: float) -> None:
-        """The process has outlived its deadline after SIGTERM or SIGKILL."""
+        """The process has outlived its deadline after it was asked to stop, or killed."""
         if not p.killed:
             self._report(f"{p.name} has not ended {p.grace:g} s after it was asked to: it is killed")
             self._kill(p, now)
@@ -373,7 +373,7 @@ class Supervisor:
         self._effects.append(Start(p.name))
 
     def _terminate(self, p: ProcessRecord, now: float, grace: float) -> None:
-        """Send SIGTERM, once, and SIGKILL if the process has not ended after ``grace`` seconds."""
+        """Ask the process to stop, once, and kill it if it has not ended after ``grace`` seconds."""
         if p.state is ProcessState.RUNNING and not p.terminated:
             p.terminated, p.grace, p.deadline = True, grace, now + grace
             self._effects.append(Terminate(p.name))

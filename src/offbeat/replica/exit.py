@@ -5,9 +5,10 @@ An `ExitGuard` is registered with the process before the worker joins, until it 
 
 - *The interpreter exits.* Python runs ``atexit`` functions in the main process, and `multiprocessing.util.Finalize`
   ones in children of ``multiprocessing``, so the guard is registered with both. In a forked child it does nothing.
-- *SIGTERM.* The worker leaves after its next step. If no step follows within half of the grace period
-  (``OFFBEAT_GRACE``, in seconds), a thread makes it leave, and then ends the process by SIGTERM. A second SIGTERM ends
-  the process at once.
+- *The process is asked to stop*, by its launcher's message or by SIGTERM. The worker leaves after its next step. If no
+  step follows within half of the grace period (``OFFBEAT_GRACE``, in seconds), a thread makes it leave, and then ends
+  the process. A second SIGTERM ends the process at once. A script with its own handler for SIGTERM gets the message as
+  that signal.
 - *The replica is garbage-collected.* A thread makes the worker leave, because leaving can take long, and the
   collector can run anywhere.
 
@@ -37,6 +38,8 @@ from multiprocessing.util import Finalize
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from .._base.children import KILLED
+from .._base.stopping import Request, follow_parent, terminate_self
 from ..errors import LinkLost
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
@@ -61,8 +64,8 @@ class ScriptEnd:
     """The argument of ``sys.exit`` since the last step: a number, a text, or None."""
     error: BaseException | None = None
     """An exception since the last step that was not caught."""
-    sigterm: bool = False
-    """Whether SIGTERM was received."""
+    is_stopped: bool = False
+    """Whether its process was asked to stop."""
 
     @property
     def undone(self) -> str:
@@ -75,8 +78,8 @@ class ScriptEnd:
             return "its last pass was interrupted (call replica.leave() if the script is meant to end there)"
         if self.unfinished is None and not self.steps:
             return "it has taken no step"
-        if self.unfinished is None and self.sigterm:
-            return "it has received SIGTERM"
+        if self.unfinished is None and self.is_stopped:
+            return "it was asked to stop"
         return ""
 
 
@@ -87,7 +90,7 @@ class ExitGuard:
         """Installs a handler for SIGTERM if this is the main thread and the signal would end the process."""
         self.log = log
         self.stop_status = stop_status()
-        """The exit status after the worker has left because of SIGTERM."""
+        """The exit status after the worker has left because it was asked to stop."""
         self.driver: Driver | None = None
         self.steps = 0
         self.unfinished: bool | None = None
@@ -132,13 +135,13 @@ class ExitGuard:
         return DeferredSigterm(init, self._left, _process.grace)
 
     def terminating(self) -> bool:
-        """Whether SIGTERM was received."""
-        return _process.sigterm is not None
+        """Whether the process was asked to stop."""
+        return _process.asked is not None
 
     @contextlib.contextmanager
     def driving(self) -> Iterator[None]:
         """Use the driver; no other thread makes the worker leave meanwhile. Raises as `check` does, also if the run is
-        lost after SIGTERM."""
+        lost after a request to stop."""
         assert self.driver is not None
         with self.driver.lock:
             self.check()
@@ -153,7 +156,7 @@ class ExitGuard:
 
     def check(self) -> None:
         """Raise ``RuntimeError`` in a forked process, and when the worker has left; ``SystemExit`` if it left because
-        of SIGTERM."""
+        it was asked to stop."""
         assert self.driver is not None
         if self.forked:
             raise RuntimeError(
@@ -207,7 +210,7 @@ class ExitGuard:
             if not self.driver.left:
                 undone = self._script_end(error).undone
                 if undone:
-                    self.driver.is_intact = not (self.has_ranks or self.is_stepping)
+                    self.interrupt()
                     self.log.warning(f"worker {self.driver.terms.worker} leaves before it is done: {undone}")
                 elif self.epochs_left and not is_certain:
                     self.driver.may_return = True
@@ -216,6 +219,11 @@ class ExitGuard:
                         "in case it is started again: call replica.leave() if the script is meant to end there"
                     )
                 self.leave(done=not undone)
+
+    def interrupt(self) -> None:
+        """Note that the script stops where it is. Its last steps can be sent only if the model is between two of them."""
+        if self.driver is not None:
+            self.driver.is_intact = not (self.has_ranks or self.is_stepping)
 
     def forget(self) -> None:
         """Unregister from the process, and let go of the model."""
@@ -266,21 +274,28 @@ class _Process:
         self.guards: list[ExitGuard] = []
         self.status: Any = None
         """The argument of the last ``sys.exit``."""
+        self.asked: float | None = None
+        """When this process was asked to stop, by the monotonic clock."""
         self.sigterm: float | None = None
-        """When SIGTERM was received, by the monotonic clock."""
+        """When the first SIGTERM arrived."""
+        self.is_following = False
+        """Whether the launcher's messages reach this process."""
         self.ending = False
         """Whether the workers have left and the process ends itself."""
         self.orphans: dict[object, ExitGuard | None] = {}
         """Guards whose owner was garbage-collected; None while a thread makes the worker leave."""
 
     def add(self, guard: ExitGuard) -> None:
-        self.grace = grace()  # now, because an invalid value could not be reported after SIGTERM
+        self.grace = grace()  # now, because an invalid value could not be reported when the process stops
         self.status = None
         self.guards.append(guard)
         self.recorder.install()
         if _in_main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-            self.sigterm = None
+            self.asked = self.sigterm = None
             signal.signal(signal.SIGTERM, _on_sigterm)
+        if not self.is_following:
+            self.is_following = True
+            follow_parent(_on_request)
 
     def remove(self, guard: ExitGuard) -> None:
         if guard in self.guards:
@@ -312,17 +327,27 @@ class _Process:
 
     def settle(self) -> None:
         """Wait for threads; runs last at exit. Freeing a tensor while the interpreter shuts down aborts the process."""
-        _wait(lambda: not self.orphans, time.monotonic() + self.grace)
+        _wait(lambda: not self.orphans, time.perf_counter() + self.grace)
 
-    def enforce(self) -> None:
-        """Make the workers leave and end the process, if no step follows SIGTERM within half of the grace period."""
-        assert self.sigterm is not None
-        _wait(lambda: not self.guards, self.sigterm + self.grace / 2)
+    def ask_to_stop(self) -> None:
+        """Have the workers leave after their next step. Further calls change nothing.
+
+        A signal handler calls this, so it takes no lock, prints nothing, and starts its thread by the only function that
+        takes no lock.
+        """
+        now = time.perf_counter()
+        if self.asked is None:
+            self.asked = now
+            _thread.start_new_thread(self._enforce, (now,))
+
+    def _enforce(self, asked: float) -> None:
+        """Make the workers leave and end the process, if no step follows within half of the grace period."""
+        _wait(lambda: not self.guards, asked + self.grace / 2)
         if not self.guards:
             return  # the script ends by itself
         for guard in list(self.guards):
             _thread.start_new_thread(self._leave, (guard, self.grace / 2))
-        _wait(lambda: not self.guards, self.sigterm + 0.9 * self.grace)
+        _wait(lambda: not self.guards, asked + 0.9 * self.grace)
         for guard in list(self.guards):
             if guard.driver is not None and guard.driver.sending:
                 guard.log.warning(
@@ -335,7 +360,7 @@ class _Process:
         self.ending = True
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(1.0)
-        os.kill(os.getpid(), signal.SIGKILL)  # the main thread runs native code, and so no signal handler
+        os.kill(os.getpid(), KILLED)  # the main thread runs native code, and so no signal handler
 
     @staticmethod
     def _leave(guard: ExitGuard, seconds: float) -> None:
@@ -343,9 +368,8 @@ class _Process:
         if driver is None or not driver.left:
             worker = "a worker" if driver is None else f"worker {driver.terms.worker}"
             what = "it has taken no step" if driver is None or driver.may_leave else "its round has not ended"
-            guard.log.warning(f"{worker} leaves because of SIGTERM: {what} within {seconds:g} s")
-            if driver is not None:
-                driver.is_intact = not (guard.has_ranks or guard.is_stepping)
+            guard.log.warning(f"{worker} leaves because it was asked to stop: {what} within {seconds:g} s")
+            guard.interrupt()
         guard.leave(done=False)
 
 
@@ -369,20 +393,24 @@ def leave_all(error: BaseException | None) -> None:
 
 
 def interrupted() -> bool:
-    """Whether this process is ending otherwise than by the end of its script: with an error, or by SIGTERM."""
-    return failed() or _process.sigterm is not None
+    """Whether this process is ending otherwise than by the end of its script: with an error, or on request."""
+    return failed() or _process.asked is not None
+
+
+def _on_request(request: Request) -> None:
+    """Handle the launcher's message, in a thread."""
+    if _process.guards and signal.getsignal(signal.SIGTERM) in (_on_sigterm, signal.SIG_DFL):
+        _process.ask_to_stop()
+    elif _process.asked is None:  # the script has its own handler, or no worker
+        terminate_self()
 
 
 def _on_sigterm(number: int, frame: FrameType | None) -> None:
-    """The handler for SIGTERM. It may interrupt anything, so it takes no lock, prints nothing, and starts its thread by
-    the only function that takes no lock."""
-    now = time.monotonic()
     if _process.guards and not _process.ending:
-        if _process.sigterm is None:
-            _process.sigterm = now
-            _thread.start_new_thread(_process.enforce, ())
-            return
+        now = time.perf_counter()
+        _process.sigterm = _process.sigterm or now
         if now - _process.sigterm < SAME_SIGNAL:
+            _process.ask_to_stop()
             return
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     os.kill(os.getpid(), signal.SIGTERM)
@@ -449,7 +477,7 @@ def _in_main_thread() -> bool:
 
 
 def _wait(condition: Callable[[], bool], until: float) -> None:
-    while not condition() and time.monotonic() < until:
+    while not condition() and time.perf_counter() < until:
         time.sleep(0.02)
 
 

@@ -81,12 +81,12 @@ def _lock(*key: object) -> FileLock:
 
 
 def _acquire(lock: FileLock, number: int, timeout: float) -> None:
-    began, whom = time.monotonic(), f"another worker of this machine in block {number} of main_process_first"
+    began, whom = time.perf_counter(), f"another worker of this machine in block {number} of main_process_first"
     while True:
         with contextlib.suppress(TimeoutError):
-            lock.acquire(max(0.0, min(REMINDER, began + timeout - time.monotonic())))
+            lock.acquire(max(0.0, min(REMINDER, began + timeout - time.perf_counter())))
             return
-        if (waited := time.monotonic() - began) >= timeout:
+        if (waited := time.perf_counter() - began) >= timeout:
             raise TimeoutError(
                 f"this worker has waited {timeout:g} s for {whom}: see its log, or pass a longer timeout"
             )

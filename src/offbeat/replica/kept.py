@@ -64,12 +64,12 @@ class KeptObjects:
         self._due = 0.0
 
     def after_step(self) -> None:
-        if self._is_writing and self.passes.ranks.any(time.monotonic() >= self._due):
+        if self._is_writing and self.passes.ranks.any(time.perf_counter() >= self._due):
             self.save()
 
     def save(self) -> None:
         """Give the run the states that have changed."""
-        self._due = time.monotonic() + INTERVAL
+        self._due = time.perf_counter() + INTERVAL
         for name, kept in self._objects.items() if self._is_writing else ():
             text = _text_of(kept)
             if self.passes.ranks.any(text != self._texts[name]):

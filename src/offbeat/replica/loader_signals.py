@@ -9,6 +9,7 @@ from __future__ import annotations
 import _thread
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable
 from typing import Any
@@ -25,19 +26,23 @@ class DeferredSigterm:
         self.init, self.left, self.grace = init, left, grace
 
     def __call__(self, number: int) -> None:
+        if sys.platform != "win32":  # where no handler can defer it
+            self._defer()
+        if self.init is not None:
+            self.init(number)
+
+    def _defer(self) -> None:
         read, write = os.pipe()
         os.set_blocking(write, False)
         self.parent = os.getppid()
         signal.set_wakeup_fd(write, warn_on_full_buffer=False)  # works even while the main thread runs native code
         signal.signal(signal.SIGTERM, lambda *_: None)
         _thread.start_new_thread(self._exit_later, (read,))
-        if self.init is not None:
-            self.init(number)
 
     def _exit_later(self, signals: int) -> None:
         while signal.SIGTERM not in os.read(signals, 64):
             pass
-        until = time.monotonic() + self.grace
-        while time.monotonic() < until and not self.left.value and os.getppid() == self.parent:
+        until = time.perf_counter() + self.grace
+        while time.perf_counter() < until and not self.left.value and os.getppid() == self.parent:
             time.sleep(0.02)
         os._exit(0)  # any other status would raise an error in the loader

@@ -585,7 +585,7 @@ class Replica(Optimizer):
                     sync.show_shipped()
                 self._kept.after_step()
             if self.ranks.any(self._guard.terminating()) and self.worker.may_leave:
-                WORKER.info(f"worker {self.id} leaves because of SIGTERM")
+                WORKER.info(f"worker {self.id} leaves because it was asked to stop")
                 self.leave(done=False)
                 raise SystemExit(self._guard.stop_status)
 

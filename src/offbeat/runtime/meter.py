@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+import multiprocessing
 import os
 import socket
-import tempfile
+import sys
 import time
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from .._base.cpus import cpus, text_or_empty
+import psutil
+
+from .._base.cpus import cpus, kernel_text
 from ..trace import Load
 
 EVERY = 1.0
@@ -56,46 +60,42 @@ class Meter:
 
         The host fills in the first two fields.
         """
-        now = time.monotonic()
+        now = time.perf_counter()
         if now < self._due:
             return None
         self._due = now + EVERY
-        processor = time.process_time() + self._children_growth.add(
-            {child: _processor_seconds(child) for child in _descendants(os.getpid())}
-        )
+        processor = time.process_time() + self._children_growth.add(_children_seconds())
         queued = self._queue_growth.add(waits) if (waits := _queue_seconds()) else math.nan
         return Load(0.0, 0, gradients, now, processor, self.exchange, queued, _machine_seconds(), cpus(), self._machine)
 
 
 def machine() -> str:
     """A name that all processes of one user on one machine, or in one container, have in common."""
-    boot, space = Path("/proc/sys/kernel/random/boot_id"), Path("/proc/self/ns/pid")
-    name = boot.read_text().strip() if boot.exists() else socket.gethostname()
-    return f"{name} {os.stat(space if space.exists() else tempfile.gettempdir()).st_ino} {os.getuid()}"
+    if boot := kernel_text(Path("/proc/sys/kernel/random/boot_id")).strip():
+        return f"{boot} {os.stat('/proc/self/ns/pid').st_ino} {os.getuid()}"
+    return f"{socket.gethostname()} {Path.home()}"
 
 
-def _descendants(process: int) -> list[int]:
-    """The children of a process, their children, and so on. Empty if the system does not list them."""
-    found: list[int] = []
-    for file in Path(f"/proc/{process}/task").glob("*/children"):
-        for child in map(int, text_or_empty(file).split()):
-            found += [child, *_descendants(child)]
-    return found
+def _children_seconds() -> dict[int, float]:
+    """The processor seconds of each process that ``multiprocessing`` has started, such as those of a ``DataLoader``.
 
-
-def _processor_seconds(process: int) -> float:
-    """Processor seconds of a process and of its children that have ended."""
-    fields = text_or_empty(Path(f"/proc/{process}/stat")).rpartition(")")[2].split()
-    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK") if len(fields) > 14 else 0.0
+    To list all children, the system would have to list all its processes, which takes as long as a step.
+    """
+    seconds = {}
+    for child in multiprocessing.active_children():
+        with contextlib.suppress(psutil.Error, ValueError):  # it has just ended
+            seconds[child.pid or 0] = sum(psutil.Process(child.pid).cpu_times()[:4])
+    return seconds
 
 
 def _queue_seconds() -> dict[str, float]:
     """Seconds for which each thread of this process was ready to run and had no core. Empty if they are unknown."""
-    threads = {file.parent.name: text_or_empty(file).split() for file in Path("/proc/self/task").glob("*/schedstat")}
+    files = Path("/proc/self/task").glob("*/schedstat") if sys.platform == "linux" else ()
+    threads = {file.parent.name: kernel_text(file).split() for file in files}
     return {thread: int(fields[1]) / 1e9 for thread, fields in threads.items() if len(fields) == 3}
 
 
 def _machine_seconds() -> float:
-    """Seconds for which cores of this machine were busy: in proc_stat(5), user to steal, without idle and iowait."""
-    fields = text_or_empty(Path("/proc/stat")).partition("\n")[0].split()
-    return sum(int(fields[k]) for k in (1, 2, 3, 6, 7, 8)) / os.sysconf("SC_CLK_TCK") if len(fields) > 8 else math.nan
+    """Seconds for which cores of this machine were busy, or stolen from it."""
+    times = psutil.cpu_times()
+    return float(sum(getattr(times, name, 0.0) for name in ("user", "nice", "system", "irq", "softirq", "steal")))

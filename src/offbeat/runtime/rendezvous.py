@@ -8,6 +8,7 @@ import hmac
 import json
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -71,6 +72,8 @@ class Rendezvous:
     def __post_init__(self) -> None:
         if self.backend not in ("", "nccl", "gloo"):
             raise ValueError(f"OFFBEAT_BACKEND = {self.backend!r}: must be nccl or gloo, or not set")
+        if self.backend:
+            refuse_on_windows(f"OFFBEAT_BACKEND = {self.backend!r}")
         if self.memory is not None and not self.memory > 0:
             raise ValueError(f"OFFBEAT_MEMORY = {self.memory:g}: must be above 0 GB")
         if self.worker is not None and not 0 <= self.worker < 1 << 31:
@@ -90,9 +93,8 @@ class Rendezvous:
 
         Raises ``ValueError`` if a variable is not a number, if the other processes of a job cannot be found, and if
         they are on other machines and have no common secret. Raises `LinkLost` if the file does not appear within
-        ``OFFBEAT_PATIENCE`` seconds, and ``OSError`` on a system that does not support real runs.
+        ``OFFBEAT_PATIENCE`` seconds. On Windows it raises ``ValueError`` in a job.
         """
-        require_posix()
         if _current is not None and environment is os.environ:
             return _current
         environment = {name: unpadded(text) if "OFFBEAT_" in name else text for name, text in environment.items()}
@@ -122,6 +124,7 @@ class Rendezvous:
             return replace(run, token=run.token or run.servers[0].wait(run.patience))
         if run.servers or not launchers or (job := find_job(environment)) is None:
             return run
+        refuse_on_windows("a job of SLURM, MPI, torchrun or Kubernetes")
         if job.address and is_exposed(job.address, run.token):
             raise ValueError(
                 f"this job's {job.size} processes are on several machines, and share no secret: set OFFBEAT_TOKEN to "
@@ -161,14 +164,14 @@ class AddressFile:
 
     def wait(self, patience: float) -> str:
         """Wait for the file, and return the run's secret. Raises `LinkLost` after ``patience`` seconds."""
-        began, logged = time.monotonic(), False
+        began, logged = time.perf_counter(), False
         while True:
             try:
                 return self._read()["token"]
             except LinkLost:
-                if time.monotonic() - began > patience:
+                if time.perf_counter() - began > patience:
                     raise
-                if not logged and time.monotonic() - began > 1:
+                if not logged and time.perf_counter() - began > 1:
                     WORKER.info(
                         f"waiting for {self.path}, which the run's server writes (offbeat server --address-file)"
                     )
@@ -177,7 +180,7 @@ class AddressFile:
 
     def write(self, address: str, token: str) -> None:
         """Write the file atomically. Only this user can read it."""
-        replace_text(self.path, dumps({"server": address, "token": token}), mode=0o600)
+        replace_text(self.path, dumps({"server": address, "token": token}), private=True)
 
     def _read(self) -> dict[str, str]:
         try:
@@ -209,12 +212,11 @@ def own_address(*others: str) -> str:
     return ""
 
 
-def require_posix() -> None:
-    """Raise ``OSError`` on a system that does not support real runs."""
-    if os.name != "posix":
-        raise OSError(
-            f"real runs need Linux or macOS, and this is {os.name!r}: start them in WSL or on another machine; the "
-            "simulator (offbeat simulate, ob.simulate) works here"
+def refuse_on_windows(what: str) -> None:
+    """On Windows, raise ``ValueError`` for ``what``, which the user has asked for."""
+    if sys.platform == "win32":
+        raise ValueError(
+            f"{what} is not supported on Windows: start the workers with offbeat launch or offbeat join, or use WSL 2"
         )
 
 

@@ -21,7 +21,7 @@ It has written its files."""
 
 
 def grace() -> float:
-    """Seconds between SIGTERM and SIGKILL for a worker, in which it can finish its step and leave: ``OFFBEAT_GRACE``.
+    """Seconds in which a worker that is asked to stop can finish its step and leave: ``OFFBEAT_GRACE``.
 
     Raises ``ValueError`` if that is no number above 0.
     """

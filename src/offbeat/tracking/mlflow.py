@@ -32,7 +32,7 @@ class MLflow(Tracker):
 
         logging.getLogger("alembic").setLevel(logging.WARNING)  # it logs every table that it creates in a new file
         absolute = folder.resolve()
-        self._metric, self._waiting, self._sent = Metric, list[Any](), time.monotonic()
+        self._metric, self._waiting, self._sent = Metric, list[Any](), time.perf_counter()
         uri = os.environ.get("MLFLOW_TRACKING_URI", "")
         self._client = MlflowClient(uri or f"sqlite:///{absolute / 'mlflow.db'}")
         experiment = os.environ.get("MLFLOW_EXPERIMENT_NAME", "offbeat")
@@ -54,7 +54,7 @@ class MLflow(Tracker):
         self._waiting += [
             self._metric(re.sub(r"[^\w\-. /]", "_", key), value, now, gradients) for key, value in named.items()
         ]
-        if len(self._waiting) > MOST - len(named) or time.monotonic() - self._sent > 1.0:
+        if len(self._waiting) > MOST - len(named) or time.perf_counter() - self._sent > 1.0:
             self._send()
 
     def close(self) -> None:
@@ -62,6 +62,6 @@ class MLflow(Tracker):
         self._client.set_terminated(self._run)
 
     def _send(self) -> None:
-        waiting, self._waiting, self._sent = self._waiting, [], time.monotonic()
+        waiting, self._waiting, self._sent = self._waiting, [], time.perf_counter()
         for k in range(0, len(waiting), MOST):
             self._client.log_batch(self._run, metrics=waiting[k : k + MOST])

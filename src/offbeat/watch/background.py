@@ -7,38 +7,41 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
-import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from .._base.children import TICK, Child
 from .._base.json import dumps
 from ..tracking import find
 from .feed import CLOSING
 from .follow import Tail
-from .web import listen, url
+from .web import listen
 
 LOG = "watch.log"
+START_TIMEOUT = 60.0
+"""Seconds for which a run waits until its watcher has started."""
 
 
 def prepare_watcher(
     page: str | None, track: Sequence[str], token: str
 ) -> Callable[[Path], contextlib.AbstractContextManager[Callable[[], None]]]:
-    """Open the port of the page and load the trackers, so that mistakes are reported before the run begins.
+    """Try the port of the page and load the trackers, so that mistakes are reported before the run begins.
 
     Returns a function that takes the run's folder and returns a context, inside of which the watcher runs. The context
     provides a function that logs what the watcher has written since the last call. Raises ``ValueError`` or
     ``ImportError`` if the port or a tracker cannot be used.
     """
-    listener = None if page is None else listen(page, token)
+    if page is not None:
+        listen(page, token).close()
     for name in track:
         find(name)
 
     @contextlib.contextmanager
     def watched(folder: Path) -> Iterator[Callable[[], None]]:
-        if listener is None and not track:
+        if page is None and not track:
             yield lambda: None
             return
         (folder / "logs").mkdir(parents=True, exist_ok=True)
@@ -51,29 +54,29 @@ def prepare_watcher(
             for line in output.read():
                 log.warning(line.decode(errors="replace"))
 
+        settings = dumps({"folder": str(folder), "page": page, "track": list(track)})
         with open(folder / "logs" / LOG, "ab") as file:
-            files = [] if listener is None else [listener.fileno()]
-            settings = {"folder": str(folder), "files": files, "track": list(track), "parent": os.getpid()}
-            process = subprocess.Popen(
-                [sys.executable, "-m", f"{__package__}.process", dumps(settings)],
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=file,
-                pass_fds=files,
-                start_new_session=True,  # Ctrl-C must reach the run only, which ends before the watcher
-            )
-        if listener is not None:
-            log.info(f"the page is at {url(listener)}")
-            listener.close()
+            command = [sys.executable, "-m", f"{__package__}.process", settings]
+            process = Child(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=file)
         try:
+            if address := _first_line(process):
+                log.info(f"the page is at {address}")
             yield log_output
         finally:
-            process.send_signal(signal.SIGTERM)
-            try:
-                process.wait(CLOSING + 10.0)
-            except subprocess.TimeoutExpired:
+            process.ask()
+            if process.wait(CLOSING + 10.0) is None:
                 process.kill()
-                process.wait()
+                process.wait(10.0)
             log_output()
 
     return watched
+
+
+def _first_line(process: Child) -> str:
+    """Wait for the only line that the watcher prints: the address of its page, if it has one. Empty if it has failed."""
+    line, until = b"", time.perf_counter() + START_TIMEOUT
+    while not line.endswith(b"\n") and (part := process.read()) != b"" and time.perf_counter() < until:
+        line += part or b""
+        time.sleep(TICK)
+    process.close()
+    return line.decode(errors="replace").strip()

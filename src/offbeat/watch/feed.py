@@ -108,11 +108,11 @@ class Feed:
     def close(self) -> None:
         """Send the last row, and give the trackers `CLOSING` seconds to record all rows."""
         self._send(self.rows.rest())
-        until = time.monotonic() + CLOSING
+        until = time.perf_counter() + CLOSING
         for thread in self._threads:
-            thread.send(None, max(0.0, until - time.monotonic()))
+            thread.send(None, max(0.0, until - time.perf_counter()))
         for thread in self._threads:
-            thread.join(max(0.0, until - time.monotonic()))
+            thread.join(max(0.0, until - time.perf_counter()))
             if thread.is_alive():
                 LOG.warning(
                     f"tracker {thread.label} has not ended after {CLOSING:g} s: "

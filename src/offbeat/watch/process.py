@@ -6,27 +6,31 @@ import json
 import logging
 import os
 import signal
-import socket
 import sys
 from pathlib import Path
 
 from .._base.log import Lines, lines_to
+from .._base.stopping import Request, follow_parent
 from .._base.token import read_token
 from ..tracking import find
 from .watcher import Watcher
+from .web import listen, url
 
 
 def main(argument: str) -> None:
-    """Watch a run until SIGTERM, or until the parent process has ended. ``argument`` has the settings as JSON."""
+    """Watch a run until this process is asked to stop. ``argument`` has the settings as JSON."""
     settings = json.loads(argument)
-    signals: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
-    listener = socket.socket(fileno=settings["files"][0]) if settings["files"] else None
+    requests: list[Request] = []
+    signal.signal(signal.SIGTERM, lambda *_: requests.append(Request.STOP))
+    follow_parent(requests.append)
+    listener = None if settings["page"] is None else listen(settings["page"], read_token())
+    print("" if listener is None else url(listener), flush=True)
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # what trackers print goes to the log
     with lines_to(Lines("%(message)s")):
         trackers = {name: find(name) for name in settings["track"]}
         watcher = Watcher(Path(settings["folder"]), listener, read_token(), trackers)
         try:
-            watcher.run(lambda: not signals and os.getppid() == settings["parent"])
+            watcher.run(lambda: not requests)
         except Exception as error:
             logging.getLogger("offbeat.watch").exception(
                 f"the watcher failed ({error!r}): the run continues without it"

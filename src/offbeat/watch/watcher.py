@@ -128,9 +128,9 @@ class Watcher:
         """The data of the page as JSON."""
         with self._lock:
             made, text = self._last_state
-            if time.monotonic() - made > REUSED:
+            if time.perf_counter() - made > REUSED:
                 text = dumps(summary.page_data(self.view, self.status, str(self.folder), list(self._log)))
-                self._last_state = time.monotonic(), text
+                self._last_state = time.perf_counter(), text
             return text
 
     def _metrics(self) -> str:

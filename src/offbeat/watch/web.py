@@ -98,7 +98,7 @@ class Web(ThreadingHTTPServer):
         with self._lock:
             full = len(self._opened) >= AT_ONCE
             if not full:
-                self._opened[request] = time.monotonic()
+                self._opened[request] = time.perf_counter()
         if full:
             self.shutdown_request(request)
         else:
@@ -115,7 +115,7 @@ class Web(ThreadingHTTPServer):
         The ``timeout`` of `Handler` is not enough: a client that sends a byte now and then never reaches it.
         """
         with self._lock:
-            late = [request for request, opened in self._opened.items() if time.monotonic() - opened > PATIENCE]
+            late = [request for request, opened in self._opened.items() if time.perf_counter() - opened > PATIENCE]
         for request in late:
             with contextlib.suppress(OSError):  # the client has disconnected
                 request.shutdown(socket.SHUT_RDWR)

@@ -198,6 +198,16 @@ def test_a_host_fails_if_it_cannot_write_the_last_model(
     disk.full = False
 
 
+def test_a_signal_after_the_message_of_a_launcher_is_not_a_second_one(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host, "SAME_SIGNAL", 0.0)
+    server = serve(config()).server
+    server.ask_to_stop()
+    server.stop()
+    assert (server.stop_requested, server.stop_repeated) == (True, False)
+
+
 def test_a_second_signal_gives_up_files_that_cannot_be_written(
     serve: Serve, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -165,6 +165,20 @@ def test_a_long_transfer_shows_its_progress(make_endpoint, monkeypatch):
     assert lines[-1].endswith(" left")
 
 
+def test_a_small_payload_is_not_shown_as_the_progress_of_an_earlier_transfer(make_endpoint, monkeypatch):
+    monkeypatch.setattr(progress, "INTERVAL", 0.0)
+    monkeypatch.setattr(connection, "SIGN_INTERVAL", 0.0)
+    a, b = connected_pair(make_endpoint, False)
+    a.links[0].send(f.Model(), FORM.pack(X))
+    serve_until(a, b, condition=lambda: b.frames)
+    b.events.clear()
+    b.network.show_progress = (lines := []).append
+    with a.network.locked():
+        a.links[0].sock.send(encode(f.Model(), Place.INLINE, 8, 0) + bytes(7))
+    serve_until(a, b, condition=lambda: b.events)
+    assert lines == []
+
+
 # ---------------------------------------------------------------- replicas
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 
-from offbeat.runtime.io import connection, reactor
+from offbeat.runtime.io import connection, reactor, sockets
 from offbeat.runtime.io.network import any_host, listen
 from offbeat.runtime.io.strangers import MAX_STRANGERS
 from offbeat.runtime.protocol import frames as f
@@ -381,9 +381,7 @@ def test_the_background_thread_defers_to_a_thread_that_keeps_checking_for_events
         script()
 
     monkeypatch.setattr(reactor, "GRACE", 1.0)
-    monkeypatch.setattr(
-        reactor, "time", SimpleNamespace(monotonic=lambda: clock[0], perf_counter=lambda: clock[0], sleep=sleep)
-    )
+    monkeypatch.setattr(reactor, "time", SimpleNamespace(perf_counter=lambda: clock[0], sleep=sleep))
     script()
     network._defer(limit)
     monkeypatch.undo()
@@ -487,7 +485,7 @@ def test_a_listener_skips_addresses_that_its_machine_lacks(monkeypatch: pytest.M
 @pytest.mark.parametrize("timeout", [86_400.0, 1e9])
 def test_any_time_out_fits_the_options_of_a_socket(timeout: float) -> None:
     with socket.socket() as sock:
-        connection.prepare(sock, timeout)
+        sockets.prepare(sock, timeout)
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 32_767
 
 
@@ -497,9 +495,9 @@ def test_a_suspension_of_this_process_is_no_silence_of_others(
 ) -> None:
     """100 s pass. They count if the process has worked meanwhile, or if it had nothing to do."""
     a, _ = connected_pair(make_endpoint, False)
-    clock = SimpleNamespace(now=time.monotonic(), worked=time.process_time())
+    clock = SimpleNamespace(now=time.perf_counter(), worked=time.process_time())
     monkeypatch.setattr(
-        reactor, "time", SimpleNamespace(monotonic=lambda: clock.now, process_time=lambda: clock.worked)
+        reactor, "time", SimpleNamespace(perf_counter=lambda: clock.now, process_time=lambda: clock.worked)
     )
     a.network._timers.clear()
     a.network.poll(0.0)

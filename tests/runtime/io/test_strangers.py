@@ -18,7 +18,7 @@ import torch
 
 import offbeat as ob
 from offbeat._base.token import is_exposed
-from offbeat.runtime.io import connection, strangers
+from offbeat.runtime.io import connection, sockets, strangers
 from offbeat.runtime.io.strangers import MAX_LINES, MAX_STRANGERS
 from offbeat.runtime.io.tls import tls_context
 from offbeat.runtime.protocol.handshake import GREETING, NONCE, Handshake
@@ -226,7 +226,7 @@ def test_macos_probes_an_idle_connection_too(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.delattr(socket, "TCP_KEEPIDLE", raising=False)
     monkeypatch.setattr(socket, "TCP_KEEPALIVE", option, raising=False)
     with socket.socket() as sock:
-        connection.prepare(sock, 30.0)
+        sockets.prepare(sock, 30.0)
         assert sock.getsockopt(socket.IPPROTO_TCP, option) == 15
 
 

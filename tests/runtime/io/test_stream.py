@@ -148,14 +148,14 @@ def test_lanes_that_fall_silent_are_replaced(connect: Connect, monkeypatch: pyte
     """As when a router forgets them. The new lane is dialled again while this machine has no network."""
     monkeypatch.setattr(dialler, "SILENCE", 1e-5)
     host, worker, proxy = ends = connect()
-    connect_socket, failures = network._connect, [errno.ENETUNREACH] * 2
+    connect_socket, failures = network.connect, [errno.ENETUNREACH] * 2
 
     def connect_later(*target: Any) -> Any:
         if failures:
             raise OSError(failures.pop(), "no network")
         return connect_socket(*target)
 
-    monkeypatch.setattr(network, "_connect", connect_later)
+    monkeypatch.setattr(network, "connect", connect_later)
     proxy.is_silent, proxy.faults = True, [6 * MIB]
     send_model(host)
     ends.until(lambda: worker.frames or worker.closed)
@@ -173,7 +173,7 @@ def test_a_broken_transfer_waits_for_the_network(connect: Connect, monkeypatch: 
         raise OSError(errno.EHOSTUNREACH, "no route")
 
     with monkeypatch.context() as outage:
-        outage.setattr(network, "_connect", fail)
+        outage.setattr(network, "connect", fail)
         proxy.faults = [6 * MIB]
         send_model(worker)
         ends.until(lambda: len(attempts) > 2 or worker.closed)
@@ -346,7 +346,7 @@ def test_a_lane_that_is_not_due_leaves_the_stream_alone(
     token: str, generation: int, number: int, connect: Connect, make_endpoint: Callable[..., Endpoint]
 ) -> None:
     (host, worker, proxy), other = connect(), make_endpoint(token=token)
-    ours, sock = host.links[0].stream, network._connect(socket.AF_INET, ("127.0.0.1", proxy.port))
+    ours, sock = host.links[0].stream, network.connect(socket.AF_INET, ("127.0.0.1", proxy.port))
     lane = Lane(ours.name, generation, number)
     link = connection.Connection(other.network, sock, "the host", other, token, 20.0, True, lane=lane)
     serve_until(host, other, condition=lambda: link.closed)

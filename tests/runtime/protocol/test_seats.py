@@ -61,3 +61,8 @@ def test_a_resumed_run_keeps_the_seats_that_its_own_workers_leave_free_and_check
     seats.restore({"host": (0, 1), "near": (1, 1), "far": (2, 2)})
     assert seats.content() == {"host": (0, 2), "far": (2, 2)}
     assert [seats.admits(worker) for worker in (1, 2, None)] == [True, False, False]
+
+
+def test_a_path_may_be_spelled_as_on_windows() -> None:
+    assert options_of([".\\data\\train.txt", "--out=runs\\a"]) == options_of(["data/train.txt", "--out=runs/a"])
+    assert options_of(["data\\train.txt"]) != options_of(["data/test.txt"])

@@ -194,14 +194,14 @@ def test_an_exchange_that_breaks_off_leaves_no_part_of_it_in_a_model(broken, pai
 
 
 def test_a_large_snapshot_waits_for_the_start_of_a_round_but_not_for_ever(pair, monkeypatch):
-    run, due = pair()[0].server, time.monotonic()
+    run, due = pair()[0].server, time.perf_counter()
     monkeypatch.setattr("offbeat.runtime.protocol.server.JUST_NOW", -1.0)
     assert run._is_time_to_save(due), "it is small"
     monkeypatch.setattr(host, "BRIEF", 0.0)
-    assert not run._is_time_to_save(time.monotonic())
+    assert not run._is_time_to_save(time.perf_counter())
     assert run._is_time_to_save(due - host.INTERVAL)
     monkeypatch.setattr("offbeat.runtime.protocol.server.JUST_NOW", math.inf)
-    assert run._is_time_to_save(time.monotonic())
+    assert run._is_time_to_save(time.perf_counter())
 
 
 def test_scalars_and_short_vectors_arrive_before_long_ones():

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat._base.cpus import memory, memory_in_use
+from offbeat._base.cpus import memory
 from offbeat.kernels.home import Home
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.loaders import Serve, run_config
@@ -44,13 +44,6 @@ def test_the_limit_is_read_from_the_environment() -> None:
     assert Rendezvous.read({"OFFBEAT_MEMORY": "1.5"}).memory == 1.5
     with pytest.raises(ValueError, match="OFFBEAT_MEMORY = 0: must be above 0 GB"):
         Rendezvous.read({"OFFBEAT_MEMORY": "0"})
-
-
-def test_memory_in_use_leaves_out_mapped_files(tmp_path) -> None:
-    assert memory_in_use(tmp_path) == 0
-    (tmp_path / "proc/self").mkdir(parents=True)
-    (tmp_path / "proc/self/status").write_text("VmRSS:\t  900 kB\nRssAnon:\t  300 kB\nRssFile:\t  600 kB\n")
-    assert memory_in_use(tmp_path) == 300 * 1024
 
 
 @pytest.mark.parametrize("kind", [ob.methods.DanaZero, ob.methods.DanaSlim])

@@ -133,7 +133,7 @@ def test_scripts_use_each_minibatch_once_although_one_is_late(start_run: Callabl
 
 def test_a_script_alone_ends_its_rounds_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(standalone, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(standalone, "time", SimpleNamespace(perf_counter=lambda: clock.now))
     timed = replace(METHOD, seconds=3.5)
     drivers = [
         standalone.StandalonePeer(method, PROBLEM.x0(), logging.getLogger())

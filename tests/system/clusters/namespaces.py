@@ -99,9 +99,9 @@ class Machines:
             stderr=subprocess.DEVNULL,
         )
         self.processes.append(outer)
-        end = time.monotonic() + 30
+        end = time.perf_counter() + 30
         while not ready.exists():
-            if outer.poll() is not None or time.monotonic() > end:
+            if outer.poll() is not None or time.perf_counter() > end:
                 raise RuntimeError(f"{name} does not start")
             time.sleep(0.01)
         children = Path(f"/proc/{outer.pid}/task/{outer.pid}/children").read_text().split()

@@ -119,9 +119,9 @@ class Slurm:
 
     def wait_until(self, condition: object, awaited: str, seconds: float = 120.0, job: str = "") -> None:
         """Poll ``condition()`` until it is true. Raises ``TimeoutError`` with ``awaited`` and the output of ``job``."""
-        end = time.monotonic() + seconds
+        end = time.perf_counter() + seconds
         while not condition():  # type: ignore[operator]
-            if time.monotonic() > end:
+            if time.perf_counter() > end:
                 raise TimeoutError(f"{awaited}: not within {seconds:g} s\n{self.output(job)}")
             time.sleep(0.1)
 

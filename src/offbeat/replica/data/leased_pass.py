@@ -113,9 +113,9 @@ class LeasedPass:
         """Let the run compare this worker's data with those of others."""
         passes = self.passes
         if not isinstance(self.source.data, range) and (sample := passes.ranks.broadcast(self.source.sample())):
-            grant, end = passes.request(LeaseRequest(open=self.opening, sample=sample)), time.monotonic() + VERDICT
+            grant, end = passes.request(LeaseRequest(open=self.opening, sample=sample)), time.perf_counter() + VERDICT
             is_served = isinstance(self.worker.terms.method, ServerMethod)  # peers may wait for this one to get on
-            while grant.is_doubted and is_served and not passes.ranks.any(time.monotonic() > end):
+            while grant.is_doubted and is_served and not passes.ranks.any(time.perf_counter() > end):
                 time.sleep(0.05)
                 grant = passes.request(LeaseRequest())
         self.worker.wants_sample = False
@@ -179,12 +179,12 @@ class LeasedPass:
                 "combine the data sets (torch.utils.data.StackDataset) and shard one loader; to evaluate on some "
                 "minibatches in the middle of a pass, use the plain loader"
             )
-        end, pause = time.monotonic() + MAX_WAIT, 0.02
+        end, pause = time.perf_counter() + MAX_WAIT, 0.02
         while True:
             lease = worker.draw(self.opening, self._served, self._own_only)
             if lease is None:
                 if not (worker.may_get_more and worker.may_pause) or passes.ranks.any(
-                    time.monotonic() > end or passes.guard.terminating()
+                    time.perf_counter() > end or passes.guard.terminating()
                 ):
                     break
                 text = "has nothing left for this worker, which waits until others begin the next one"

@@ -58,10 +58,12 @@ def _checked(value: Any, reduction: str, wait: float) -> Tensor:
 
 def _gathered(passes: Passes, part: Part, minibatches: float, wait: float) -> Part:
     """The sum of ``part`` and those of other workers, once they cover ``minibatches``, or after ``wait`` seconds."""
-    end = time.monotonic() + wait
+    end = time.perf_counter() + wait
     while True:
         whole = passes.request(LeaseRequest(part=part)).whole
         assert whole is not None
-        if passes.ranks.any(whole.minibatches >= minibatches or time.monotonic() >= end or passes.guard.terminating()):
+        if passes.ranks.any(
+            whole.minibatches >= minibatches or time.perf_counter() >= end or passes.guard.terminating()
+        ):
             return whole
         time.sleep(PAUSE)

@@ -92,7 +92,7 @@ class StreamedPass:
         self.first = self.end = grant.first
         skip, limit = max(skip, self.plan.start - self.first), self.plan.limit(self.first)
         items = islice(self._stream, None if limit is None else limit * ranks.size)
-        checked, repeated = time.monotonic(), list[tuple[int, Any]]()
+        checked, repeated = time.perf_counter(), list[tuple[int, Any]]()
         for k, item in enumerate(items):
             index, rank = divmod(k, ranks.size)
             self.end = self.first + index + self._is_step(item)
@@ -101,8 +101,8 @@ class StreamedPass:
             if any(index % partitions == partition and index < used for partition, partitions, used in grant.streamed):
                 repeated = [(index, item)] if grant.is_past else []
                 continue
-            if time.monotonic() > checked + STOP_INTERVAL:
-                checked = time.monotonic()
+            if time.perf_counter() > checked + STOP_INTERVAL:
+                checked = time.perf_counter()
                 if passes.stopped():
                     return
             repeated = []

@@ -102,7 +102,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.attention = threading.Event()  # wakes the thread that calls `run`
         self.snapshot_requested = False
         self.stop_requested = self.stop_repeated = False
-        self.stop_requested_at = math.inf  # in seconds of the monotonic clock
+        self.stop_requested_at = self._first_stop = math.inf  # in seconds of the monotonic clock
         self.grace = 0.0  # seconds that workers have to leave after `stop`
         self.launcher_died = False  # the host then ends after `RunConfig.linger` seconds without a worker
         self.failure = ""  # the error that ends the run in this process
@@ -168,7 +168,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
 
     def _main_loop(self, watch: Callable[[], None], evaluator: Evaluator) -> None:
         """Write the trace and snapshots, and start evaluations, until the run is over or this process must end."""
-        snapshot_due, meter = time.monotonic() + (self.config.every or INTERVAL), Meter()
+        snapshot_due, meter = time.perf_counter() + (self.config.every or INTERVAL), Meter()
         while not self.must_end:
             self.attention.wait(0.2 if not self.stop_requested else 0.02)
             self.attention.clear()
@@ -205,7 +205,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _is_time_to_save(self, due: float) -> bool:
         """Whether to write the snapshot that is ``due``. A large one keeps messages waiting, so it waits for the start of
         a round, when none is under way."""
-        if (now := time.monotonic()) < due:
+        if (now := time.perf_counter()) < due:
             return False
         with self.lock:
             machine = self.machine
@@ -218,8 +218,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _save_regularly(self) -> float:
         """Write a snapshot. Returns when the next one is due."""
         uploads = self.machine.upload_seconds if isinstance(self.machine, CoordinatorMachine) else 0.0
-        began = time.monotonic()
-        saved, now = self.save(), time.monotonic()
+        began = time.perf_counter()
+        saved, now = self.save(), time.perf_counter()
         pause = self.config.every or max(INTERVAL, COST_FACTOR * (now - began + uploads))
         return now + (pause if saved else min(pause, RETRY_PAUSE))
 
@@ -232,15 +232,17 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             if not isinstance(self.machine, CoordinatorMachine):
                 return True
             if self.machine.models_requested_at < moment:
-                self.machine.request_models(time.monotonic())
-            overdue = time.monotonic() - moment > (self.config.every or INTERVAL) and not self.network.staging.receiving
+                self.machine.request_models(time.perf_counter())
+            overdue = (
+                time.perf_counter() - moment > (self.config.every or INTERVAL) and not self.network.staging.receiving
+            )
             return not self.machine.is_collecting or overdue
 
     def _await_models(self, watch: Callable[[], None]) -> None:
         """Before the last snapshot of a run that is stopped, get the models of peers that still train."""
-        began = time.monotonic()
+        began = time.perf_counter()
         while not (self.failure or self.stop_repeated or self.has_model_since(began)):
-            if time.monotonic() - began > max(MODEL_PATIENCE, self.grace) and not self.network.staging.receiving:
+            if time.perf_counter() - began > max(MODEL_PATIENCE, self.grace) and not self.network.staging.receiving:
                 self.log.warning("no peer has sent its model in time: the last snapshot has an earlier one")
                 return
             watch()
@@ -408,28 +410,32 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         with self.lock:
             if not self.stop_requested:
                 return self.launcher_died and self.machine.idle() >= self.config.linger
-            late = time.monotonic() - self.stop_requested_at >= self.grace
+            late = time.perf_counter() - self.stop_requested_at >= self.grace
             signalled = self.stop_requested_at + SIGNAL_SKEW - self.machine.began  # in seconds of the run
             return late or all(sum(t > signalled for t, _ in s.moments) > 1 for s in self.machine.sessions.values())
 
-    def stop(self, grace: float = 0.0) -> None:
-        """End the run as soon as possible, with a snapshot.
+    def ask_to_stop(self, grace: float = 0.0) -> None:
+        """End the run as soon as possible, with a snapshot. Further calls change nothing.
 
-        ``grace``: seconds that workers have to finish a step and leave, if a batch system signals them at the same
-        time. A second call, more than `SAME_SIGNAL` seconds later, gives up files that cannot be written. A signal
+        ``grace``: seconds that workers have to finish a step and leave, if they are asked to at the same time. A signal
         handler may call this function, so it takes no lock and sets no event.
         """
-        now = time.monotonic()
         if self.reception is not None and isinstance(self.machine, ServerMachine):
-            grace = 0.0  # guests get no signal, so they would not leave
+            grace = 0.0  # guests are not asked, so they would not leave
         if not self.stop_requested:
-            self.stop_requested_at, self.grace = now, grace
-        self.stop_requested, self.stop_repeated = True, self.stop_repeated or now - self.stop_requested_at > SAME_SIGNAL
+            self.stop_requested_at, self.grace, self.stop_requested = time.perf_counter(), grace, True
+
+    def stop(self, grace: float = 0.0) -> None:
+        """As `ask_to_stop`. A second call, more than `SAME_SIGNAL` seconds later, waits for no worker, and gives up files
+        that cannot be written."""
+        self.ask_to_stop(grace)
+        self._first_stop = min(self._first_stop, now := time.perf_counter())
+        self.stop_repeated = self.stop_repeated or now - self._first_stop > SAME_SIGNAL
 
     def finish(self) -> None:
-        """As `stop`, for a run whose scripts have all ended: it will not be resumed, so its guests get the model."""
+        """As `ask_to_stop`, when all scripts have ended: the run will not be resumed, so its guests get the model."""
         self.is_final = True
-        self.stop()
+        self.ask_to_stop()
 
     def close(self, watch: Callable[[], None] = lambda: None, evaluator: Evaluator | None = None) -> bool:
         """Close the connections, write the last snapshot and the model, and evaluate it. Returns whether all is
@@ -458,9 +464,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 self._hand_out(self.reception, watch)
             with self.network.locked():
                 self._stop_serving()
-        until = time.monotonic() + 2.0
+        until = time.perf_counter() + 2.0
         for thread in self.threads:
-            thread.join(max(0.0, until - time.monotonic()))
+            thread.join(max(0.0, until - time.perf_counter()))
         self.network.close()
         self.computations.drop_closed()
         self.is_written = complete
@@ -491,7 +497,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.log.warning(omission)
         self.ending = "writing the model"
         pages.trim()
-        began = time.monotonic()
+        began = time.perf_counter()
         while True:
             saved = saved or self.save()
             try:
@@ -502,9 +508,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             except OSError as error:
                 reporter.failed(error)
             patience = STOP_PATIENCE if self.stop_requested else PATIENCE
-            if self.stop_repeated or time.monotonic() - began > patience:
+            if self.stop_repeated or time.perf_counter() - began > patience:
                 missing = "the last snapshot" if reporter.error is None else "the model"
-                seconds = time.monotonic() - began
+                seconds = time.perf_counter() - began
                 self.log.warning(
                     f"{missing} could not be written for {seconds:.1f} s: free some disk space, and resume the run"
                 )
@@ -545,8 +551,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _evaluate_last(self, evaluator: Evaluator, watch: Callable[[], None]) -> None:
         """Evaluate the final model and wait for the result, unless the host was asked to stop."""
         self.ending = "evaluating the model"
-        deadline, begun = time.monotonic() + EVALUATION_PATIENCE, False
-        while not self.stop_requested and time.monotonic() < deadline:
+        deadline, begun = time.perf_counter() + EVALUATION_PATIENCE, False
+        while not self.stop_requested and time.perf_counter() < deadline:
             if not evaluator.busy:
                 if begun:
                     return
@@ -735,7 +741,7 @@ class Evaluator:
         """Begin an evaluation if one is due and none is running."""
         done = self.host.machine.leases.used
         if self.every and done >= self.due and not self.busy:
-            self._due_since = min(self._due_since, time.monotonic())
+            self._due_since = min(self._due_since, time.perf_counter())
             if self.host.has_model_since(self._due_since):
                 self.due, self._due_since = (done // self.every + 1) * self.every, math.inf
                 self.begin()

@@ -89,7 +89,7 @@ class Reception:
             raise f.Corrupt(f"{link.name} sends {type(frame).__name__} with a payload")
 
     def handle(self, event: Event) -> None:
-        now = time.monotonic()
+        now = time.perf_counter()
         match event:
             case Opened(link):
                 self._opened[link], self._heard[link] = event, now
@@ -173,7 +173,7 @@ class Reception:
 
     def present(self) -> list[str]:
         """The names of the guests that have not left, and are not silent for too long."""
-        since = time.monotonic() - self.timeout
+        since = time.perf_counter() - self.timeout
         return [seat.name for seat in self._seats.seats.values() if seat.seen is not None and seat.seen > since]
 
     def machines(self, status: dict[str, Any]) -> list[dict[str, Any]]:

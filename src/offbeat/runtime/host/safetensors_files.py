@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from ..._base.files import whole_file
+from ..._base.files import remove, whole_file
 from ..._base.json import dumps
 from ..protocol.tensor_bytes import as_bytes, view
 
@@ -112,7 +112,7 @@ def remove_tensors(folder: Path, stem: str, but: Path | None = None) -> None:
     """Delete the index and the `weight_files` of this stem."""
     for path in _index(folder, stem), *weight_files(folder, stem):
         if path != but:
-            path.unlink(missing_ok=True)
+            remove(path)
 
 
 def _index(folder: Path, stem: str) -> Path:

@@ -104,7 +104,8 @@ def write(
         file.write(MAGIC + digest.encode() + b"\n")
     paths = list_snapshots(folder)
     for old in set(paths[keep:]) - {*(path_of(folder, n) for n in spare), next(filter(_is_earlier, paths), None)}:
-        old.unlink(missing_ok=True)
+        with suppress(PermissionError):  # on Windows, another program has it open: the next snapshot tries again
+            old.unlink(missing_ok=True)
     return path
 
 

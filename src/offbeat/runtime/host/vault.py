@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
@@ -12,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from ..._base import files
 from ..protocol.tensor_bytes import view
 
 
@@ -39,7 +39,7 @@ class FileVault:
             raise
 
     def finish(self, number: int, size: int) -> Tensor:
-        os.replace(self._path(number).with_suffix(".part"), self._path(number))
+        files.replace(self._path(number).with_suffix(".part"), self._path(number))
         return self.mapped(number, size)
 
     def read(self, number: int, offset: int, size: int) -> Tensor:
@@ -65,11 +65,7 @@ class FileVault:
         paths = [self._path(number) for number in numbers]
         for path in [*paths, self.folder] if paths else ():
             with contextlib.suppress(FileNotFoundError):
-                fd = os.open(path, os.O_RDONLY)
-                try:
-                    os.fsync(fd)
-                finally:
-                    os.close(fd)
+                files.sync(path)
 
     def _path(self, number: int) -> Path:
         return self.folder / f"{number}.bin"

@@ -190,6 +190,6 @@ class Collectives:
 
 def join(threads: Collection[threading.Thread], seconds: float) -> None:
     """Wait at most ``seconds`` for ``threads``. One that leaves a backend during Python's exit would abort it."""
-    end = time.monotonic() + seconds
+    end = time.perf_counter() + seconds
     for thread in threads:
-        thread.join(max(0.0, end - time.monotonic()))
+        thread.join(max(0.0, end - time.perf_counter()))

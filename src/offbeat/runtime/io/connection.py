@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import math
-import os
 import secrets
 import selectors
 import socket
@@ -27,6 +26,7 @@ from ..protocol.wire import AT_ONCE, Data, Decoder, Place, Sink, checksum, encod
 from .dialler import Dialler, Redial, round_trip
 from .feed import Feed
 from .reactor import SIGN_INTERVAL, Owner, Reactor
+from .sockets import error_text, is_local, limit_silence, prepare, send_pieces
 from .stream import BULK, Stream
 from .tls import NoAgreement, TlsSocket
 
@@ -37,16 +37,12 @@ CLOSE_TIMEOUT = 5.0
 """Seconds for which a closing connection waits for a sign that the other end takes its last frames."""
 RESUME_TIMEOUT = 3.0
 """Seconds for which the accepting end of a broken transfer waits for a new lane. Its process may have been killed."""
-MAX_KEEPALIVE = 32_767
-"""The most seconds that Linux accepts in the options of keepalive."""
 BUDGET = 1 << 22
 """Bytes that one connection reads or sends before the others are served."""
 MIN_CHARGE = 1 << 10
 """Bytes that each read counts as at least."""
 RETRY_PAUSE = 0.01
 """Seconds after which a connection that has to wait for memory asks again."""
-LOCAL_BUFFER = 1 << 22
-"""Bytes that a local socket is asked to buffer, so that its ends need not take turns several times for each chunk."""
 
 
 class Connection:
@@ -82,11 +78,11 @@ class Connection:
         self._mistake: Exception | None = None  # of the other end, for which the connection has ended
         self.closed, self.open, self.dials = False, False, dials
         self.dialled_host = ""  # of a local socket: the host of the address that was dialled
-        self.last_event = time.monotonic()  # when the owner last got `Received` or `PartReceived`
+        self.last_event = time.perf_counter()  # when the owner last got `Received` or `PartReceived`
         self.sent_bytes = 0  # of payloads
         self.timeout = timeout
         self.stream: Stream | None = None  # also its `sock`, once a connection over a network is open
-        self.is_local = sock.family == getattr(socket, "AF_UNIX", None)
+        self.is_local = is_local(sock)
         staging = reactor.staging
         if self.is_local:
             staging.local.add(self)
@@ -101,7 +97,7 @@ class Connection:
         self._tls_pending = encrypted  # whether the TLS key exchange is not complete
         self._handshake_data = b""  # the received part of the next handshake message
         self._outgoing: deque[Data | Feed] = deque([self._handshake.first] if dials else [])
-        self._began = self._last_sent = self._last_sign = time.monotonic()
+        self._began = self._last_sent = self._last_sign = time.perf_counter()
         self._connected_after = 0.0  # seconds
         self._receiving = Transfer("", 0, math.inf)  # of the last large payload
         self._wire, self._last_read = 0.0, 0.0  # `Received.wire` so far, and when bytes last arrived
@@ -159,7 +155,7 @@ class Connection:
         """While this process does not read, send what is queued, or else a sign of life. No event follows."""
         if not self.open or self.closed:
             return
-        if not (self._outgoing or self._closing) and time.monotonic() - self._last_sent > SIGN_INTERVAL:
+        if not (self._outgoing or self._closing) and time.perf_counter() - self._last_sent > SIGN_INTERVAL:
             self._outgoing.append(encode(None, Place.BUSY))
         if self._outgoing:
             with contextlib.suppress(OSError):  # it is raised again when the reactor sends the rest
@@ -171,7 +167,7 @@ class Connection:
     def show_life(self) -> None:
         """Tell the owner that the other end is alive, although no frame has arrived."""
         if self.open and not self._closing:
-            self.last_event = self._last_sign = time.monotonic()
+            self.last_event = self._last_sign = time.perf_counter()
             self.owner.handle(PartReceived(self, self.is_transferring))
 
     @property
@@ -290,7 +286,7 @@ class Connection:
 
     def _decode(self, count: int) -> bool:
         """Decode ``count`` more bytes, and pass complete frames on. Returns whether more may be read."""
-        decoder, now = self._decoder, time.monotonic()
+        decoder, now = self._decoder, time.perf_counter()
         if decoder.reading is not None:  # what this process was too busy to read has taken no time
             self._wire += now - max(self._last_read, self.reactor.computing.ended)
         self._last_read = now
@@ -303,7 +299,7 @@ class Connection:
             self._allow_for_busy(now)
         if now - (self._last_sign if self.is_transferring else self.last_event) > SIGN_INTERVAL:
             self.show_life()
-            if decoder.due:
+            if decoder.due and decoder.header.length > max_whole():
                 self._show_progress(self._receiving, decoder.header.length - decoder.due)
         if decoder.blocked and not self.closed:
             self._watch(self._events)
@@ -331,7 +327,7 @@ class Connection:
         self.owner.admit(self, frame, length)
         self._on_payload(length)
         if length > max_whole():
-            self._receiving = Transfer(f"receiving {_subject(frame)} from {self.name}", length, time.monotonic())
+            self._receiving = Transfer(f"receiving {_subject(frame)} from {self.name}", length, time.perf_counter())
 
     def _flush(self) -> None:
         """Send as much of the queued data as the socket takes."""
@@ -373,10 +369,10 @@ class Connection:
                     break
                 pieces.append(piece)
             try:
-                sent = self.sock.sendmsg(pieces) if len(pieces) > 1 else self.sock.send(pieces[0])
+                sent = send_pieces(self.sock, pieces)
             except BlockingIOError:
                 return
-            budget, self._last_sent = budget - sent, time.monotonic()
+            budget, self._last_sent = budget - sent, time.perf_counter()
             for piece in pieces:
                 if sent < len(piece):
                     outgoing[0] = piece[sent:]
@@ -393,7 +389,7 @@ class Connection:
             self.sent_bytes -= chunk if isinstance(chunk, int) else 0
         elif feed.is_empty:
             self._outgoing.popleft()
-        elif time.monotonic() - self._last_sent >= SIGN_INTERVAL:
+        elif time.perf_counter() - self._last_sent >= SIGN_INTERVAL:
             self._outgoing.appendleft(encode(None, Place.BUSY))
         else:
             self._is_starved = True
@@ -401,7 +397,7 @@ class Connection:
 
     def _feed(self, frame: Frame, parcel: Parcel) -> Feed:
         """The chunks of ``parcel``, while the staging and the log learn how far they are sent."""
-        done, transfer = 0, Transfer(f"sending {_subject(frame)} to {self.name}", parcel.numel(), time.monotonic())
+        done, transfer = 0, Transfer(f"sending {_subject(frame)} to {self.name}", parcel.numel(), time.perf_counter())
 
         def on_sent(size: int) -> None:
             nonlocal done
@@ -413,7 +409,7 @@ class Connection:
         return Feed(parcel, self.reactor.wake, on_sent)
 
     def _show_progress(self, transfer: Transfer, done: int) -> None:
-        if line := transfer.line(done, time.monotonic()):
+        if line := transfer.line(done, time.perf_counter()):
             self.reactor.show_progress(line)
 
     def _end_sending(self) -> None:
@@ -462,7 +458,7 @@ class Connection:
 
     def _complete_dialling(self) -> bool:
         """Whether the other machine has accepted the connection. If not, the connection ends."""
-        self._connecting, self._connected_after = False, time.monotonic() - self._began
+        self._connecting, self._connected_after = False, time.perf_counter() - self._began
         try:
             code = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if not code and not self.is_local and self.sock.getsockname() == self.sock.getpeername():
@@ -470,7 +466,7 @@ class Connection:
         except OSError:
             code = errno.ECONNRESET
         if code:
-            self._fail_to_connect(os.strerror(code), code != errno.ECONNREFUSED)
+            self._fail_to_connect(error_text(code), code != errno.ECONNREFUSED)
         return not code
 
     def _agree_on_key(self) -> bytes:
@@ -589,8 +585,8 @@ class Connection:
         else:
             last = ENCRYPTED if self._tls_pending and not self.dials else self._handshake.last_bytes
         with contextlib.suppress(OSError):  # the other end may have disconnected already
-            if self._tls_pending:
-                os.write(self.sock.fileno(), last)
+            if self._tls_pending and isinstance(self.sock, TlsSocket):
+                self.sock.send_unencrypted(last)
             else:
                 self.sock.send(last)
         self._disconnect(str(error), error)
@@ -644,30 +640,3 @@ class Connection:
 def _subject(frame: Frame) -> str:
     """What the payload of a frame is, for the log."""
     return "the model" if isinstance(frame, Model | FirstState) else "parameters"
-
-
-def prepare(sock: socket.socket, timeout: float) -> None:
-    """Send small frames without delay, and have the kernel notice a dead machine or a cut wire within ``timeout``
-    seconds."""
-    if sock.family == getattr(socket, "AF_UNIX", None):
-        _set_option(sock, socket.SOL_SOCKET, "SO_SNDBUF", LOCAL_BUFFER)
-        return
-    _set_option(sock, socket.IPPROTO_TCP, "TCP_NODELAY", 1)
-    _set_option(sock, socket.SOL_SOCKET, "SO_KEEPALIVE", 1)
-    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # its name on macOS
-    for option, value in (idle, timeout / 2), ("TCP_KEEPINTVL", timeout / 8), ("TCP_KEEPCNT", 4):
-        _set_option(sock, socket.IPPROTO_TCP, option, min(max(1, int(value)), MAX_KEEPALIVE))
-    limit_silence(sock, timeout)
-
-
-def limit_silence(sock: socket.socket, seconds: float) -> None:
-    """Have the kernel close a connection whose other end has taken no data for ``seconds``; 0: never."""
-    _set_option(sock, socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", min(int(1000 * seconds), 2**31 - 1))
-
-
-def _set_option(sock: socket.socket, level: int, name: str, value: int) -> None:
-    """Set an option, if the system has it. macOS refuses all options of a socket whose connection has ended already.
-    The next read reports why it has."""
-    if hasattr(socket, name):
-        with contextlib.suppress(OSError):
-            sock.setsockopt(level, getattr(socket, name), value)

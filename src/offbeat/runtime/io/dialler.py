@@ -72,7 +72,7 @@ class Dialler:
         """Observe the transfer that begins now, until none is under way."""
         if not self._is_following:
             self._is_following = True
-            self._check_later(time.monotonic())
+            self._check_later(time.perf_counter())
 
     def close(self) -> None:
         self._is_closed = True
@@ -93,13 +93,13 @@ class Dialler:
 
     def _check_later(self, began: float) -> None:
         stream = self.stream
-        then, before = time.monotonic(), stream.received + stream.acknowledged
+        then, before = time.perf_counter(), stream.received + stream.acknowledged
 
         def check() -> None:
             self._is_following = not self._is_closed and self.is_transferring()
             if not self._is_following:
                 return
-            now = time.monotonic()
+            now = time.perf_counter()
             rate = (stream.received + stream.acknowledged - before) / (now - then)
             if stream.flows and now - max(began, stream.last_heard) > SILENCE * self.timeout:
                 self.redial()

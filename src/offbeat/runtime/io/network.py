@@ -27,6 +27,7 @@ from .connection import Connection
 from .dialler import REDIAL_PATIENCE, Redial
 from .reactor import Owner, Reactor
 from .relay import Relay
+from .sockets import connect, is_local
 from .strangers import Strangers
 from .tls import tls_context
 
@@ -98,16 +99,16 @@ class Listener:
                     return
 
     def _accept(self, sock: socket.socket, address: Any) -> None:
-        is_local = sock.family == getattr(socket, "AF_UNIX", None)
-        is_unwanted = _peer_user(sock) != os.getuid() if is_local else not address  # macOS has none after a reset
+        local = is_local(sock)
+        is_unwanted = _peer_user(sock) != os.getuid() if local else not address  # macOS has none after a reset
         if is_unwanted:
             sock.close()
             return
-        machine = "" if is_local else address[0].removeprefix("::ffff:")
-        name = "a process of this machine" if is_local else f"the process at {machine}:{address[1]}"
+        machine = "" if local else address[0].removeprefix("::ffff:")
+        name = "a process of this machine" if local else f"the process at {machine}:{address[1]}"
         link = Connection(
             self.reactor, sock, name, self.owner, self.token, self.timeout, False,
-            decided=self.strangers.remove, encrypted=self.encrypted and not is_local,
+            decided=self.strangers.remove, encrypted=self.encrypted and not local,
         )  # fmt: skip
         self.strangers.add(link, machine)
 
@@ -181,7 +182,7 @@ class ProcessNetwork(Reactor):
 
     def now(self) -> float:
         """The time in seconds, on a monotonic clock."""
-        return time.monotonic()
+        return time.perf_counter()
 
     def sleep(self, seconds: float) -> None:
         """Wait for ``seconds``, and handle events meanwhile."""
@@ -292,12 +293,12 @@ class _Dialling:
     def try_next(self) -> None:
         network, (family, target) = self.network, self.targets.pop(0)
         try:
-            sock = (_connect_locally(family, target) if self.local else None) or _connect(family, target)
+            sock = (_connect_locally(family, target) if self.local else None) or connect(family, target)
         except OSError as error:
             self.fail(error)
             return
         with network.locked():
-            encrypted = self.address.startswith(TLS) and sock.family != getattr(socket, "AF_UNIX", None)
+            encrypted = self.address.startswith(TLS) and not is_local(sock)
             link = Connection(
                 network, sock, self.name, self, network.token, network.timeout, True, self.key,
                 encrypted=encrypted, redial=partial(_dial_lane, network, family, target, self.name, encrypted),
@@ -326,7 +327,7 @@ def _dial_lane(
 ) -> None:
     """A `Redial` to the ``target`` that has accepted the connection. Its name is not resolved again, which may block."""
     try:
-        sock = _connect(family, target)
+        sock = connect(family, target)
     except OSError as error:
         owner.handle(Closed(None, str(error), lane, is_unanswered=error.errno != errno.ECONNREFUSED))
         return
@@ -334,16 +335,6 @@ def _dial_lane(
         network, sock, name, owner, network.token, network.timeout, True, lane, encrypted=encrypted, lane=lane
     )
     link.limit_connecting(REDIAL_PATIENCE)
-
-
-def _connect(family: int, target: tuple[Any, ...]) -> socket.socket:
-    """A socket that has begun to connect to ``target``."""
-    sock = socket.socket(family, socket.SOCK_STREAM)
-    sock.setblocking(False)
-    if (code := sock.connect_ex(target)) not in (0, errno.EINPROGRESS):
-        sock.close()
-        raise OSError(code, os.strerror(code))
-    return sock
 
 
 def _connect_locally(family: int, target: tuple[object, ...]) -> socket.socket | None:

@@ -10,7 +10,6 @@ become ready (`feed`). A thread that must compute under the lock first hands the
 
 from __future__ import annotations
 
-import contextlib
 import heapq
 import math
 import os
@@ -28,6 +27,7 @@ from ..._base.cpus import IdleCpus
 from ...kernels import cores
 from ..protocol.events import DeadlinePassed, Event, Link
 from ..protocol.frames import Frame
+from .selector import Bell, Ready, make_selector
 from .staging import Staging
 from .stand_in import StandIn
 
@@ -52,7 +52,7 @@ class Owner(Protocol):
 
     @property
     def deadline(self) -> float:
-        """The time at which the owner needs the next `DeadlinePassed`, in seconds of ``time.monotonic``."""
+        """The time at which the owner needs the next `DeadlinePassed`, in seconds of ``time.perf_counter``."""
 
     def handle(self, event: Event) -> None:
         """Handle an event. `Reactor.wait` raises an exception of this method, in the thread that calls it."""
@@ -69,7 +69,7 @@ class Reactor:
         cores.available = IdleCpus()
         self.urgent = urgent
         self.lock = threading.RLock()
-        self.selector = selectors.DefaultSelector()
+        self.selector, self._idle = make_selector()
         self.owners: list[Owner] = []
         self.closing: set[object] = set()  # connections that still send their last frames
         self.links: set[Any] = set()  # all connections
@@ -84,15 +84,14 @@ class Reactor:
         self._serial = count()
         self._waiting = 0  # threads in `wait`, which run the loop
         self._last_check = -math.inf  # when a thread in `wait` last checked for events
-        self._last_select = time.monotonic()  # when any thread last did
-        self._timers_ran = time.monotonic(), time.process_time()
+        self._last_select = time.perf_counter()  # when any thread last did
+        self._timers_ran = time.perf_counter(), time.process_time()
         self._switch_interval: float | None = None  # before `hurry`
         self.computing = StandIn(self.links, SIGN_INTERVAL / 2, self.fail)
         """A context manager for long work under the lock, which touches no connection."""
         self._thread: threading.Thread | None = None
         self._locked = _Locked(self)
-        self._idle = _Idle(self.selector)
-        self._wake_pipe = _WakePipe(self.selector, self._on_wake)
+        self._waker = _Waker(self.selector, self._on_wake)
 
     # called by drivers
 
@@ -106,7 +105,7 @@ class Reactor:
             self._waiting += 1
             self._idle.arm(False)
         spin_until = time.perf_counter() + SPIN if spin else 0.0
-        ready: list[tuple[selectors.SelectorKey, int]] = []
+        ready: Ready = []
         try:
             while True:
                 with self.lock:
@@ -116,7 +115,7 @@ class Reactor:
                     self._flush()
                     seconds = 0.0
                     if not (spin and time.perf_counter() < spin_until):
-                        spin, now = False, time.monotonic()
+                        spin, now = False, time.perf_counter()
                         if (deadline := self._next_deadline()) <= now:
                             self._run_timers(now)
                             self._flush()
@@ -129,7 +128,7 @@ class Reactor:
                 if spin and hasattr(os, "sched_yield"):
                     os.sched_yield()
                 ready = self._select(seconds)
-                self._last_check = time.monotonic()
+                self._last_check = time.perf_counter()
         finally:
             with self.lock:
                 self._flush()
@@ -154,7 +153,7 @@ class Reactor:
         ready = self._select(seconds)
         with self.lock:
             self._on_ready(ready)
-            self._run_timers(time.monotonic())
+            self._run_timers(time.perf_counter())
             self._flush()
             if not self._waiting and not self.closed:
                 self._arm()
@@ -163,9 +162,9 @@ class Reactor:
         """Let events wake the background thread, if they are urgent or a large payload is under way."""
         self._idle.arm(self.urgent or self.staging.active)
 
-    def _select(self, seconds: float) -> list[tuple[selectors.SelectorKey, int]]:
+    def _select(self, seconds: float) -> Ready:
         ready = self.selector.select(max(0.0, min(seconds, 60.0)))
-        self._last_select = time.monotonic()
+        self._last_select = time.perf_counter()
         return ready
 
     def _is_met(self, condition: Callable[[], bool]) -> bool:
@@ -174,7 +173,7 @@ class Reactor:
             raise self.error
         return condition()
 
-    def _on_ready(self, ready: list[tuple[selectors.SelectorKey, int]]) -> None:
+    def _on_ready(self, ready: Ready) -> None:
         """Call the handlers of sockets that can be read or written."""
         for key, events in ready:
             if not key.data.closed:
@@ -204,7 +203,7 @@ class Reactor:
     def wake(self) -> None:
         """Have the waiting thread check its condition again, and connections what they wait for. Any thread or signal
         handler may call this."""
-        self._wake_pipe.wake()
+        self._waker.ring()
 
     def _on_wake(self) -> None:
         for link in list(self.links):
@@ -230,7 +229,7 @@ class Reactor:
             self._flush()
             self.closed = True
             self._idle.arm(True)
-            self._wake_pipe.wake()
+            self._waker.ring()
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join()
         self.computing.close()
@@ -246,7 +245,7 @@ class Reactor:
     def call_later(self, seconds: float, call: Callable[[], None]) -> Callable[[], None]:
         """Call ``call`` after ``seconds``. Returns a function that cancels this."""
         calls = [call]
-        heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._serial), calls))
+        heapq.heappush(self._timers, (time.perf_counter() + seconds, next(self._serial), calls))
         return calls.clear
 
     def watch(self, sock: Any, source: Any, before: int, events: int) -> None:
@@ -287,23 +286,23 @@ class Reactor:
             while not self.closed:
                 with self.lock:
                     interval = 1.0 if self.urgent or self._waiting else BACKGROUND_INTERVAL
-                    until = min(self._next_deadline(), time.monotonic() + interval)
-                self._idle.wait(max(0.0, until - time.monotonic()))
+                    until = min(self._next_deadline(), time.perf_counter() + interval)
+                self._idle.wait(max(0.0, until - time.perf_counter()))
                 self._defer(until)
                 if not self._waiting and not self.closed:
                     self.poll(0.0)
                     if self._waiting > 0:  # a thread waits now, and may not have seen these events
-                        self._wake_pipe.wake()
+                        self._waker.ring()
         except BaseException as error:
             self.fail(error)
-            self._wake_pipe.wake()
+            self._waker.ring()
 
     def _defer(self, until: float) -> None:
         """Sleep while another thread keeps checking for events, at most until the time ``until``.
 
         The limit lets timers run: a thread whose answers arrive while it busy-waits does not run them.
         """
-        while (seconds := min(self._last_check + GRACE, until) - time.monotonic()) > 0:
+        while (seconds := min(self._last_check + GRACE, until) - time.perf_counter()) > 0:
             time.sleep(seconds)
 
 
@@ -325,60 +324,17 @@ class _Locked:
             self.reactor.lock.release()
 
 
-class _WakePipe:
-    """A pipe whose data ends a wait for events, from any thread. The reactor then calls ``woken``."""
-
-    closed = False
+class _Waker(Bell):
+    """A bell that ends a wait for events, from any thread. The reactor then calls ``woken``."""
 
     def __init__(self, selector: selectors.BaseSelector, woken: Callable[[], None]) -> None:
-        self.read_end, self.write_end = os.pipe()
-        self._woken, self._lock = woken, threading.RLock()  # the descriptor must not be closed during a write
-        os.set_blocking(self.read_end, False)
-        os.set_blocking(self.write_end, False)
-        selector.register(self.read_end, selectors.EVENT_READ, self)
-
-    def wake(self) -> None:
-        with self._lock, contextlib.suppress(BlockingIOError):  # full: a wake-up is already pending
-            if not self.closed:
-                os.write(self.write_end, b"!")
+        super().__init__()
+        self._woken = woken
+        selector.register(self.sock, selectors.EVENT_READ, self)
 
     def ready(self, events: int) -> None:
-        with contextlib.suppress(BlockingIOError):
-            os.read(self.read_end, 4096)
+        self.clear()
         self._woken()
 
     def release(self) -> None:
-        with self._lock:
-            self.closed = True
-            os.close(self.read_end)
-            os.close(self.write_end)
-
-
-class _Idle:
-    """Blocks the background thread. Events wake it only while this is armed.
-
-    A second selector watches the file descriptor of the first, which ``epoll`` and ``kqueue`` both allow. A thread that
-    takes over the loop only disarms this, which does not wake the background thread.
-    """
-
-    armed = closed = False
-
-    def __init__(self, selector: selectors.BaseSelector) -> None:
-        self.fd: int = selector.fileno()  # type: ignore[attr-defined]
-        self.selector = selectors.DefaultSelector()
-
-    def arm(self, on: bool) -> None:
-        if on == self.armed or self.closed:
-            return
-        self.armed = on
-        if on:
-            self.selector.register(self.fd, selectors.EVENT_READ)
-        else:
-            self.selector.unregister(self.fd)
-
-    def wait(self, seconds: float) -> None:
-        self.selector.select(seconds)
-
-    def close(self) -> None:
-        self.closed = True
-        self.selector.close()
+        self.close()

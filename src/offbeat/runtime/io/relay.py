@@ -7,8 +7,9 @@ import socket
 from functools import cached_property
 from selectors import EVENT_READ, EVENT_WRITE
 
-from .connection import CLOSE_TIMEOUT, limit_silence
+from .connection import CLOSE_TIMEOUT
 from .reactor import Reactor
+from .sockets import limit_silence
 
 BUFFER = 1 << 18
 """Bytes of the one buffer through which all relayed connections pass."""

@@ -17,14 +17,14 @@ class Gate:
 
     def close(self, seconds: float) -> None:
         """Let no payload pass for the next ``seconds`` seconds, unless the gate is opened earlier."""
-        self._opens_at = time.monotonic() + seconds
+        self._opens_at = time.perf_counter() + seconds
 
     def open(self) -> None:
         self._opens_at = -math.inf
 
     @property
     def is_open(self) -> bool:
-        return time.monotonic() >= self._opens_at
+        return time.perf_counter() >= self._opens_at
 
 
 class Staging:
@@ -57,11 +57,11 @@ class Staging:
         if not is_next or not self._fits(link, length):
             return False
         del self.waiting[link]
-        self.receiving[link], self._began[link] = length, time.monotonic()
+        self.receiving[link], self._began[link] = length, time.perf_counter()
         return True
 
     def _fits(self, link: object, length: int) -> bool:
-        payloads, long_ago = [*self.receiving.items(), *self.sending.items()], time.monotonic() - SLOW
+        payloads, long_ago = [*self.receiving.items(), *self.sending.items()], time.perf_counter() - SLOW
         self._slow |= {other for other, _ in payloads if self._began.get(other, math.inf) <= long_ago} - self.local
         payloads.append((link, length))
         in_spare = min(self.spare, sum(size for other, size in payloads if other in self._slow))
@@ -71,7 +71,7 @@ class Staging:
     def send(self, link: object, length: int) -> None:
         """Count ``length`` bytes that ``link`` is to send."""
         if link not in self.sending:
-            self._began[link] = time.monotonic()
+            self._began[link] = time.perf_counter()
         self.sending[link] = self.sending.get(link, 0) + length
 
     def sent(self, link: object, length: int) -> None:

@@ -42,14 +42,14 @@ class StandIn:
                 thread.start()
                 self._thread = thread
         has_queued = any(link.pending for link in self._links)
-        self._began = self._began if self._depth else time.monotonic()
+        self._began = self._began if self._depth else time.perf_counter()
         self._depth += 1
         if has_queued:
             self._is_needed.set()
 
     def __exit__(self, *error: object) -> None:
         with self._turn:
-            self._depth, self.ended = self._depth - 1, time.monotonic()
+            self._depth, self.ended = self._depth - 1, time.perf_counter()
         self.seconds += 0.0 if self._depth else self.ended - self._began
 
     def close(self) -> None:

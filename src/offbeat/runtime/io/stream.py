@@ -20,6 +20,7 @@ from ..protocol.frames import Corrupt
 from ..protocol.handshake import Lane
 from ..protocol.wire import Data
 from .reactor import SIGN_INTERVAL
+from .sockets import first_bytes, send_pieces
 from .tls import TlsSocket
 
 HEADER = struct.Struct("<IBBxxQ")
@@ -54,7 +55,7 @@ class Stream:
     def __init__(self, sock: Any, name: bytes, watch: Callable[[Any, int, int], None]) -> None:
         self.name, self.generation, self.lanes = name, 0, {0: sock}
         self.sent = self.acknowledged = self.received = 0  # bytes, without the headers of segments
-        self.last_heard = time.monotonic()
+        self.last_heard = time.perf_counter()
         self.is_resuming = False  # whether the first lane is new, and the other end has not said yet what it lacks
         self.has_ended = False  # whether the other end has closed it
         self.family, self._is_encrypted = sock.family, isinstance(sock, TlsSocket)
@@ -72,7 +73,7 @@ class Stream:
         self._sends_bulk = self._reads_bulk = False  # whether these are large
         self._stripe = BULK  # bytes of the last one
         self._bulk_end = 0  # the value of `sent` at the end of the last large segment
-        self._told, self._told_at = self.received, time.monotonic()  # the last acknowledgement
+        self._told, self._told_at = self.received, time.perf_counter()  # the last acknowledgement
         self._owes_header = self._ends = False  # whether a header is due even without bytes, and whether it is the last
 
     @property
@@ -96,7 +97,7 @@ class Stream:
             self.close()
             self.generation, self.lanes, self.is_resuming = lane.generation, {0: sock}, True
             self._begin_generation()
-            self.last_heard, self._head_out = time.monotonic(), self._header(0, 0)
+            self.last_heard, self._head_out = time.perf_counter(), self._header(0, 0)
             self._update_watch()
             return True
         is_free = bool(self.lanes) and lane.number < LANES and lane.number not in self.lanes
@@ -154,19 +155,19 @@ class Stream:
                 self._send_header()
                 self._update_watch()
             self._begin_segment(sum(map(len, pieces)))
-        body, head = _first(pieces, self._unsent), self._head_out
+        body, head = first_bytes(pieces, self._unsent), self._head_out
         if not self._sends_bulk:  # a copy, since no acknowledgement is due that would free the payload
             body = [b"".join(body)]
-        count = self.lanes[self._writing].sendmsg([head, *body])
+        count = send_pieces(self.lanes[self._writing], [head, *body])
         self._head_out, count = head[count:], max(0, count - len(head))
-        self._kept += body if count == self._unsent else _first(body, count)
+        self._kept += body if count == self._unsent else first_bytes(body, count)
         self.sent, self._unsent = self.sent + count, self._unsent - count
         if self.sent - self._kept_from > MAX_KEPT:
             self._forget_before(self.sent - MAX_KEPT)
         if not self._unsent and self._writing != self._next_writing:
             self._writing = self._next_writing
             self._update_watch()
-        return int(count)
+        return count
 
     def _begin_segment(self, length: int) -> None:
         self._sends_bulk = length >= BULK
@@ -179,7 +180,7 @@ class Stream:
         self._unsent, self._head_out = length, self._header(length, self._next_writing)
 
     def _header(self, length: int, next_lane: int) -> bytes:
-        self._told, self._told_at, self._owes_header = self.received, time.monotonic(), False
+        self._told, self._told_at, self._owes_header = self.received, time.perf_counter(), False
         return HEADER.pack(length, next_lane, self._own_lanes, self.received)
 
     def _send_header(self) -> None:
@@ -232,7 +233,7 @@ class Stream:
             if (skipped := skipped + 1) > MAX_SKIPPED and not self._unread:
                 raise BlockingIOError
         count = int(self.lanes[self._reading].recv_into(space[: self._unread]))
-        self.received, self._unread, self.last_heard = self.received + count, self._unread - count, time.monotonic()
+        self.received, self._unread, self.last_heard = self.received + count, self._unread - count, time.perf_counter()
         if not self._unread and self._reading != self._next_reading:
             self._reading = self._next_reading
             self._update_watch()
@@ -254,7 +255,7 @@ class Stream:
         if not (is_due and length <= MAX_SEGMENT and lanes & 1 and self.acknowledged <= received <= self.sent):
             raise Corrupt("bytes that are no header of a segment")
         self._unread, self._reads_bulk, self._next_reading, self._their_lanes = length, length >= BULK, lane, lanes
-        self.acknowledged, self.has_ended, self.last_heard = received, lane == END, time.monotonic()
+        self.acknowledged, self.has_ended, self.last_heard = received, lane == END, time.perf_counter()
         self._forget_before(received)
         return True
 
@@ -307,14 +308,3 @@ def _open_window(sock: Any) -> None:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
         else:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW)
-
-
-def _first(pieces: list[Data], count: int) -> list[Data]:
-    """The first ``count`` bytes of ``pieces``, without a copy."""
-    result: list[Data] = []
-    for piece in pieces:
-        if count <= 0:
-            break
-        result.append(piece if len(piece) <= count else memoryview(piece)[:count])
-        count -= len(piece)
-    return result

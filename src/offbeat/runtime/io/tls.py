@@ -133,6 +133,10 @@ class TlsSocket:
             self._cork(is_long, False)
         return count
 
+    def send_unencrypted(self, data: bytes) -> None:
+        """Send a few bytes to a process with which no key was agreed."""
+        socket.socket.send(self._sock, data)
+
     def _cork(self, is_long: bool, on: bool) -> None:
         """Let Linux join the records of a long write into full packets. Each would wake the receiver otherwise."""
         if is_long and hasattr(socket, "TCP_CORK"):

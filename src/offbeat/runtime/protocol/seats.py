@@ -61,14 +61,14 @@ class Program(NamedTuple):
 
 
 def options_of(arguments: Sequence[str]) -> list[Option]:
-    """The options in a script's ``arguments``."""
+    """The options in a script's ``arguments``. A path counts as the same in the spelling of Windows."""
     options: dict[str, list[str]] = {}
     flag = ""
     for word in arguments:
         words = [word]
         if re.match(r"--?[^\W\d]", word):
             flag, *_ = words = word.split("=", 1)
-        options.setdefault(flag, []).extend(words)
+        options.setdefault(flag, []).extend(word.replace("\\", "/").removeprefix("./") for word in words)
     return [Option(_label(flag), _digest([flag.lstrip("-")]), _digest(words)) for flag, words in options.items()]
 
 

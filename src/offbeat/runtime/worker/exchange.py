@@ -117,7 +117,7 @@ class Exchange(Protocol):
 
     def now(self) -> float:
         """The time in seconds, on a monotonic clock."""
-        return time.monotonic()
+        return time.perf_counter()
 
 
 @dataclass(eq=False)

@@ -130,14 +130,14 @@ class StandalonePeer(Driver):
             else:
                 answer = {} if isinstance(request, Recv) else [] if isinstance(request, Inbox) else None
             request = self.loop.send(answer)
-        self.request, self._step_began = request, time.monotonic()
+        self.request, self._step_began = request, time.perf_counter()
         if request.free:
             self._round_began = self._step_began
 
     def _step_fits(self) -> bool:
         assert isinstance(self.method, OuterMethod)
         assert self.method.seconds is not None
-        now = time.monotonic()
+        now = time.perf_counter()
         self._step_times.add(now - self._step_began)
         return self._step_times.fits(self._round_began + self.method.seconds - now)
 

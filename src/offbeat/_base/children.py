@@ -1,0 +1,161 @@
+"""`Child`: a process that can be asked to stop, and that ends with its parent and with all that it has started.
+
+On Linux and macOS these processes are a process group, and on Windows a job object.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from .stopping import JOB, Request, Requests
+
+TERMINATED, KILLED = 15, 9
+"""The numbers of SIGTERM and SIGKILL. On Windows, they are the statuses of processes that were ended in these ways."""
+PIECE = 1 << 16
+"""The most bytes of output that are read at once."""
+TICK = 0.02
+"""Seconds between two looks at a process."""
+
+
+class Child:
+    """Starts ``command``. ``streams`` are the arguments ``stdin``, ``stdout`` and ``stderr`` of ``subprocess.Popen``.
+
+    Ctrl-C reaches only its parent, which decides what follows, unless it ``shares_terminal``. Then it is also no process
+    group of its own.
+
+    When the parent ends, in whatever way, a child that follows it is asked to stop (see `stopping`). Any other one is
+    terminated, except on macOS.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str] = os.environ,
+        shares_terminal: bool = False,
+        **streams: Any,
+    ) -> None:
+        self._requests = Requests()
+        variables = {**environment, **self._requests.variables}
+        try:
+            if sys.platform == "win32":
+                from .windows import Job
+
+                self._group = Job()
+                variables[JOB] = self._group.name
+            else:
+                self._group = _ProcessGroup()
+            self._process = self._group.start(command, variables, shares_terminal, **streams)
+        except BaseException:
+            self._requests.close()
+            raise
+        self.pid = self._process.pid
+        self._endings = set[int]()  # `TERMINATED` and `KILLED`, if this process has caused them
+        self._status: int | None = None
+
+    def read(self) -> bytes | None:
+        """What has arrived in the pipe of its standard output: None if that is nothing, and no bytes at its end."""
+        assert self._process.stdout is not None
+        if sys.platform == "win32":
+            from .windows import read_pipe
+
+            return read_pipe(self._process.stdout.fileno(), PIECE)
+        os.set_blocking(descriptor := self._process.stdout.fileno(), False)
+        try:
+            return os.read(descriptor, PIECE)
+        except BlockingIOError:
+            return None
+
+    def poll(self) -> int | None:
+        """Its exit status, or minus the number of the signal that has ended it. None while it runs.
+
+        Once it has ended, all that it had started is killed.
+        """
+        if self._status is None:
+            self._requests.accept()
+            if (status := self._group.reap(self._process)) is not None:
+                self._status = -status if sys.platform == "win32" and status in self._endings else status
+                self._requests.close()
+        return self._status
+
+    def wait(self, seconds: float = float("inf")) -> int | None:
+        """As `poll`, after waiting at most ``seconds`` for its end."""
+        until = time.perf_counter() + seconds
+        while self.poll() is None and time.perf_counter() < until:
+            time.sleep(TICK)
+        return self._status
+
+    def ask(self, request: Request = Request.STOP) -> None:
+        """Send it ``request``. A process that does not follow its parent yet has nothing to save, and is terminated."""
+        if self._status is None:
+            self._endings.add(TERMINATED)
+            if not self._requests.send(request):
+                with contextlib.suppress(OSError):  # it has just ended
+                    os.kill(self.pid, signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Kill it and all that it has started."""
+        if self._status is None:
+            self._endings.add(KILLED)
+            self._group.kill(KILLED)
+
+    def close(self) -> None:
+        """Stop reading its output."""
+        if self._process.stdout is not None:
+            self._process.stdout.close()
+
+
+_LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None
+_PR_SET_PDEATHSIG = 1
+
+
+class _ProcessGroup:
+    """A process and its descendants on Linux and macOS. It has the methods of `windows.Job`."""
+
+    def start(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        shares_terminal: bool,
+        **streams: Any,
+    ) -> subprocess.Popen[bytes]:
+        """Start the first process. On Linux the kernel sends it SIGTERM when the calling thread ends."""
+        parent = os.getpid()
+
+        def bind() -> None:  # runs in the child after a fork: must not import anything or take a lock
+            assert _LIBC is not None
+            _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
+            if os.getppid() != parent:  # the parent has ended before the call
+                os.kill(os.getpid(), signal.SIGKILL)
+
+        process: subprocess.Popen[bytes] = subprocess.Popen(
+            command,
+            env=environment,
+            start_new_session=not shares_terminal,
+            preexec_fn=bind if _LIBC else None,
+            **streams,
+        )
+        self._leader, self._is_group = process.pid, not shares_terminal
+        return process
+
+    def reap(self, process: subprocess.Popen[bytes]) -> int | None:
+        """The status of the first process if it has ended. The others are killed then."""
+        if hasattr(os, "waitid"):  # peek first: until the process is reaped, no other group can get its number
+            with contextlib.suppress(ChildProcessError):
+                if os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+                    return None
+        elif process.poll() is None:
+            return None
+        self.kill(KILLED)
+        return process.poll()
+
+    def kill(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            (os.killpg if self._is_group else os.kill)(self._leader, number)

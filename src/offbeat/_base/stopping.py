@@ -1,0 +1,126 @@
+"""How a process is asked to stop: by a message from the process that has started it.
+
+A signal cannot do that everywhere, because on Windows it ends its receiver at once. The parent listens on a port of this
+machine (`Requests`). The child connects as soon as it can stop cleanly (`follow_parent`), and takes the end of the
+connection as a request too, so it does not outlive its parent. Handlers of signals call the same functions as a message.
+Nothing travels to the parent, so the port needs no secret.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from enum import Enum
+
+VARIABLE = "OFFBEAT_PARENT_PORT"
+"""The environment variable that tells a child the port."""
+CONNECT_TIMEOUT = 10.0
+"""Seconds within which the parent's port must accept a connection."""
+JOB = "OFFBEAT_PARENT_JOB"
+"""On Windows, the environment variable with the name of the child's job object."""
+
+
+class Request(Enum):
+    """What a process is asked to do. The value is the message."""
+
+    STOP = b"s"
+    FINISH = b"f"
+    """As `STOP`, for a host whose run will not be resumed."""
+
+
+class Requests:
+    """The parent's end, for one child. Several processes may connect, such as the ranks that the child starts."""
+
+    def __init__(self) -> None:
+        self._listener = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+        self._listener.setblocking(False)
+        self._followers: list[socket.socket] = []
+        self._request: Request | None = None
+        self.variables = {VARIABLE: str(self._listener.getsockname()[1])}
+        """What the child needs in its environment."""
+
+    def send(self, request: Request) -> bool:
+        """Send ``request`` to all that follow this process, now or later. Returns whether any does now."""
+        self._request = request
+        for follower in self._followers:
+            self._tell(follower)
+        self.accept()
+        return bool(self._followers)
+
+    def accept(self) -> None:
+        """Take new connections, and forget those that have ended. Call this from time to time."""
+        with contextlib.suppress(OSError):  # there is no further one
+            while True:
+                follower, _ = self._listener.accept()
+                follower.setblocking(False)
+                self._followers.append(follower)
+                self._tell(follower)
+        for follower in [follower for follower in self._followers if not _is_open(follower)]:
+            self._followers.remove(follower)
+            follower.close()
+
+    def _tell(self, follower: socket.socket) -> None:
+        if self._request is not None:
+            with contextlib.suppress(OSError):  # it has ended
+                follower.send(self._request.value)
+
+    def close(self) -> None:
+        """Close the port. Whoever still follows takes that as `Request.STOP`."""
+        for sock in self._listener, *self._followers:
+            sock.close()
+        self._followers.clear()
+
+
+def _is_open(follower: socket.socket) -> bool:
+    try:
+        return bool(follower.recv(1))
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+
+
+def follow_parent(on_request: Callable[[Request], None]) -> None:
+    """Have a thread call ``on_request`` once: when the parent sends a request, or has ended.
+
+    Does nothing in a process that was not started with `Requests`.
+    """
+    if not (port := os.environ.get(VARIABLE, "")).isdecimal():
+        return
+    try:
+        parent = socket.create_connection(("127.0.0.1", int(port)), CONNECT_TIMEOUT)
+    except OSError:  # the variable was passed on to another machine or network namespace
+        return
+    parent.settimeout(None)
+    if sys.platform == "win32":
+        from .windows import keep_job_open
+
+        keep_job_open(os.environ.get(JOB, ""))
+
+    def wait() -> None:
+        message = b""
+        with contextlib.suppress(OSError):
+            message = parent.recv(1)
+        parent.detach()  # it stays open until this process ends, which shows the parent that the request is heard
+        on_request(Request.FINISH if message == Request.FINISH.value else Request.STOP)
+
+    threading.Thread(target=wait, name="offbeat's parent", daemon=True).start()
+
+
+def stop_signals() -> list[signal.Signals]:
+    """The signals by which a user, a terminal or a batch system ends a command."""
+    if sys.platform == "win32":
+        return [signal.SIGINT, signal.SIGTERM, signal.SIGBREAK]
+    hangup = [] if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else [signal.SIGHUP]  # nohup ignores it
+    return [signal.SIGINT, signal.SIGTERM, *hangup]
+
+
+def terminate_self() -> None:
+    """Do what SIGTERM does: call its handler in the main thread, or end this process if it has none."""
+    if sys.platform == "win32" and signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        signal.raise_signal(signal.SIGTERM)  # there `os.kill` calls no handler
+    else:
+        os.kill(os.getpid(), signal.SIGTERM)

@@ -1,0 +1,145 @@
+"""A child process is asked to stop by a message, and ends with its parent and its own children, on every system."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from offbeat._base.children import KILLED, TERMINATED, Child
+from offbeat._base.stopping import VARIABLE, Request, Requests, follow_parent
+from tests.support.runs import is_alive, wait_until
+
+PREAMBLE = """
+import os, queue, signal, subprocess, sys, time
+from pathlib import Path
+from offbeat._base.children import Child
+from offbeat._base.files import replace_text
+from offbeat._base.stopping import follow_parent, terminate_self
+def note(name, value): replace_text(Path(name), str(value))
+"""
+FOLLOWS = """
+requests = queue.SimpleQueue()
+follow_parent(requests.put)
+note("ready", os.getpid())
+request = requests.get()
+time.sleep(0.3)  # it would be too late if it were killed with its parent
+note("saved", request.name)
+"""
+SLEEPS = "note('ready', os.getpid())\ntime.sleep(1000)"
+Start = Callable[..., Child]
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    """Starts a program in a folder of its own."""
+    monkeypatch.chdir(tmp_path)
+    started: list[Child] = []
+
+    def start(code: str, **options) -> Child:
+        started.append(Child([sys.executable, "-c", PREAMBLE + code], stdin=subprocess.DEVNULL, **options))
+        return started[-1]
+
+    yield start
+    for child in started:
+        child.kill()
+        child.wait(120)
+        child.close()
+
+
+def noted(name: str) -> str:
+    wait_until(Path(name).exists, f"the file {name}")
+    return Path(name).read_text()
+
+
+@pytest.mark.parametrize("message", Request)
+def test_a_child_gets_the_request_and_ends_by_itself(start: Start, message: Request) -> None:
+    child = start(FOLLOWS)
+    noted("ready")
+    child.ask(message)
+    assert (child.wait(120), noted("saved")) == (0, message.name)
+
+
+def test_a_request_reaches_a_process_that_a_child_has_started(start: Start) -> None:
+    """As the ranks under torchrun, and Python under the python.exe of a virtual environment."""
+    child = start(f"sys.exit(subprocess.call([sys.executable, '-c', {PREAMBLE + FOLLOWS!r}]))")
+    noted("ready")
+    child.ask()
+    assert (child.wait(120), noted("saved")) == (0, "STOP")
+
+
+def test_a_child_that_does_not_follow_its_parent_is_terminated(start: Start) -> None:
+    child = start(SLEEPS)
+    noted("ready")
+    child.ask()
+    assert child.wait(120) == -TERMINATED
+
+
+def test_a_status_is_not_taken_for_a_signal(start: Start) -> None:
+    assert start(f"sys.exit({KILLED})").wait(120) == KILLED
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_what_a_child_has_started_ends_with_it(start: Start, is_killed: bool) -> None:
+    wait = "while not os.path.exists('go'): time.sleep(0.01)"
+    child = start(f"subprocess.Popen([sys.executable, '-c', {PREAMBLE + SLEEPS!r}])\n{wait}")
+    grandchild = int(noted("ready"))
+    child.kill() if is_killed else Path("go").touch()
+    assert child.wait(120) == (-KILLED if is_killed else 0)
+    wait_until(lambda: not is_alive(grandchild), "the end of the child's child")
+
+
+@pytest.mark.parametrize("follows", [True, False])
+def test_no_child_outlives_a_parent_that_is_killed(start: Start, follows: bool) -> None:
+    """One that follows its parent has the time to save its work."""
+    if sys.platform == "darwin" and not follows:
+        pytest.skip("macOS has no way to end it")
+    code = PREAMBLE + ("signal.signal(signal.SIGTERM, signal.SIG_IGN)" + FOLLOWS if follows else SLEEPS)
+    parent = start(f"child = Child([sys.executable, '-c', {code!r}])\nnote('parent', os.getpid())\ntime.sleep(1000)")
+    pid = int(noted("ready"))
+    psutil.Process(int(noted("parent"))).kill()  # and not its group
+    wait_until(lambda: not is_alive(pid), "the end of the child")
+    assert Path("saved").exists() == follows
+    assert parent.wait(120)
+
+
+def test_output_is_read_without_waiting(start: Start) -> None:
+    code = "note('ready', 0)\nwhile not os.path.exists('go'): time.sleep(0.01)\nprint('x' * 200_000, end='')"
+    child = start(code, stdout=subprocess.PIPE)
+    noted("ready")
+    assert child.read() is None
+    Path("go").touch()
+    parts: list[bytes | None] = []
+    wait_until(lambda: parts.append(child.read()) or parts[-1] == b"", "the end of the output")
+    assert b"".join(filter(None, parts)) == b"x" * 200_000
+
+
+@pytest.mark.parametrize("has_handler", [True, False])
+def test_a_process_terminates_itself_through_its_handler(start: Start, has_handler: bool) -> None:
+    handler = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))\n" * has_handler
+    child = start(f"{handler}follow_parent(lambda _: terminate_self())\nnote('ready', 0)\nwhile True: time.sleep(0.01)")
+    noted("ready")
+    child.ask()
+    assert child.wait(120) == (7 if has_handler else -TERMINATED)
+
+
+def test_a_request_waits_for_a_process_that_follows_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests, heard = Requests(), list[Request]()
+    assert not requests.send(Request.FINISH)
+    monkeypatch.setenv(VARIABLE, requests.variables[VARIABLE])
+    follow_parent(heard.append)
+    assert wait_until(lambda: requests.accept() or heard, "the request") == [Request.FINISH]
+    requests.close()
+
+
+def test_a_process_that_has_ended_does_not_count_as_a_follower() -> None:
+    requests = Requests()
+    code = PREAMBLE + "follow_parent(print)"
+    subprocess.run([sys.executable, "-c", code], env=os.environ | requests.variables, check=True, timeout=120)
+    wait_until(lambda: not requests.send(Request.STOP), "the end of its connection")
+    requests.close()

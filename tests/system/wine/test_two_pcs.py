@@ -1,0 +1,68 @@
+"""The page "Two PCs" with one PC that runs Linux and one that runs Windows, here under Wine: see `make test-windows`."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.cli.command import INTERRUPTED
+from tests import ROOT
+from tests.project.test_docs import blocks
+from tests.support.runs import gradient_counts, wait_until
+from tests.support.terminals import Terminal
+
+WINDOWS = str(ROOT / "build/wine/python")
+(SCRIPT,) = (block.code for block in blocks(ROOT / "docs/two-pcs.md") if block.title == "train.py")
+STOPS = """
+    if __import__("os").path.exists("enough"):
+        replica.stop()
+"""
+"""Ends the script's loop over epochs when the test has seen enough."""
+
+
+class PC:
+    def __init__(self, folder: Path, python: str, script: str) -> None:
+        self.folder, self.python = folder, python
+        folder.mkdir()
+        (folder / "train.py").write_text(script, newline="\r\n" if python == WINDOWS else "\n")
+
+    def offbeat(self, *words: str) -> Terminal:
+        script = [".\\train.py" if self.python == WINDOWS else "train.py", "--epochs", "5000"]
+        return Terminal([self.python, "-m", "offbeat", *words, "--name", self.folder.name, *script], self.folder)
+
+
+@pytest.mark.parametrize("pythons", [(WINDOWS, sys.executable), (sys.executable, WINDOWS)], ids=["windows", "linux"])
+def test_two_pcs_train_stop_resume_and_get_the_same_model(pythons: tuple[str, str], tmp_path: Path) -> None:
+    """The case is named after the host. The model is widened, so that both systems compile their kernels."""
+    assert "nn.Linear(64, 2)" in SCRIPT
+    script = SCRIPT.replace("nn.Linear(64, 2)", "nn.Linear(64, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 2)")
+    host, guest = (PC(tmp_path / name, python, script + STOPS) for name, python in zip("ab", pythons, strict=True))
+    trace = host.folder / "runs/launch/trace.jsonl"
+
+    def wait_for_guest() -> None:
+        before = gradient_counts(trace)[1]
+        wait_until(lambda: gradient_counts(trace)[1] >= before + 30, "30 steps of the guest", 300)
+
+    with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1") as first:
+        invitation = first.wait_for(r"offbeat join (ob1\w+) train\.py --epochs 5000")[1]
+        with guest.offbeat("join", invitation) as second:
+            second.wait_for("this machine is b")
+            wait_for_guest()
+            first.press_ctrl_c()
+            assert "it is killed" not in first.wait(INTERRUPTED)
+            second.wait_for("the host is gone")
+            with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1", "--resume") as resumed:
+                resumed.wait_for(invitation)
+                second.wait_for("the host is back")
+                wait_for_guest()
+                (host.folder / "enough").touch()
+                resumed.wait()
+            second.wait()
+    ours, theirs = host.folder / "runs/launch/model.pt", guest.folder / "runs/join/model.pt"
+    assert ours.read_bytes() == theirs.read_bytes()
+    assert all(tensor.isfinite().all() for tensor in torch.load(theirs).values())
+    assert not ob.Trace.read(trace).verdict
