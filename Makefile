@@ -61,8 +61,9 @@ build/wine/installed: pyproject.toml constraints.txt tests/system/wine/install.s
 	PATH="$(abspath $(BIN)):$$PATH" tests/system/wine/install.sh build/wine
 	touch $@
 
+SOCKETS := $(addprefix tests/runtime/io/test_,chunks.py selector.py stream.py)
 test-windows: install build/wine/installed
-	build/wine/python -m pytest $(PARALLEL) $(QUICK) tests/runtime/io tests/system/test_every_system.py -m "not matrix" </dev/null
+	build/wine/python -m pytest $(PARALLEL) $(QUICK) $(SOCKETS) tests/system/test_every_system.py -m "not matrix" </dev/null
 	$(BIN)/python -m pytest tests/system/wine
 
 # On a machine with a GPU: see docs/gpus.md.

@@ -2,8 +2,9 @@
 
     python examples/demo.py --out runs/demo
 
-The workers run the README's lines, and name no method. DistributedDataParallel averages four gradients in a step, so it
-gets twice the learning rate (square-root scaling, as is usual for Adam). All three compute the same number of gradients
+The workers run the README's lines, and name no method. One of them is killed after a quarter of the run, and the launcher
+starts it again. DistributedDataParallel would not survive that, so it loses none. It averages four gradients in a step,
+and gets twice the learning rate (square-root scaling, as is usual for Adam). All three compute the same number of gradients
 from the same initial weights, with AdamW, a warm-up and a linear decay. The picture demo.png shows their test losses
 over time: those of a fast worker's own model, and at the end that of the run's result.
 
@@ -22,6 +23,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -37,6 +39,8 @@ from offbeat.tasks.mnist import load as load_mnist
 WORKERS, BATCH, LR, WARM_UP = 4, 32, 0.005, 0.05
 EVERY = 0.4
 """Seconds between two copies of the model, which are evaluated afterwards."""
+KILLED = 1
+"""The worker that is killed."""
 ALONE, OURS, THEIRS = "alone", "offbeat", "ddp"
 
 
@@ -71,21 +75,21 @@ class Machine:
 
     def __init__(self, args: argparse.Namespace, rank: int, is_slow: bool) -> None:
         self.seconds, self.file = args.seconds * (args.slow if is_slow else 1), args.out / f"{args.role}-{rank}.pt"
-        self.began = self.copied = time.monotonic()
+        self.began = self.copied = time.perf_counter()
         self.gradients, self.models = 0, []
 
     def loss(self, model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
         """The loss of a minibatch. It sleeps here, because the backward pass of DistributedDataParallel communicates."""
-        end, loss = time.monotonic() + self.seconds, F.cross_entropy(model(x), y)
-        time.sleep(max(0.0, end - time.monotonic()))
+        end, loss = time.perf_counter() + self.seconds, F.cross_entropy(model(x), y)
+        time.sleep(max(0.0, end - time.perf_counter()))
         self.gradients += 1
         return loss
 
     def is_due(self) -> bool:
-        return time.monotonic() > self.copied + EVERY
+        return time.perf_counter() > self.copied + EVERY
 
     def copy(self, state: dict[str, Tensor]) -> None:
-        self.copied = time.monotonic()
+        self.copied = time.perf_counter()
         self.models.append((self.copied, {name: value.clone() for name, value in state.items()}))
 
     def finish(self, model: nn.Module) -> None:
@@ -98,11 +102,15 @@ def script(args: argparse.Namespace) -> None:
     model, optimizer, scheduler, loader = recipe(args.task, args.gradients, LR)
     replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
     machine = Machine(args, replica.id, is_slow=replica.id == 0 and replica.workers > 1)
+    is_doomed = replica.id == KILLED and not (args.out / "killed").exists()
     for x, y in replica.shard(loader):
         loss = machine.loss(model, x, y)
         loss.backward()
         replica.step(loss)
         scheduler.step()
+        if is_doomed and replica.global_step >= args.gradients / 4:
+            (args.out / "killed").touch()
+            psutil.Process().kill()
         if replica.id == replica.workers - 1 and machine.is_due():
             machine.copy(model.state_dict())  # replica.model_state() would end the round early
     replica.finish()
@@ -143,6 +151,7 @@ class Result(NamedTuple):
     losses: list[float]  # on the test set, at these seconds
     accuracy: float  # at the end
     gradients: list[int]  # of each process
+    absence: tuple[float, float] | None  # from the kill of a worker to its next gradient, or to the end
 
 
 def train(role: str, args: argparse.Namespace) -> Result:
@@ -165,7 +174,7 @@ def train(role: str, args: argparse.Namespace) -> Result:
         for process in processes:
             process.terminate()
             process.wait()
-    files = [args.out / f"{role}-{k}.pt" for k in range(1 if role == ALONE else WORKERS)]
+    files = sorted(args.out.glob(f"{role}-*.pt"))
     began, gradients, copies = zip(*map(torch.load, files), strict=True)
     model = network(test := dataset(args.task, "test"))
     (images, labels), seconds, losses = test.tensors, [], []
@@ -176,7 +185,18 @@ def train(role: str, args: argparse.Namespace) -> Result:
         losses.append(float(F.cross_entropy(scores, labels)))
     for file in files:
         file.unlink()
-    return Result(seconds, losses, float((scores.argmax(1) == labels).float().mean()), list(gradients))
+    result = Result(seconds, losses, float((scores.argmax(1) == labels).float().mean()), list(gradients), None)
+    return with_trace(result, ob.Trace.read(args.out / "trace.jsonl")) if role == OURS else result
+
+
+def with_trace(result: Result, trace: ob.Trace) -> Result:
+    """Add what a killed worker could not record itself."""
+    gradients, absence = [sum(event.worker == k for event in trace) for k in range(WORKERS)], None
+    for crash in (incident.seconds for incident in trace.incidents if incident.what == "crashed"):
+        end, shift = trace[-1].seconds, result.seconds[-1] - trace[-1].seconds  # the host's clock began earlier
+        back = next((event.seconds for event in trace if event.worker == KILLED and event.seconds > crash), end)
+        absence = crash + shift, back + shift
+    return result._replace(gradients=gradients, absence=absence)
 
 
 def report(results: dict[str, Result], args: argparse.Namespace) -> None:
@@ -206,6 +226,10 @@ def report(results: dict[str, Result], args: argparse.Namespace) -> None:
             seconds, losses, *_ = results[role]
             label = f"{label}: {losses[-1]:.3f} after {seconds[-1]:.1f} s"
             axes.plot(seconds, losses, "o-", markevery=[-1], color=colour, lw=2, label=label)
+        if absence := results[OURS].absence:
+            axes.axvspan(
+                *absence, color=COLOURS[0], alpha=0.12, lw=0, label="a worker of offbeat is killed, and returns"
+            )
         axes.set(xlabel="seconds", ylabel="test loss", yscale="log", xlim=(0, None))
         axes.yaxis.set(major_locator=LogLocator(subs=(1, 2, 3, 5)), minor_locator=NullLocator())
         axes.yaxis.set_major_formatter(FormatStrFormatter("%g"))
@@ -227,7 +251,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, default=Path("runs/demo"), help="a folder that holds no run yet")
     parser.add_argument("--task", choices=["digits", "mnist"], default="digits", help="mnist needs its files")
-    parser.add_argument("--gradients", type=int, default=600, help="gradients of each run, of all workers together")
+    parser.add_argument("--gradients", type=int, default=1600, help="gradients of each run, of all workers together")
     parser.add_argument("--seconds", type=float, default=0.02, help="minimum seconds of a gradient")
     parser.add_argument("--slow", type=float, default=3.0, help="how many times slower worker 0 is")
     parser.add_argument("--role", help=argparse.SUPPRESS)
@@ -242,7 +266,8 @@ def main() -> None:
     print(
         f"{args.task}, {args.gradients:,} gradients: offbeat on {WORKERS} workers, then one machine alone, then "
         f"DistributedDataParallel.\nThe processes stand for machines: they sleep so that a gradient takes "
-        f"{1000 * args.seconds:g} ms, and {args.slow:g} times as long at one worker.",
+        f"{1000 * args.seconds:g} ms, and {args.slow:g} times as long at one worker.\n"
+        "Another worker of offbeat is killed on the way.",
         flush=True,
     )
     report({role: train(role, args) for role in (OURS, ALONE, THEIRS)}, args)

@@ -102,7 +102,7 @@ def test_the_demo_compares_the_automatic_mode_with_one_machine_and_with_lockstep
 ) -> None:
     monkeypatch.setattr(sys, "executable", fork_server.python)  # the demo starts ten processes with it
     monkeypatch.setattr(
-        sys, "argv", ["examples/demo.py", "--task", "digits", "--gradients", "40", "--out", str(tmp_path)]
+        sys, "argv", ["examples/demo.py", "--task", "digits", "--gradients", "120", "--out", str(tmp_path)]
     )
     runpy.run_path(str(EXAMPLES / "demo.py"), run_name="__main__")
     text = capsys.readouterr().out
@@ -110,9 +110,11 @@ def test_the_demo_compares_the_automatic_mode_with_one_machine_and_with_lockstep
     for label, processes in ("one machine alone", 1), ("DistributedDataParallel", 4), ("offbeat", 4):
         (line,) = (line for line in text.splitlines() if line[2:].startswith(label))
         gradients = [int(word) for word in line.split(line[0])[-2].split()]
-        assert (len(gradients), sum(gradients)) == (processes, 40)
+        assert (len(gradients), sum(gradients)) == (processes, 120)
     trace = ob.Trace.read(tmp_path / "trace.jsonl")
-    assert len(trace) == 40
+    assert len(trace) == 120
+    crashed = [incident.worker for incident in trace.incidents if incident.what == "crashed"]
+    assert crashed == [1] * (tmp_path / "killed").exists()  # on a busy machine, the others may leave it no minibatch
     assert "gain" in trace.columns
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
 

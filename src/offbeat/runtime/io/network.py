@@ -91,9 +91,9 @@ class Listener:
                     self._accept(*listening.accept())
                 except BlockingIOError:
                     break
-                except ConnectionError:  # it has ended while it waited
-                    continue
                 except OSError as error:
+                    if isinstance(error, ConnectionError) or error.errno == errno.ENOTCONN:
+                        continue  # it has ended while it waited
                     self.strangers.complain(f"a connection could not be accepted ({error.strerror or error})")
                     self._pause()
                     return
