@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import weakref
+from functools import cache
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -133,3 +135,74 @@ def test_a_vector_goes_from_one_home_to_another_without_leaving_the_device():
     assert fake_device.copies["numbers"] == before
     assert torch.equal(t.cpu(), random(0, D))
     assert torch.equal(Vector.of(total) * 2, random(0, D) * 2)
+
+
+def test_a_copy_from_mps_uses_no_stream(monkeypatch):
+    """Since torch 2.15, ``torch.mps`` has a ``current_stream``, which takes no device."""
+
+    class OnMps(torch.Tensor):
+        device = torch.device("mps", 0)
+
+    monkeypatch.setattr(torch.mps, "current_stream", lambda: None, raising=False)
+    assert devices.Transfer(torch.empty(4), [torch.ones(4).as_subclass(OnMps)], down=True).wait().tolist() == [1] * 4
+
+
+@pytest.mark.parametrize("last", [torch.bfloat16, torch.float32])
+def test_a_copy_to_main_memory_is_aligned_and_keeps_its_dtype(last, monkeypatch):
+    """MPS needs that."""
+    enqueue, found = fake_device._enqueue, set()
+
+    def checked(to, source):
+        found.add((to.data_ptr() % 4, to.dtype is source.dtype))
+        enqueue(to, source)
+
+    tensors = [random(0, 3).bfloat16(), random(1, 6).bfloat16().view(2, 3).T, random(2, D).to(last)]
+    home = home_of([t.to(DEVICE) for t in tensors])
+    monkeypatch.setattr(fake_device, "_enqueue", checked)
+    assert torch.equal(dense(home.lend()), flat(tensors))
+    assert float(devices.Reading([tensors[0][0].to(DEVICE)])) == float(tensors[0][0])
+    assert found == {(0, True)}
+
+
+@pytest.fixture
+def refused_pins(monkeypatch):
+    """The sizes of the pinned memory that is requested in a new process, all of which is refused."""
+    empty, sizes = torch.empty, []
+
+    def refusing(*size, pin_memory=False, **options):
+        if pin_memory:
+            sizes.append(size)
+            raise RuntimeError("CUDA error: out of memory\nCUDA kernel errors might be asynchronously reported")
+        return empty(*size, **options)
+
+    monkeypatch.delenv("OFFBEAT_PIN_MEMORY", raising=False)
+    monkeypatch.setattr(devices, "_pinning", cache(devices._Pinning))
+    monkeypatch.setattr(devices, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(devices, "platform", SimpleNamespace(release=lambda: "6.8.0-generic"))
+    monkeypatch.setattr(torch.fake, "is_available", lambda: True)
+    monkeypatch.setattr(torch, "empty", refusing)
+    return sizes
+
+
+def test_ordinary_memory_takes_the_place_of_pinned_memory_that_is_refused(refused_pins, caplog):
+    home = home_of([t := random(0, D).to(DEVICE)])
+    home.write(home.lend() + 1)
+    assert torch.equal(t.cpu(), random(0, D) + 1)
+    assert len(refused_pins) == caplog.text.count("pinned (CUDA error: out of memory), so copies") == 1
+
+
+@pytest.mark.parametrize(
+    ("release", "variable", "pins"),
+    [("6.8.0-generic", "0", False), ("6.6.87.2-microsoft-standard-WSL2", "", False), ("6.6-microsoft", "1", True)],
+)
+def test_nothing_is_pinned_in_wsl_unless_a_variable_says_otherwise(release, variable, pins, refused_pins, monkeypatch):
+    monkeypatch.setenv("OFFBEAT_PIN_MEMORY", variable)
+    devices.platform.release = lambda: release
+    devices.pinned(4, torch.float32, DEVICE)
+    assert bool(refused_pins) is pins
+
+
+def test_another_value_of_that_variable_is_refused(refused_pins, monkeypatch):
+    monkeypatch.setenv("OFFBEAT_PIN_MEMORY", "no")
+    with pytest.raises(ValueError, match="OFFBEAT_PIN_MEMORY = 'no': must be 0 or 1"):
+        devices.pinned(4, torch.float32, DEVICE)

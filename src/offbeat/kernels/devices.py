@@ -2,14 +2,20 @@
 
 Launching a kernel or waiting for a GPU takes longer than copying one block, so vectors are copied in *pieces* of
 `PIECE` blocks. A piece goes through pinned memory without blocking: it is copied while the CPU sends or computes the
-previous one. torch reuses pinned memory for the next piece, but not before its copies have finished.
+previous one. torch reuses pinned memory for the next piece, but not before its copies have finished. Where no memory
+can be pinned, ordinary memory takes its place, and the copies block.
 """
 
 from __future__ import annotations
 
+import logging
+import os
+import platform
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from typing import Any
 
 import torch
@@ -22,6 +28,7 @@ PIECE = 64
 """Blocks in a piece: 64 MiB of float32. A pass over a billion parameters then waits 60 times."""
 KEPT = 4
 """The maximum number of pieces that one `Downloads` holds. A pass needs two, and two passes may overlap."""
+PIN = "OFFBEAT_PIN_MEMORY"
 
 Parts = Callable[[int, int], Iterable[Tensor]]
 """Returns the views of tensors that make up the elements of a vector from ``start`` to ``stop``."""
@@ -40,15 +47,53 @@ def ranges(size: int, width: int = 0) -> list[tuple[int, int]]:
 
 def _streams(device: torch.device) -> Any:
     """The counterpart of ``torch.cuda`` for ``device``; None if it has no asynchronous copies. Apple's GPUs share main
-    memory, and have neither streams nor a use for pinned memory."""
-    module = None if device.type == "cpu" else getattr(torch, device.type, None)
+    memory, so they have no use for pinned memory, and their streams have another interface."""
+    module = None if device.type in ("cpu", "mps") else getattr(torch, device.type, None)
     return module if hasattr(module, "current_stream") else None
 
 
+class _Pinning:
+    """Whether this process pins memory. Raises ``ValueError`` unless ``OFFBEAT_PIN_MEMORY`` is 0, 1 or not set."""
+
+    def __init__(self) -> None:
+        text = os.environ.get(PIN, "")
+        if text not in ("", "0", "1"):
+            raise ValueError(f"{PIN} = {text!r}: must be 0 or 1")
+        # WSL pins only a few hundred MB, which the script's loader may need
+        is_wsl = sys.platform == "linux" and "microsoft" in platform.release().lower()
+        self.is_on = text == "1" if text else not is_wsl
+
+
+_pinning = cache(_Pinning)
+
+
 def pinned(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Uninitialised main memory [size] that ``device`` can read and write by itself."""
+    """Uninitialised main memory [size] that ``device`` can read and write by itself, if the system grants that."""
     module = _streams(device)
-    return torch.empty(size, dtype=dtype, device=b.CPU, pin_memory=module is not None and module.is_available())
+    if module is not None and _pinning().is_on and module.is_available():
+        try:
+            return torch.empty(size, dtype=dtype, device=b.CPU, pin_memory=True)
+        except RuntimeError as error:
+            _pinning().is_on, reason = False, str(error).partition("\n")[0]
+            logging.getLogger("offbeat").warning(
+                f"no more memory can be pinned ({reason}), so copies to and from {device} use ordinary memory, which is "
+                f"slower. If the script's loader lacks pinned memory too, set {PIN}=0"
+            )
+    return torch.empty(size, dtype=dtype, device=b.CPU)
+
+
+def _downloadable(parts: Iterable[Tensor], buffer: Tensor) -> list[Tensor]:
+    """``parts``, or else one tensor with their numbers on their device, so that each goes into ``buffer`` [n] as it is.
+
+    MPS refuses to copy to an address that is no multiple of 4. If such a copy changes the dtype, some versions of torch
+    read the wrong numbers, or overwrite the source.
+    """
+    parts, address = list(parts), buffer.data_ptr()
+    for part in parts:
+        if not part.is_cpu and (address % 4 or part.dtype is not buffer.dtype):
+            return [b.concatenated(parts, buffer.dtype, part.device)]
+        address += part.numel() * buffer.itemsize
+    return parts
 
 
 class Transfer:
@@ -57,7 +102,7 @@ class Transfer:
 
     def __init__(self, buffer: Tensor, parts: Iterable[Tensor], down: bool, adds: bool = False) -> None:
         self.buffer, modules = buffer, {}
-        for part, own in b.beside(parts, buffer):
+        for part, own in b.beside(_downloadable(parts, buffer) if down else parts, buffer):
             module = modules[part.device] = _streams(part.device)
             if adds:
                 there = torch.empty(own.shape, dtype=own.dtype, device=part.device)
