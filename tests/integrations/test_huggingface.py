@@ -513,6 +513,16 @@ def test_the_run_gets_the_loss_that_the_trainer_logs(
     assert [event.loss for event in run.trace()] == pytest.approx(logged, abs=1e-4)
 
 
+@pytest.mark.parametrize(("version", "is_step"), [("5.27.0", False), ("5.27.1", True), ("5.28.0.dev0", True)])
+def test_the_rest_of_a_stream_is_a_step_from_the_version_on_that_takes_it(
+    version: str, is_step: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker: Any = trainer(tmp_path, max_steps=1)
+    monkeypatch.setattr("offbeat.integrations.huggingface.transformers.__version__", version)
+    distribute(worker).train()
+    assert worker._plan.short_step is is_step
+
+
 @pytest.mark.parametrize("name", ["Trainer._run_epoch", "Trainer._track_num_input_tokens"])
 def test_a_version_that_has_renamed_an_overridden_method_is_refused(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -45,6 +46,8 @@ except ImportError as error:
 T = TypeVar("T", bound=transformers.Trainer)
 OLDEST = (5, 19)
 """The first version of transformers that has the inner methods and attributes which are used here."""
+SHORT_STEP = (5, 27, 1)
+"""The first version that takes a step on the last minibatches of a stream. Earlier ones add them to the next step."""
 FILLER: Any = object()
 """Stands for a minibatch that a short step lacks. The trainer steps after a fixed number of them."""
 
@@ -72,7 +75,7 @@ def distribute(
     Raises ``ValueError`` if the trainer has settings that are not supported.
     """
     args = trainer.args
-    if tuple(map(int, transformers.__version__.split(".")[:2])) < OLDEST:
+    if _version() < OLDEST:
         oldest = ".".join(map(str, OLDEST))
         raise ValueError(f"transformers {transformers.__version__} is too old: pip install 'transformers>={oldest}'")
     if args.world_size > 1:
@@ -82,7 +85,8 @@ def distribute(
         )
     if args.n_gpu > 1:
         raise ValueError(
-            f"the Trainer would use {args.n_gpu} GPUs, but a worker uses only one: set CUDA_VISIBLE_DEVICES"
+            f"the Trainer would use {args.n_gpu} GPUs, but a worker uses only one: launch with --gpus 1, or set "
+            "CUDA_VISIBLE_DEVICES"
         )
     for name in ("deepspeed", "fsdp", "auto_find_batch_size"):
         if getattr(args, name, None):
@@ -100,6 +104,10 @@ def distribute(
     trainer.remove_callback(DefaultFlowCallback)
     extend(trainer.callback_handler, _Handler).callbacks.insert(0, _RunFlow(trainer))
     return trainer
+
+
+def _version() -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", transformers.__version__)[:3]))
 
 
 @contextlib.contextmanager
@@ -134,6 +142,7 @@ class _Distributed:
     _steps: Steps  # of the present epoch
     _epoch_length: int  # its minibatches, as the trainer counts them
     _step_length: int  # the minibatches of the present step
+    _lacking: int  # how many more a full step has
     _losses: list[Tensor]  # its parts of that step's loss
     _ending: contextlib.ExitStack
     _result: Result | None
@@ -157,7 +166,7 @@ class _Distributed:
         if self._own_checkpoint is not None:
             _restore_callbacks(self.callback_handler.callbacks, self.state.stateful_callbacks)
         start = 0 if checkpoint is None else _saved_step(Path(checkpoint)) or 0
-        self._plan = Plan(start=start, stop=max_steps, short_step=False)
+        self._plan = Plan(start=start, stop=max_steps, short_step=_version() >= SHORT_STEP)
         return start // steps_per_epoch, 0
 
     def _join(self) -> Replica:
@@ -211,7 +220,7 @@ class _Distributed:
         plan = plan._replace(set_epoch=lambda number: _set_epoch(loader, number))
         if is_first and self.args.ignore_data_skip and not is_sized:
             plan = plan._replace(first=plan.start)
-        self._epoch_length = kwargs["steps_in_epoch"]
+        self._epoch_length, self._lacking = kwargs["steps_in_epoch"], 0
         self._steps = Steps(replica, loader, epoch, self.args.gradient_accumulation_steps, plan)
         with contextlib.closing(self._steps) as steps:
             # as in the trainer, random states are loaded before the epoch, or after the minibatches that are skipped
@@ -241,9 +250,9 @@ class _Distributed:
             advance(self.lr_scheduler, position - 1)  # by the steps of the other workers
         minibatches, items = this.get_batch_samples(iter(step), len(step), device)
         self._step_length = len(minibatches)
-        is_rest_of_stream = position < steps.first + steps.done  # the trainer adds it to the next step
-        self.callback_handler.fillers = fillers = 0 if is_rest_of_stream else num_batches - len(minibatches)
-        return [FILLER] * fillers + minibatches, items
+        is_rest_of_stream = position < steps.first + steps.done  # see `SHORT_STEP`
+        self.callback_handler.fillers = self._lacking = 0 if is_rest_of_stream else num_batches - len(minibatches)
+        return [FILLER] * self._lacking + minibatches, items
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         this: Any = super()
@@ -393,7 +402,7 @@ class _RunFlow(DefaultFlowCallback):
         """Set the trainer's ``global_step`` to the run's ``step``, and decide for all steps in between."""
         trainer, counted, steps = self.trainer, state.global_step, self.trainer._steps
         control.should_training_stop |= step >= state.max_steps
-        minibatches = max(0, step - steps.first) * args.gradient_accumulation_steps
+        minibatches = max(0, (step - steps.first) * args.gradient_accumulation_steps - trainer._lacking)
         state.epoch = steps.epoch + min(1.0, minibatches / trainer._epoch_length)
         step = max(step, self.last_step)  # less than `counted` after a minibatch that another worker has returned
         # both are shifted, so that mean losses and speeds count only the steps of this worker
