@@ -154,18 +154,19 @@ def test_a_backend_that_cannot_be_used_is_refused(start_run: Callable[..., Run])
     assert lines == ["OFFBEAT_BACKEND = 'gloo' has no effect: asgd does not average"]
 
 
-@pytest.mark.parametrize("before", [None, "1"])
+@pytest.mark.parametrize(("before", "kind"), [(None, "ProcessGroupNCCL"), ("1", "ProcessGroupNCCL2")])
 def test_the_error_handling_of_a_scripts_own_nccl_groups_stays(
-    before: str | None, monkeypatch: pytest.MonkeyPatch
+    before: str | None, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Our group has no watchdog, and an error in it ends no process."""
+    """Our group has no watchdog, and an error in it ends no process. torch may have only its newer class."""
     names = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_BLOCKING_WAIT"
 
     def group(*arguments: Any) -> list[str]:
         return [os.environ[name] for name in names]
 
     group.Options = lambda: SimpleNamespace(config=SimpleNamespace())
-    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", group, raising=False)
+    monkeypatch.delattr(torch.distributed, "ProcessGroupNCCL", raising=False)
+    monkeypatch.setattr(torch.distributed, kind, group, raising=False)
     monkeypatch.setattr(os, "environ", dict.fromkeys(names, before) if before else {})
     assert object.__new__(Nccl).create(None, 0, 2, timedelta(seconds=1)) == ["0", "1"]
     assert [os.environ.get(name) for name in names] == [before, before]

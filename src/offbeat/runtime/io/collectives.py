@@ -82,7 +82,8 @@ class Nccl(Backend):
         self.exclusive = str(torch.cuda.get_device_properties(device).uuid)
 
     def create(self, store: Any, rank: int, size: int, timeout: timedelta) -> Any:
-        nccl = dist.ProcessGroupNCCL
+        # torch is replacing the first by the second, which takes the same options and variables
+        nccl = getattr(dist, "ProcessGroupNCCL", None) or dist.ProcessGroupNCCL2
         options = nccl.Options()
         options.config.blocking = 0  # else forming a group with a dead member has no time-out
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))
