@@ -40,7 +40,7 @@ test-system: install
 	$(BIN)/python -m pytest $(PARALLEL) $(addprefix --ignore ,$(QUICK)) -m "not matrix"
 
 # And every method over every transport, each port under each method, the trainers of other libraries, and both Trainers
-# at the lowest versions that the extras allow.
+# and the dependencies at the lowest versions that pyproject.toml allows.
 OLDEST := transformers==5.19.0 accelerate==1.10.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0
 test-all: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[trainers]'
@@ -48,6 +48,7 @@ test-all: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target build/oldest $(OLDEST)
 	PYTHONPATH=build/oldest $(BIN)/python -m pytest $(PARALLEL) -W ignore::DeprecationWarning \
 		tests/integrations/test_huggingface.py tests/integrations/test_lightning.py -k "not another_library"
+	$(BIN)/python tests/project/lowest.py $(PARALLEL)
 
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.
 test-clusters: install

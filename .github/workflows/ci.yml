@@ -45,6 +45,8 @@ jobs:
       - run: python -m pytest --numprocesses auto --dist loadfile -m "$CASES"
         env:
           CASES: ${{ contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && 'matrix or not matrix' || 'not matrix' }}
+      - if: matrix.python == '3.11'  # the lowest version of each other dependency too
+        run: python tests/project/lowest.py --numprocesses auto --dist loadfile
 
   newest:
     name: tests with the newest version of each dependency
@@ -78,6 +80,10 @@ jobs:
         run: >-
           python -m pytest tests/runtime/io/test_tls.py tests/runtime/io/test_strangers.py
           tests/runtime/host/test_model_file.py::test_a_launched_run_has_both_files
+      - if: matrix.os == 'macos-latest'  # steps on MPS, with the torch that a user gets
+        run: |
+          python -m pip install --upgrade torch
+          OFFBEAT_DEVICE=mps python -m pytest tests/replica/test_devices.py -k odd_size
 
   docs:
     runs-on: ubuntu-latest

@@ -12,6 +12,7 @@ import pytest
 import offbeat as ob
 from offbeat import __version__
 from tests import ROOT
+from tests.project.lowest import lowest
 
 PROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 PINS = dict(
@@ -68,10 +69,16 @@ def test_the_workflow_uses_targets_files_and_versions_that_exist() -> None:
     files = re.findall(r"tests/[\w/]+\.py", workflow)
     assert len(files) >= 5
     assert all((ROOT / name).is_file() for name in files)
-    lowest = PROJECT["dependencies"][0].removeprefix("torch>=")
-    assert f'python: "{PROJECT["requires-python"].removeprefix(">=")}", torch: "=={lowest}.*"' in workflow
+    oldest = PROJECT["dependencies"][0].removeprefix("torch>=")
+    assert f'python: "{PROJECT["requires-python"].removeprefix(">=")}", torch: "=={oldest}.*"' in workflow
     for version in re.findall(r'python: "(3\.\d+)"', workflow):
         assert f"Programming Language :: Python :: {version}" in PROJECT["classifiers"]
+
+
+def test_each_dependency_is_tested_at_its_lower_bound() -> None:
+    assert len(lowest()) == len(PROJECT["dependencies"]) - 1
+    assert all(re.fullmatch(r"[\w-]+==[\d.]+(;.*)?", pin) for pin in lowest())
+    assert all("python tests/project/lowest.py" in read_text(name) for name in ("Makefile", ".github/workflows/ci.yml"))
 
 
 def test_no_hint_asks_an_index_for_offbeat() -> None:
