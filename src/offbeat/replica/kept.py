@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_map
 
 from ..runtime.protocol.leases import MAX_NOTE
 from .data.passes import Passes
+from .excerpt import excerpt
 
 INTERVAL = 1.0
 """Within a pass, the least seconds between two looks at the objects."""
@@ -40,7 +41,7 @@ class KeptObjects:
             isinstance(kept, MutableMapping) or all(hasattr(kept, name) for name in ("state_dict", "load_state_dict"))
         ):
             raise ValueError(
-                f"register_for_checkpointing: {' '.join(repr(kept).split())[:60]} cannot be restored in place: pass an "
+                f"register_for_checkpointing: {excerpt(kept)} cannot be restored in place: pass an "
                 "object with state_dict and load_state_dict, or put the value into a dictionary and pass that"
             )
         if self._registered == MOST:

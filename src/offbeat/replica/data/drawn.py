@@ -34,7 +34,7 @@ def require_same(data: Any, passes: Passes) -> None:
     if not passes.alone:
         run_digest, run_size = json.loads(passes.first_note("data of steps", dumps_note([digest, size])))
         if digest != run_digest or not math.isclose(size, run_size, rel_tol=ROUNDING / 100):
-            passes.worker.report.warnings.append("it is refused, because its data differ from the run's")
+            passes.report_refusal("its data differ from the run's")
             raise ValueError(
                 "steps: the data differ from those of the run's first worker: copy the same files to all machines"
             )

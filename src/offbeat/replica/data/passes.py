@@ -12,9 +12,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ..._base.log import printable
 from ...runtime.protocol.leases import COUNTED, Grant, Key, Lease, LeaseRequest, Opening
-from ...runtime.worker.driver import Driver
+from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
@@ -256,8 +255,7 @@ class Passes:
         with self.guard.driving():
             grant = self.worker.request_leases(request)
         self.worker.learn(grant)
-        if grant.refused:
-            raise ValueError(printable(grant.refused))
+        raise_refusal(grant.refused)
         if grant.warning:
             self.warn_once(grant.warning, grant.warning)
         return grant
@@ -267,6 +265,10 @@ class Passes:
         if kind not in self._logged and not self.alone:
             self.worker.report.warnings.append(text[:2000])
         self.warn_once(kind, f"worker {self.worker.terms.worker}: {text}")
+
+    def report_refusal(self, reason: str) -> None:
+        """Tell the host's terminal why this worker, which ``reason`` calls "it", is about to raise an error."""
+        self.worker.report.warnings.append(f"it is refused, because {reason}")
 
     def warn_once(self, kind: str, text: str) -> None:
         """Log ``text``, unless a warning of this ``kind`` was logged before."""

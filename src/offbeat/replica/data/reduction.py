@@ -11,6 +11,7 @@ from torch import Tensor
 
 from ...runtime.protocol.epoch_sums import MAX_NUMBERS, Part
 from ...runtime.protocol.leases import LeaseRequest
+from ..excerpt import excerpt
 from .passes import Passes
 
 Reduction = Literal["sum", "mean"]
@@ -51,8 +52,7 @@ def _checked(value: Any, reduction: str, wait: float) -> Tensor:
         return torch.tensor(float(value), dtype=torch.float64)
     except (TypeError, ValueError, RuntimeError):
         raise ValueError(
-            f"reduce: value = {' '.join(repr(value).split())[:60]}: must be a number, or a tensor of at most "
-            f"{MAX_NUMBERS:,} numbers"
+            f"reduce: value = {excerpt(value)}: must be a number, or a tensor of at most {MAX_NUMBERS:,} numbers"
         ) from None
 
 

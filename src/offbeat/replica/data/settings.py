@@ -88,7 +88,7 @@ class RunSettings:
                     f"its learning rate schedule differs from worker 0's: it begins at lr={ours:g}, and not at "
                     f"{theirs:g}. Give all machines the same settings"
                 )
-                self.passes.worker.report.warnings.append(f"it is refused, because {text}")
+                self.passes.report_refusal(text)
                 raise ValueError(f"worker {self.passes.worker.terms.worker}: {text}")
         is_scheduled = any(rate is not None for rate in own["initial rates"] + run["initial rates"])
         now = [_number(group.get("lr")) for group in self.optimizer.param_groups]

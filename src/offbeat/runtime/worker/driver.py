@@ -163,16 +163,14 @@ class Driver(ABC):
         with self.lock:
             self.current_pass, queue = opening, self.leases.setdefault(opening.key, deque())
             self.drawn_order, self.may_get_more = opening.order, False
-            if self.refusal:
-                raise ValueError(printable(self.refusal))
+            raise_refusal(self.refusal)
             if queue and self.skipped and not self.left:  # at once, before the other workers end their loops
                 self.request_leases(LeaseRequest())
             if not queue and not self.left:
                 grant = self.request_leases(
                     LeaseRequest(open=opening, minibatches=1, served=served, this_pass_only=this_pass_only)
                 )
-                if grant.refused:
-                    raise ValueError(printable(grant.refused))
+                raise_refusal(grant.refused)
                 if grant.warning:
                     self.log.warning(grant.warning)
                 queue.extend(grant.leases)
@@ -423,3 +421,9 @@ class Driver(ABC):
     @abstractmethod
     def _leave(self, done: bool) -> None:
         """Leave the run cleanly."""
+
+
+def raise_refusal(reason: str) -> None:
+    """Raise ``ValueError`` with a `Grant.refused`, unless that is empty."""
+    if reason:
+        raise ValueError(printable(reason))
