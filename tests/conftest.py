@@ -29,6 +29,7 @@ from tests.support.runs import (
 )
 
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, stopped workers would have another exit status
+os.environ["OFFBEAT_ALLOW_CPU"] = "1"  # on a machine with a GPU, each run would have a warning
 
 SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "test_disaster.py"}
 """Files that run first, so that no pytest process is still busy with one of them when all others have finished."""

@@ -635,3 +635,22 @@ def test_a_replica_needs_no_float64_on_its_device(method: ob.Method, monkeypatch
             replica.step()
     assert torch.float32 in dtypes
     assert torch.float64 not in dtypes
+
+
+@has_device
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
+def test_a_model_with_a_parameter_of_an_odd_size_trains_in_a_run(serve: Callable[..., Any], dtype: torch.dtype) -> None:
+    """The CI runs this on MPS."""
+    torch.manual_seed(0)
+    model, x = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2)).to(DEVICE, dtype), torch.ones(2, 4).to(DEVICE, dtype)
+    run, losses = serve(RunConfig(ob.Automatic(), workers=1)), []
+    with ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=run.rendezvous(0)) as replica:
+        for _ in replica.steps(20):
+            losses.append(model(x).square().mean())
+            losses[-1].backward()
+            replica.step(losses[-1])
+    run.join()
+    assert run.server.status()["devices"]["0"].startswith(DEVICE.type)
+    assert losses[-1].item() < losses[0].item() / 10
+    trained = torch.cat([p.detach().cpu().float().flatten() for p in model.parameters()])
+    assert torch.allclose(dense(run.server.x()), trained, atol=0.02)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import multiprocessing.spawn
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from offbeat.core.server import ParameterServer
 from offbeat.model.flat import Flat
 from offbeat.replica import joining
 from offbeat.runtime.protocol.leases import COUNTED
+from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.bowl import same
 from tests.support.gate import Gate
 from tests.support.runs import TOKEN, Processes, wait_until
@@ -444,3 +446,36 @@ def test_loaders_that_cannot_be_shared_are_refused(serve: Serve) -> None:
     with pytest.raises(RuntimeError, match="has left its run"):
         replica.step()
     wait_for_end(run)
+
+
+UNGUARDED = """
+import offbeat as ob, torch
+
+model = torch.nn.Linear(1, 1)
+loader = torch.utils.data.DataLoader(torch.ones(4, 1), num_workers=1, multiprocessing_context={context!r})
+replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1))
+for x in replica.shard(loader):
+    model(x).sum().backward()
+    replica.step()
+"""
+
+
+@pytest.mark.matrix(shown="replica/test_replica.py::test_a_process_that_runs_the_script_again_does_not_join")
+@pytest.mark.parametrize("context", ["spawn", "forkserver"])
+def test_a_launch_of_a_script_that_its_loader_runs_again_fails_and_names_the_guard(
+    processes: Processes, context: str
+) -> None:
+    (processes.folder / "train.py").write_text(UNGUARDED.format(context=context))
+    process = processes.start("-m", "offbeat", "launch", "--workers", "1", "--restarts", "0", "train.py", forked=False)
+    assert processes.wait(process) == 3
+    assert 'under `if __name__ == "__main__":`' in processes.output(process)
+
+
+def test_a_process_that_runs_the_script_again_does_not_join(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Alone, such a replica does no harm."""
+    monkeypatch.setattr(multiprocessing.current_process(), "_inheriting", True, raising=False)
+    with pytest.raises(RuntimeError, match="bootstrapping"):  # the flag is that of multiprocessing
+        multiprocessing.spawn.get_preparation_data("")
+    with pytest.raises(RuntimeError, match='if __name__ == "__main__":'):
+        ob.Replica(nn.Linear(1, 1), ob.ASGD(), rendezvous=Rendezvous(("127.0.0.1:1",), worker=0, patience=0))
+    ob.Replica(nn.Linear(1, 1), ob.ASGD()).leave()

@@ -200,6 +200,13 @@ def test_the_page_of_a_run_with_an_invitation_names_its_machines(tmp_path: Path)
     assert "<tr><td>laptop</td><td>30</td>" in text
     assert "desk: 23" in text
     assert not re.search(r"worker \d", text)
+    assert "device</th>" not in text
+
+
+def test_the_page_of_a_real_run_has_the_device_of_each_worker(tmp_path: Path) -> None:
+    (tmp_path / "status.json").write_text(json.dumps({"devices": {"0": "cuda:0, RTX 4070", "1": "cpu"}}))
+    text = check_page(page(Single(in_rounds((0.1, 0.3)), EMPTY_SUMMARY), tmp_path))
+    assert re.findall(r"<td>([^<]*)</td></tr>", text) == ["cuda:0, RTX 4070", "cpu"]
 
 
 def test_the_figures_of_the_automatic_mode_have_titles_in_words() -> None:

@@ -61,6 +61,8 @@ def test_the_page_shows_the_death_of_a_worker(processes: Processes, tmp_path: Pa
             lambda: browser.evaluate(PATHS) == {"chart-loss": 1, "chart-rate": 4, "chart-lag": 4, "chart-gap": 4},
             "curves",
         )
+        devices = "[...document.querySelectorAll('#workers tr')].map(row => row.children[2].innerText)"
+        wait_until(lambda: browser.evaluate(devices) == ["cpu"] * 4, "the device of each worker")
         titles = browser.evaluate("[...document.querySelectorAll('[id^=chart-] h2')].map(title => title.textContent)")
         assert titles[1] == "Gradients per second each worker"
         assert "times" in browser.evaluate("document.getElementById('work').textContent")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import weakref
 
@@ -31,6 +32,19 @@ def register(worker: Driver, rendezvous: Rendezvous) -> None:
     """Record that a replica's ``worker`` has joined, for `refuse_second`."""
     if rendezvous.servers and rendezvous.worker is not None:
         _workers[rendezvous.servers, rendezvous.worker] = worker
+
+
+def refuse_import(rendezvous: Rendezvous) -> None:
+    """Raise ``RuntimeError`` if ``multiprocessing`` is running the script again to start a process, as for a loader.
+
+    That process has inherited the worker's variables, and would try to take its place in the run.
+    """
+    # the flag by which multiprocessing itself refuses to start a process at this time
+    if rendezvous.servers and getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise RuntimeError(
+            "a process that the script has started, such as a DataLoader's, runs the script again and creates a second "
+            'Replica: put the Replica and the training loop under `if __name__ == "__main__":`, or use num_workers=0'
+        )
 
 
 def refuse_second(rendezvous: Rendezvous) -> None:

@@ -47,7 +47,7 @@ from .data.skips import Skips
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard, failed, interrupted
 from .intervals import Intervals
-from .joining import choose_method, membership, refuse_second, register, warn_of_early_copy
+from .joining import choose_method, membership, refuse_import, refuse_second, register, warn_of_early_copy
 from .kept import KeptObjects
 from .model_sync import ModelSync
 from .models import Model, callable_modules, one_module
@@ -137,7 +137,8 @@ class Replica(Optimizer):
     Raises:
         ValueError: If the model cannot be flattened, if the run has a different model or method, or if
             ``scheduler`` is not a scheduler of ``optimizer``.
-        RuntimeError: If this process has already trained a model in this run.
+        RuntimeError: If this process has already trained a model in this run, or if it is a loader's process that runs
+            a script without ``if __name__ == "__main__":`` again.
         LinkLost: If the run cannot be reached.
         PermissionError: If the token is wrong.
 
@@ -181,6 +182,7 @@ class Replica(Optimizer):
         if buffers not in ("fresh", *RULES, "own"):
             raise ValueError(f'buffers = {buffers!r}: must be "fresh", "average", "first" or "own"')
         rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
+        refuse_import(rendezvous)
         self.model, self.flat = module, parameters_of(module)
         self.flat.keeps_gradients = keep_gradients
         self.ranks = RankGroup(group, self.flat.whole, self.flat.tensors[0].device)
@@ -207,6 +209,8 @@ class Replica(Optimizer):
         if default is not None:
             hello["default"] = repr(default)
         show_by_default()
+        if hello["warning"] and not rendezvous.servers:  # else the host shows it, once for all workers of a machine
+            WORKER.warning(hello["warning"])
         self._guard = ExitGuard(WORKER)
         self._guard.has_ranks = self.ranks.size > 1
         try:

@@ -133,7 +133,8 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
 
 
 def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path:
-    header, work, names = trace.header, trace.work(), RunStatus.read(Path(folder)).names
+    header, work, status = trace.header, trace.work(), RunStatus.read(Path(folder))
+    names = status.names
     said = [f"After {n.gradients:,} gradients: {n.text}" for n in trace.notices if n.what != "failed"]
     notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
     main = {"optimizer": header.get("optimizer"), **_results(Path(folder))}
@@ -176,7 +177,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         figures = [["metric", "value"], *entries(summary["figures"], trace)]
         body += ["<h2>All metrics</h2>", table(figures, set())]
     if work.workers:
-        body += ["<h2>Workers</h2>", table(_worker_lines(work, names), set())]
+        body += ["<h2>Workers</h2>", table(_worker_lines(work, names, status.devices), set())]
     method, task = (str(header.get(name) or "").partition("(")[0] for name in ("method", "problem"))
     if method == "Automatic" and header.get("optimizer"):
         method = " + ".join(part.partition("(")[0] for part in header["optimizer"].split(" + "))
@@ -214,13 +215,13 @@ def _incidents(trace: Trace) -> str:
     return ", ".join(f"{n:,} {INCIDENTS.get(what, (what, what))[n > 1]}" for what, n in counts.items())
 
 
-def _worker_lines(work: Work, names: Names) -> list[list[str]]:
-    """The table of the workers, with its titles."""
-    lines = [
-        [names.short(number), f"{pace.gradients:,}", show("step", pace.usual()[0]), percent(pace.waiting)]
-        for number, pace in sorted(work.workers.items())
-    ]
-    return [["worker", "gradients", "seconds of a typical step", "waiting"], *lines]
+def _worker_lines(work: Work, names: Names, devices: dict[int, str]) -> list[list[str]]:
+    """The table of the workers, with its titles. It has a column of ``devices`` if there are any."""
+    lines = [["worker", "gradients", "seconds of a typical step", "waiting", "device"]]
+    for number, pace in sorted(work.workers.items()):
+        figures = f"{pace.gradients:,}", show("step", pace.usual()[0]), percent(pace.waiting)
+        lines.append([names.short(number), *figures, devices.get(number, "-")])
+    return lines if devices else [line[:-1] for line in lines]
 
 
 def _provenance(header: dict[str, Any]) -> list[str]:

@@ -75,6 +75,11 @@ class RunStatus:
         return Names.of(self.content.get("machines", ()))
 
     @property
+    def devices(self) -> dict[int, str]:
+        """Where each worker computes, as far as that is known."""
+        return {int(worker): device for worker, device in self.content.get("devices", {}).items() if device}
+
+    @property
     def total(self) -> int | None:
         """Minibatches of the whole run; None if unknown."""
         total = self.content.get("total")

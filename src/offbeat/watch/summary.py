@@ -50,6 +50,7 @@ def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ())
         "result": str(Path(name, "model.pt")) if header.get("engine") == "runtime" else "",
         "work": view.work.sentences(status.names),
         "names": {str(number): name for number, name in status.names.items()},
+        "devices": {str(number): device for number, device in status.devices.items()},
         "gain": _rounded(view.work.round.get("gain")),
         "caveat": view.work.caveat(),
         "timeline": _timeline(view.timeline),

@@ -699,3 +699,13 @@ def test_a_host_says_that_it_is_busy_before_a_snapshot_that_may_outlast_its_work
     wait_until(lambda: runs[0].server.archive.number, "the snapshot after the first worker")
     assert "writing a snapshot" in seen
     second.leave(done=True)
+
+
+@pytest.mark.parametrize(("has_task", "ending"), [(True, "evaluating the model"), (False, "finishing")])
+def test_a_host_speaks_of_an_evaluation_only_if_the_run_has_a_task(serve: Serve, has_task: bool, ending: str) -> None:
+    seen, runs = set[str](), list[ServerThread]()
+    runs.append(serve(RunConfig(ob.ASGD(), workers=1), watch=lambda: seen.update(r.server.ending for r in runs)))
+    place = runs[0].rendezvous(0)
+    (connect_worker(place, PROBLEM) if has_task else ob.Replica(torch.nn.Linear(1, 1), rendezvous=place)).leave(True)
+    runs[0].join()
+    assert seen & {"evaluating the model", "finishing"} == {ending}

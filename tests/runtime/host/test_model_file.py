@@ -41,7 +41,7 @@ from offbeat.runtime.protocol.conversions import Conversion, View
 from offbeat.runtime.protocol.description import ModelDescription, StateEntry
 from offbeat.runtime.protocol.frames import Hello
 from offbeat.runtime.protocol.model_state import Changed, ModelState
-from offbeat.runtime.worker.describe import module_hello
+from offbeat.runtime.worker.describe import describe, module_hello
 from offbeat.runtime.worker.frozen import FrozenState
 from tests.support.runs import Processes, make_logger
 from tests.support.small import vector
@@ -405,6 +405,26 @@ def test_an_adapter_has_the_rows_of_added_tokens_or_the_log_names_them(tmp_path:
     log = write(tmp_path, model, sent)
     is_equal = torch.equal(PeftModel.from_pretrained(resized(), tmp_path)(TOKENS).logits, model(TOKENS).logits)
     assert (is_equal, "lacks base_model.model.model.embed_tokens.weight" in log) == (sent, not sent)
+
+
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_added_tokens_are_found_without_asking_the_hub(
+    tmp_path: Path, is_cached: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    base, commit, asked = llama(False), "0" * 40, []
+    if is_cached:
+        base.config.save_pretrained(tmp_path / "models--some--base/snapshots" / commit)
+        (tmp_path / "models--some--base/refs").mkdir()
+        (tmp_path / "models--some--base/refs/main").write_text(commit)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("peft.utils.save_and_load.check_file_exists_on_hf_hub", lambda *name: asked.append(name))
+    base.name_or_path = "some/base"
+    base.resize_token_embeddings(SIZES["vocab_size"] + 8, mean_resizing=False)
+    model = get_peft_model(base, LoraConfig(r=2, task_type="CAUSAL_LM"))
+    text = str(describe(model))
+    assert (asked, "embed_tokens" in text, "default cache" in caplog.text) == ([], is_cached, not is_cached)
+    assert model.peft_config["default"].base_model_name_or_path == "some/base"
+    assert '"base_model_name_or_path": "some/base"' in text
 
 
 @pytest.mark.parametrize("wrapped", [True, False])

@@ -1,4 +1,4 @@
-"""When a host takes its run for over, if more workers have joined than were launched."""
+"""What a host records of a worker that joins, and when it takes its run for over if more have joined than were launched."""
 
 from __future__ import annotations
 
@@ -118,3 +118,14 @@ def test_a_worker_that_stays_away_ends_the_run_after_a_while() -> None:
     host.advance(LINGER + 1)
     assert host.machine.over
     assert "never used: 1" in host.machine.records.checks.shortfalls()[0].text
+
+
+@pytest.mark.parametrize(("has_invitation", "told"), [(False, [0]), (True, [0, 1])])
+def test_a_warning_of_several_workers_is_announced_once_unless_they_may_be_guests(
+    has_invitation: bool, told: list[int]
+) -> None:
+    host = HostHarness(ob.ASGD(), workers=2, has_invitation=has_invitation)
+    for worker in range(2):
+        host.join(worker, torch.ones(4), worker=worker, device="cpu\x1b" * 1000, warning="it has a GPU")
+    assert host.machine.records.notices == [f"worker {worker}: it has a GPU" for worker in told]
+    assert all(text.isprintable() and 0 < len(text) < 1000 for text in host.machine.records.devices.values())

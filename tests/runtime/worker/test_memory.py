@@ -28,6 +28,22 @@ def test_a_worker_refuses_a_run_that_does_not_fit_with_the_figure_and_the_cures(
     ob.Replica(model, rendezvous=run.rendezvous(0, memory=(501 + 10 * copies) / 1000)).leave()
 
 
+@pytest.mark.parametrize(
+    ("allocated", "kind", "megabytes"), [(10, "AdamW", 540), (10, "SGD", 520), (100, "AdamW", 600)]
+)
+def test_a_mac_counts_the_memory_of_its_gpu_with_gradients_and_optimizer_state(
+    serve: Serve, allocated: int, kind: str, megabytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The model has 10 MB, and the script 500 MB beside those of the GPU."""
+    monkeypatch.setattr("offbeat.runtime.worker.joining.memory_in_use", lambda: 500e6)
+    monkeypatch.setattr("offbeat.runtime.worker.own_model.OwnModel.device", torch.device("mps", 0))
+    monkeypatch.setattr(torch.mps, "driver_allocated_memory", lambda: allocated * 10**6)
+    run, model = serve(run_config(ob.Automatic(), workers=1)), nn.Linear(2500, 1000)
+    optimizer = getattr(torch.optim, kind)([{"params": [model.weight]}, {"params": [model.bias], "lr": 0.1}], 0.01)
+    with pytest.raises(ValueError, match=f"needs at least {megabytes + 20} MB .*{megabytes} MB for the script"):
+        ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(0, memory=0.53))
+
+
 def test_a_worker_that_joins_again_does_not_count_its_state_twice(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -702,6 +702,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "work": self.work.figures(),
                 "joins": dict(machine.joins),
                 "steps": dict(machine.records.steps),
+                "devices": {str(worker): device for worker, device in machine.records.devices.items()},
                 "finished": sorted(machine.finished),
                 "is_awaiting": machine.is_awaiting,
                 "ending": self.ending,

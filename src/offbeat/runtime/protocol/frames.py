@@ -103,6 +103,10 @@ class Hello(Frame, tag=1):
     """Whether the worker has dialled a loopback address, so that it is probably on the host's machine."""
     optimizer_name: Short = ""
     """The script's optimizer as users read it, such as ``Adadelta(lr=1.0)``; empty: it has none."""
+    device: Short = ""
+    """Where the worker computes, as users read it, such as ``cuda:0, RTX 4070``."""
+    warning: Short = ""
+    """What is wrong with the worker's machine, such as a GPU that it does not use; empty: nothing."""
 
 
 class Refused(Frame, tag=2):

@@ -507,8 +507,7 @@ class HostMachine(ABC, Generic[S]):
         session.joins = self.joins[worker] = self.joins.get(worker, 0) + 1
         self.leases.join(worker)
         self._on_join(session)
-        self.records.trace(Incident(self.seconds, worker, "joined"))
-        self.records.log(f"worker {worker} has joined", INFO)
+        self.records.add_worker(session)
         self._admit_queued()
 
     def _admit_queued(self) -> None:

@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 import torch
 
+from ...core.descent import SGD, Adam, Rule
 from ...core.gossip import GossipMethod
+from ...core.groups import Grouped
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
 from ...core.rates import local_rule
@@ -115,6 +117,14 @@ def worker_copies(method: Method) -> int:
     return max(0, (numbers(2 * size) - numbers(size)) // size) + messages
 
 
+def training_copies(method: Method, optimizer: Rule | None) -> int:
+    """How many vectors like the parameters a worker has on its device at least, once it trains: these, their gradients,
+    and the state of its ``optimizer``, unless the server of ``method`` takes the steps. None: its state is unknown."""
+    rule = optimizer.groups[0] if isinstance(optimizer, Grouped) else optimizer
+    slots = 2 if isinstance(rule, Adam) else 1 if isinstance(rule, SGD) and rule.momentum else 0
+    return 2 if local_rule(method) is None else 2 + slots
+
+
 def _stored(tensors: Iterable[torch.Tensor]) -> int:
     """How many floating-point numbers the ``tensors`` take memory for. One that is `core.tree.unused` takes none."""
     return sum(t.numel() for t in tensors if t.is_floating_point() and all(t.stride()))
@@ -123,7 +133,7 @@ def _stored(tensors: Iterable[torch.Tensor]) -> int:
 def worker_shortage(method: Method, model: int, in_use: int, limit: float) -> str:
     """A message with the cures if ``limit`` bytes are too few for a worker; else an empty text.
 
-    One vector has ``model`` bytes, and the worker's process has ``in_use`` bytes already.
+    One vector has ``model`` bytes, and the script needs ``in_use`` bytes without the method.
     """
     copies = worker_copies(method) if in_use + MANY_COPIES * model > limit else 0
     if in_use + copies * model <= limit or not copies:
@@ -132,8 +142,8 @@ def worker_shortage(method: Method, model: int, in_use: int, limit: float) -> st
     if in_use < limit:
         cures.append(f"use a method with fewer copies, such as {'LocalSGD' if in_use + model <= limit else 'DanaZero'}")
     return (
-        f"this worker needs at least {amount(in_use + copies * model)} of main memory ({amount(in_use)} that the script "
-        f"has, and {amount(copies * model)} for the copies of the model that {method.name} keeps), and has "
+        f"this worker needs at least {amount(in_use + copies * model)} of main memory ({amount(in_use)} for the "
+        f"script, and {amount(copies * model)} for the copies of the model that {method.name} keeps), and has "
         f"{amount(limit)}: {', or '.join(cures)}; OFFBEAT_MEMORY=GB overrides the limit of the machine or "
         "container"
     )

@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable, Sequence
 
 from torch import Tensor
 
+from ..._base.log import printable
 from ...auto.best import BestModel
 from ...auto.pilot import Pilot
 from ...auto.watchdog import Vitals
@@ -16,7 +17,7 @@ from ...trace import Incident, Load, Note, Notice, Traffic
 from . import frames as f
 from .checks import Checks
 from .config import RunConfig
-from .events import WARNING, Effect, Log, Record
+from .events import INFO, WARNING, Effect, Log, Record
 from .leases import Grant, Lease, LeaseRequest, Leases, remedy
 from .sessions import Session, State
 
@@ -24,6 +25,8 @@ IN_A_ROW = 5
 """Consecutive steps at which two workers must be equal before they count as duplicates."""
 KEPT = 1000
 """Steps that are remembered. Duplicates are found if they are at most this many steps apart."""
+MAX_DEVICE = 400
+"""Characters of `Hello.device` that are kept."""
 MAX_NOTICES = 200
 """The number of notices from which no more warnings about workers are announced."""
 QUIET = 20
@@ -38,6 +41,8 @@ class Records:
     ) -> None:
         self.config, self.leases, self._emit, self._clock = config, leases, emit, clock
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
+        self.devices: dict[int, str] = {}  # the last `Hello.device` of each worker that has joined this process
+        self._warnings: set[str] = set()  # each `Hello.warning` that was announced
         self.refused = 0  # frames and workers
         self.last_gradient_at = 0.0  # in seconds of the run
         self.pilot: Pilot | None = None  # once the run has begun
@@ -45,6 +50,18 @@ class Records:
         self.notices: list[str] = []  # the texts of those of this process
         self.checks = Checks(leases)
         self._duplicates = DuplicateDetector()
+
+    def add_worker(self, session: Session) -> None:
+        """Record that a worker has joined. A warning that several workers have is announced once, unless they may be
+        guests, who each must learn that it is theirs."""
+        assert session.hello is not None
+        self.devices[session.worker] = printable(session.hello.device)[:MAX_DEVICE]
+        self.trace(Incident(self._clock(), session.worker, "joined"))
+        self.log(f"worker {session.worker} has joined", INFO)
+        text = session.hello.warning
+        if text and text not in self._warnings and not self.config.shard[0] and len(self.notices) < MAX_NOTICES:
+            self._warnings.update(() if self.config.has_invitation else [text])
+            self.tell(session, text)
 
     def grant_leases(self, session: Session, request: LeaseRequest) -> Grant:
         """Carry out a worker's request about minibatches, and return the answer.

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import os
 import sys
 import tempfile
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -21,6 +23,7 @@ from ..._base.log import WORKER
 from ...core.problem import Problem
 from ...model.layout import Layout, layout_of, task_layout, unwrapped
 from ..protocol.description import ModelDescription
+from .gpus import describe_devices, unused_gpu
 from .recorder import Recorder
 
 PEFT_PREFIX = "base_model.model."
@@ -37,6 +40,8 @@ class Introduction(TypedDict, total=False):
     default: str
     optimizer: str
     optimizer_name: str
+    device: str
+    warning: str
 
 
 def task_hello(problem: Problem) -> Introduction:
@@ -55,7 +60,14 @@ def module_hello(model: nn.Module) -> Introduction:
             "load_state_dict(..., strict=False), and call save_pretrained"
         )
         description = ModelDescription()
-    return {"layout": layout_of(model), "description": description._replace(dtypes=dtypes)}
+    devices = {p.device for p in model.parameters()}
+    is_sharded = any(hasattr(p, "to_local") for p in model.parameters())  # it may compute on a GPU and rest on the CPU
+    return {
+        "layout": layout_of(model),
+        "description": description._replace(dtypes=dtypes),
+        "device": describe_devices(devices),
+        "warning": "" if is_sharded else unused_gpu(devices),
+    }
 
 
 def describe(model: Any) -> ModelDescription:
@@ -172,7 +184,8 @@ def _adapter(model: Any, adapter: str, base: nn.Module, prefix: str) -> ModelDes
     # PEFT selects and renames these, and so shows what it would do to the tensors, without gathering any shards
     tokens = _stand_ins(model)
     sources = {id(token): keys[name] for name, token in tokens.items()}
-    with warnings.catch_warnings(action="ignore"):  # that it adds the embeddings, as after tokens were added
+    # it warns that it adds the embeddings, as after tokens were added
+    with warnings.catch_warnings(action="ignore"), _local_base(model.peft_config[adapter], base):
         selected = sys.modules["peft"].get_peft_model_state_dict(model, tokens, adapter)
     if computed := [name for name, token in selected.items() if id(token) not in sources]:
         raise ValueError(f"PEFT computes {computed[0]} from the trained tensors")
@@ -188,3 +201,27 @@ def _adapter(model: Any, adapter: str, base: nn.Module, prefix: str) -> ModelDes
         config.save_pretrained(folder, auto_mapping_dict=None if config.task_type else mapping)
         text = Path(folder, "adapter_config.json").read_text("utf-8")
     return ModelDescription((), "peft", [(prefix + name, key) for name, key in names.items()], text)
+
+
+@contextlib.contextmanager
+def _local_base(config: Any, base: nn.Module) -> Iterator[None]:
+    """A context in which an adapter's ``config`` names its ``base`` by a folder of this machine, or not at all.
+
+    PEFT compares the size of the vocabulary with that in the base's ``config.json``. For a name it would ask the hub.
+    """
+    name = folder = config.base_model_name_or_path
+    if name and not os.path.isfile(os.path.join(name, "config.json")):
+        found = None
+        with contextlib.suppress(ValueError):  # it is no name of a repository
+            found = sys.modules["huggingface_hub"].try_to_load_from_cache(name, "config.json")
+        folder = os.path.dirname(found) if isinstance(found, str) else None
+        if folder is None and hasattr(getattr(base, "config", None), "vocab_size"):
+            WORKER.warning(
+                f"{name} is not in the hub's default cache, so the run cannot tell whether tokens were added, and its "
+                "adapter will lack frozen embeddings: if you have added tokens, load the base model from a folder"
+            )
+    config.base_model_name_or_path = folder
+    try:
+        yield
+    finally:
+        config.base_model_name_or_path = name

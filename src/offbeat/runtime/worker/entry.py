@@ -25,6 +25,7 @@ from .describe import Introduction
 from .driver import Driver
 from .exchange import RankExchange, RemoteServer
 from .frozen import FrozenState
+from .gpus import describe_devices
 from .joining import Applicant
 from .own_model import OwnModel
 from .peer import Peer
@@ -119,6 +120,7 @@ def enter(
     # the first rank exchanges it with the host, and `FrozenState.joined` copies it to the others
     frozen = None if ranks.rank and ranks.whole else frozen
     hello = hello | Introduction(method="" if method is None else repr(method))
+    hello["device"] = hello.get("device") or describe_devices([model.device])
     applicant = Applicant(run, model, hello, parse, log, stopped, frozen)
     if isinstance(method, Automatic) and ranks.size > 1:
         raise ValueError(

@@ -10,16 +10,18 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+import torch
 from torch import Tensor
 
 from ..._base.cpus import memory, memory_in_use
 from ..._base.log import WORKER
 from ...core.method import Method
+from ...core.rates import local_rule
 from ...errors import LinkLost, NumberTaken
 from ..io.network import TLS, ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.admission import OtherKind, Parse
-from ..protocol.needs import PROCESS, worker_shortage
+from ..protocol.needs import PROCESS, training_copies, worker_shortage
 from ..protocol.wire import DTYPES
 from ..rendezvous import Rendezvous
 from .describe import Introduction
@@ -61,9 +63,19 @@ class Applicant:
             return
         limit = memory() if self.run.memory is None else self.run.memory * 1e9
         model = self.model.size * max(4, self.model.dtype.itemsize)
-        if shortage := worker_shortage(method, model, memory_in_use() or PROCESS, limit):
+        in_use = (memory_in_use() or PROCESS) + self._shared_memory(method)
+        if shortage := worker_shortage(method, model, in_use, limit):
             raise ValueError(shortage)
         self._has_room = True
+
+    def _shared_memory(self, method: Method) -> int:
+        """The bytes of main memory that the model's device takes in training, at least. Only Apple's GPUs take any."""
+        home, text = self.model.home, self.introduction.get("optimizer")
+        if home is None or self.model.device.type != "mps":
+            return 0
+        copies = training_copies(method, self.parse(text) if text else local_rule(method))
+        # not their sum, because the script may have its gradients and its optimizer's state already
+        return max(torch.mps.driver_allocated_memory(), copies * sum(t.nbytes for t in home.parts(0, home.size)))
 
     def changes(self, done: bool) -> Iterable[tuple[f.StateTensor, Tensor]]:
         """What to send before leaving: see `FrozenState.changed`."""
