@@ -142,7 +142,6 @@ def test_help_of_compare_has_the_flags_of_a_grid(capsys: pytest.CaptureFixture[s
         ("server", "--idle-timeout", "--linger", "5"),
         ("worker", "--task", "--problem", "Digits()"),
         ("replay run", "--task", "--problem", "Digits()"),
-        ("join", "--may-differ", "--own", "lr"),
         ("join", "--show-worker", "--show", "all"),
         ("simulate", "--workers", "--learners", "3"),
     ],
@@ -155,6 +154,25 @@ def test_both_spellings_of_a_flag_mean_the_same_and_the_help_shows_both(
     by_new, by_old = (parsed([*arguments, flag, *value.split()]) for flag in (new, old))
     assert by_new == by_old != parsed(arguments)
     assert re.search(rf" {old}( \S+)?,( --no-\S+,)? {new}\b", output(capsys, name, "--help"))
+
+
+def test_the_earlier_name_of_may_differ_works_and_is_not_in_the_help(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.warns(DeprecationWarning, match="--may-differ"):
+        assert cli.flags.parse(cli.COMMANDS["join"].load(), "join", ["--own", "lr"]).may_differ == "lr"
+    assert re.findall("--own|--may-differ", output(capsys, "join", "--help")) == ["--may-differ"]
+
+
+@pytest.mark.parametrize(
+    ("given", "listed"), [("", []), ("--method dana-zero", ["--momentum"]), ("--task=digits", ["--batch"])]
+)
+def test_help_of_launch_has_the_flags_of_a_method_or_a_task_only_if_one_is_named(
+    capsys: pytest.CaptureFixture[str], given: str, listed: list[str]
+) -> None:
+    text = output(capsys, "launch", *given.split(), "--help")
+    assert [flag for flag in ("--momentum", "--batch") if f" {flag} " in text] == listed
+    assert "trains in the automatic mode" in " ".join(text.split())
+    launch = cli.flags.parse(cli.COMMANDS["launch"].load(), "launch", ["--momentum", "0.5", "--batch", "3"])
+    assert (launch.settings.momentum, launch.data.batch) == (0.5, 3)
 
 
 @pytest.mark.parametrize("command", ["launch", "server", "simulate", "compare"])

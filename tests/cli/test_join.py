@@ -112,7 +112,7 @@ def test_a_machine_that_differs_is_told_how_and_starts_no_worker(home: Home) -> 
     right, home.invitation = home.invitation, replace(home.invitation, token="0" * 32)
     home.ends(home.guest("laptop", "train.py"), 3, "belongs to another run than this invitation")
     home.invitation = right
-    guest = home.guest("laptop", "--own", "lr", "--no-model", "train.py", "--lr", "2")
+    guest = home.guest("laptop", "--may-differ", "lr", "--no-model", "train.py", "--lr", "2")
     home.shows(guest, "this is worker 1")
     home.gate.open()
     home.ends(guest, 0)

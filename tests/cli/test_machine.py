@@ -11,6 +11,8 @@ from offbeat.cli import machine
 from offbeat.cli.flags import parse
 from offbeat.cli.join import Join
 from offbeat.cli.launch import LaunchCommand
+from offbeat.watch.status import RunStatus
+from tests.support.fake_gpus import pretend_cuda
 
 
 @pytest.fixture(autouse=True)
@@ -25,7 +27,7 @@ def _plain_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_each_gpu_gets_a_worker_only_with_an_invitation(
     gpus: int, workers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
+    pretend_cuda(monkeypatch, gpus)
     assert parse(LaunchCommand, "launch", ["--invite", "train.py"]).workers == workers
     assert parse(Join, "join", ["word", "train.py"]).workers == workers
     assert parse(LaunchCommand, "launch", ["--invite", "--workers", "5", "train.py"]).workers == 5
@@ -37,12 +39,68 @@ def test_workers_get_the_visible_gpus_in_turn_and_share_the_cores(
     variable: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(machine, "cpus", lambda: 7)
-    monkeypatch.setattr("torch.cuda.device_count", lambda: 0)
+    pretend_cuda(monkeypatch, 0)
     assert machine.worker_variables(1) == [{"OMP_NUM_THREADS": "7"}]
-    monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
+    pretend_cuda(monkeypatch, 2)
     assert [each["CUDA_VISIBLE_DEVICES"] for each in machine.worker_variables(2)] == ["0", "1"]
     monkeypatch.setenv(variable, "3, GPU-8f")
     assert machine.worker_variables(3) == [{"OMP_NUM_THREADS": "2", variable: gpu} for gpu in ("3", "GPU-8f", "3")]
+
+
+@pytest.mark.parametrize(
+    ("flags", "seen"),
+    [
+        ("--workers 4", []),
+        ("--workers 3 --gpus 1", ["0", "1", "2"]),
+        ("--workers 2 --gpus 2", ["0,1", "2,3"]),
+        ("--workers 6 --gpus 0.5", ["0", "1", "2", "3", "0", "1"]),
+        ("--workers 1 --gpus 3 --invite", ["0,1,2"]),
+    ],
+)
+def test_a_launch_assigns_gpus_only_on_request(flags: str, seen: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend_cuda(monkeypatch, 4)
+    variables = parse(LaunchCommand, "launch", [*flags.split(), "train.py"])._worker_variables()
+    assert [each["CUDA_VISIBLE_DEVICES"] for each in variables] == seen
+
+
+@pytest.mark.parametrize(
+    ("count", "workers", "gpus", "cure"),
+    [
+        (0, 2, 1, "--gpus 1: torch can use no GPU"),
+        (4, 2, 1.5, "--gpus 1.5: use a whole number"),
+        (4, 2, 3, "enough for 1 of 2 workers; use fewer workers, or --gpus 2$"),
+        (2, 5, 0.5, "enough for 4 of 5 workers; use fewer workers, or --gpus 0.333$"),
+    ],
+)
+def test_more_gpus_than_the_machine_has_are_refused(
+    count: int, workers: int, gpus: float, cure: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend_cuda(monkeypatch, count)
+    with pytest.raises(ValueError, match=cure) as refusal:
+        machine.gpu_variables(workers, gpus)
+    if "enough" in cure:
+        assert len(machine.gpu_variables(workers, float(str(refusal.value).split()[-1]))) == workers
+
+
+@pytest.mark.parametrize(
+    ("count", "devices", "gpus"),
+    [
+        (4, ["cuda:0, T4"] * 2, "1"),
+        (2, ["cuda:0, T4"] * 4, "0.5"),
+        (4, ["cuda:0, T4 + cuda:1, T4"] * 2, "2"),
+        (1, ["cuda:0, T4"] * 4, ""),
+        (4, ["cuda:0, T4", "cuda:1, T4"], ""),
+        (2, ["cuda:0, T4", "cuda:1, T4"] * 2, ""),
+        (2, ["cpu"] * 2, ""),
+    ],
+)
+def test_workers_that_share_a_gpu_beside_an_idle_one_are_told_once(
+    count: int, devices: list[str], gpus: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend_cuda(monkeypatch, count)
+    crowded, sizes = machine.CrowdedGpu(len(devices)), (len(devices) - 1, len(devices), len(devices))
+    said = [crowded.warning(RunStatus({"devices": dict(enumerate(devices[:size]))})) for size in sizes]
+    assert [text.rpartition("launch with --gpus ")[2] for text in said] == ["", gpus, ""]
 
 
 def test_a_program_is_known_by_its_text_in_any_place_and_with_any_line_ends() -> None:

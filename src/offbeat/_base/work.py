@@ -195,8 +195,9 @@ class Work:
             figures |= {"mean_gain": self._gains / self._messages, "last_gain": self.round["gain"]}
         return figures
 
-    def sentences(self, names: Names | None = None) -> dict[str, tuple[str, str]]:
-        """The value and the explanation of ``work``, ``waiting`` and ``gain``, as far as they are known."""
+    def sentences(self, names: Names | None = None, last_round: bool = True) -> dict[str, tuple[str, str]]:
+        """The value and the explanation of ``work``, ``waiting`` and ``gain``, as far as they are known. ``last_round``
+        adds that round's figures."""
         names = names or Names()
         figures, shares, said = self.figures(), self.waiting, {}
         if "relative_work" in figures:
@@ -217,8 +218,8 @@ class Work:
             more += [f"{last['bits']:.3g} bits per parameter"] if "bits" in last else []
             said["gain"] = (
                 times(figures["mean_gain"]),
-                "on average: how much further the model moves than with the fastest worker alone "
-                f"(last round: {', '.join(more)})",
+                "on average: how much further the model moves than with the fastest worker alone"
+                + f" (last round: {', '.join(more)})" * last_round,
             )
         return said
 

@@ -24,6 +24,13 @@ class Command(ABC):
 
     GROUPS: ClassVar[dict[str, str]] = {}
     """The headings of ``--help``, each with the names of the fields that are listed under it."""
+    DETAILS: ClassVar[str] = ""
+    """What ``--help`` says after the command's docstring."""
+
+    @classmethod
+    def unlisted(cls, argv: Sequence[str]) -> set[str]:
+        """The fields that ``--help`` leaves out beside the flags ``argv``. Their flags work all the same."""
+        return set()
 
     @classmethod
     def defaults(cls, argv: Sequence[str]) -> Any:

@@ -23,6 +23,7 @@ from rich.text import Text
 
 from .._base.log import printable
 from .._base.work import Names, Work, percent, times
+from ..watch.status import RunStatus
 
 if TYPE_CHECKING:
     from ..trace import Event
@@ -76,7 +77,9 @@ def page(result: Any, folder: Path) -> None:
 def show_work(work: Work, header: Mapping[str, Any], console: Console = out, names: Names | None = None) -> None:
     """Print the closing lines of a run: its optimizer, and what it gains from its workers."""
     lines = [f"optimizer: {header['optimizer']}"] if header.get("optimizer") else []
-    lines += [f"{name}: {value} {meaning}" for name, (value, meaning) in work.sentences(names).items()]
+    lines += [
+        f"{name}: {value} {meaning}" for name, (value, meaning) in work.sentences(names, last_round=False).items()
+    ]
     for line in filter(None, (*lines, work.caveat())):
         console.print(shown(line), soft_wrap=True)
 
@@ -182,6 +185,31 @@ def machine_lines(machines: Sequence[Mapping[str, Any]]) -> list[list[str]]:
     return lines
 
 
+def device_lines(status: RunStatus) -> Iterator[str]:
+    """A sentence for each worker that names its device, and its machine if that has a name."""
+    names = status.names
+    for worker, device in sorted(status.devices.items()):
+        yield f"{names[worker].partition('/')[0]} trains on {device}" if worker in names else f"training on {device}"
+
+
+def worker_table(status: dict[str, Any]) -> Table:
+    """The device and the figures of each worker that is in a run."""
+    from ..experiment.summaries import show  # imports torch
+
+    names, devices = RunStatus(status).names, RunStatus(status).devices
+    titles = ["worker", "device", "starts", "gradients", "per second", "lag", "gap", "loss", "last seen, s", "waiting"]
+    lines = [
+        [
+            names.short(w["worker"]),
+            devices.get(w["worker"], "-"),
+            *(show(key, float(w[key])) for key in ("life", "gradients", "rate", "lag", "gap", "loss", "seen")),
+            percent(w.get("waiting", math.nan)),
+        ]
+        for w in status["workers"]
+    ]
+    return table(titles, lines, right=range(2, len(titles)))
+
+
 def headline(status: dict[str, Any]) -> str:
     """The status of a run in one line: progress, speed, remaining time, number of workers, and their work."""
     done, total, alive = status["minibatches"], status["total"], len(status["workers"])
@@ -200,9 +228,11 @@ def headline(status: dict[str, Any]) -> str:
 def board() -> Iterator[Callable[[dict[str, Any]], None]]:
     """Yields a function that shows the status of a run: as a live table, or without a terminal as lines.
 
-    For a run with an invitation, it also reports machines that join or leave, and finally their shares of the work.
+    It names each device when a worker first uses it. For a run with an invitation, it also reports machines that join
+    or leave, and finally their shares of the work.
     """
     machines: dict[str, dict[str, Any]] = {}
+    said: set[str] = set()
     with _board() as draw:
 
         def show_status(status: dict[str, Any]) -> None:
@@ -212,6 +242,10 @@ def board() -> Iterator[Callable[[dict[str, Any]], None]]:
                 if machine["present"] != was_present and not (is_first or status["ending"]):
                     err.print(f"offbeat: {shown(machine['name'])} has {'left' if was_present else 'joined'}")
                 machines[machine["name"]] = machine
+            for line in device_lines(RunStatus(status)):
+                if line not in said:
+                    said.add(line)
+                    err.print(f"offbeat: {shown(line)}")
             draw(status)
 
         yield show_status
@@ -222,8 +256,6 @@ def board() -> Iterator[Callable[[dict[str, Any]], None]]:
 
 @contextmanager
 def _board() -> Iterator[Callable[[dict[str, Any]], None]]:
-    from ..experiment.summaries import show  # imports torch
-
     if not err.is_terminal or os.environ.get("CI"):
         due = 0.0
 
@@ -240,22 +272,9 @@ def _board() -> Iterator[Callable[[dict[str, Any]], None]]:
     with Live(console=err, auto_refresh=False, transient=True) as live:
 
         def draw(status: dict[str, Any]) -> None:
-            titles = ["worker", "incarnation", "gradients", "per second", "lag", "gap", "loss", "last seen, s"]
-            keys, names = (
-                ("life", "gradients", "rate", "lag", "gap", "loss", "seen"),
-                Names.of(status.get("machines", ())),
-            )
-            lines = [
-                [
-                    names.short(w["worker"]),
-                    *(show(key, float(w[key])) for key in keys),
-                    percent(w.get("waiting", math.nan)),
-                ]
-                for w in status["workers"]
-            ]
             refused = f", {status['refused']} refused" if status["refused"] else ""
             head = f"{headline(status)}, {timedelta(seconds=round(status['seconds']))} so far{refused}"
-            tables = [table([*titles, "waiting"], lines)]
+            tables = [worker_table(status)]
             if machines := machine_lines(status.get("machines", ())):
                 tables.insert(0, table(["machine", "workers", "speed", "share", "link"], machines))
             live.update(Group(head, *tables), refresh=True)

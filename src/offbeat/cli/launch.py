@@ -37,18 +37,24 @@ from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writabl
 from .display import board, command_line, err, line_printer, out, page, show_work, shown, table
 from .flags import NONE, ModuleNames, TaskName, Trackers, task_class, value_of, words_after
 from .invitation import Invitation
-from .machine import default_workers, introduce, worker_variables
+from .machine import CrowdedGpu, default_workers, gpu_variables, introduce, worker_variables
 
 
 @dataclass(frozen=True)
 class LaunchCommand(Command):
     """Train with several workers: offbeat launch [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK."""
 
+    DETAILS: ClassVar = (
+        "By default, a script that passes its optimizer to ob.Replica trains in the automatic mode: each worker steps "
+        "with that optimizer at its own pace, and the run merges their updates in rounds whose length it chooses. Try "
+        "offbeat launch --workers 2 train.py, and add --invite to let other machines join.\n\n"
+        "For the settings of a method or a task, add --method NAME or --task NAME to --help."
+    )
     GROUPS: ClassVar = {
         "invitation": "invite port advertise name",
         "checkpoint and recovery": "resume every restarts timeout",
         "monitoring": "show page track",
-        "cluster": "on gpus shards ranks transport relay memory",
+        "cluster": "on shards ranks transport relay memory",
         "training": "method gradients warmup seed imports",
         "built-in task": "task evaluations speed faults",
     }
@@ -57,9 +63,9 @@ class LaunchCommand(Command):
     """Settings of the method chosen with --method."""
     data: Annotated[Any, arg(name="task")]
     """Settings of the task chosen with --task."""
-    method: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: the script's)")] = None
-    """The training method: a name from `offbeat methods`, or an expression such as "SlowMo(SGP(), period=8)". A script
-    that passes an optimizer and names no method uses the automatic mode. Otherwise the default is dana-zero."""
+    method: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: the automatic mode)")] = None
+    """The training method: a name from `offbeat methods`, or an expression such as "SlowMo(SGP(), period=8)". Without
+    this flag, a script that names a method keeps it, and a task uses dana-zero."""
     task: TaskName = "digits"
     on: Literal["here", "ray"] = "here"
     """Where to run the script: on this machine, or on the Ray cluster that it belongs to. With Ray, every node needs
@@ -76,8 +82,8 @@ class LaunchCommand(Command):
     with commas."""
     name: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: its host name)")] = None
     """With --invite: the name of this machine in the run."""
-    gpus: float = 0.0
-    """With --on ray: GPUs per worker. Use a fraction to let workers share a GPU."""
+    gpus: Annotated[float, arg(help_behavior_hint="(default: the script chooses; none with --on ray)")] = 0.0
+    """GPUs per worker, which then sees only its own. Use a fraction to let workers share a GPU."""
     gradients: Annotated[
         int | None, arg(metavar="INT", help_behavior_hint="(default: until the script's loop ends; 4000 for a task)")
     ] = None
@@ -132,10 +138,7 @@ class LaunchCommand(Command):
             require_count(self, name)
         require_count(self, "restarts", least=0)
         require(self, "transport", not self.relay or self.transport != "shared", "--relay needs tcp or auto")
-        require(self, "gpus", self.gpus >= 0, "must be 0 or more")
-        require(
-            self, "gpus", not self.gpus or self.on == "ray", "needs --on ray; without Ray, the script chooses its GPU"
-        )
+        require(self, "gpus", 0 <= self.gpus < float("inf"), "must be 0 or more")
         require(
             self, "shards", 1 in (self.shards, self.ranks), "must be 1 with --ranks, which gives each rank a server"
         )
@@ -159,6 +162,10 @@ class LaunchCommand(Command):
             task_class(value_of(argv, "--task", cls.task)),
         )
         return cls(settings=method, data=task(), workers=default_workers() if "--invite" in argv else cls.workers)
+
+    @classmethod
+    def unlisted(cls, argv: Sequence[str]) -> set[str]:
+        return {name for name, flag in (("settings", "--method"), ("data", "--task")) if not value_of(argv, flag, "")}
 
     def _refuse_unused(self, argv: Sequence[str]) -> None:
         """Raise ``ValueError`` if ``argv`` has flags that would have no effect on the script."""
@@ -238,7 +245,7 @@ class LaunchCommand(Command):
         gradients = self.gradients if self.gradients or self.script else 4000
         with usage_errors():
             server, worker, variables = self._commands(gradients)
-            seconds = grace()
+            seconds, each_worker = grace(), self._worker_variables()
             watcher = prepare_watcher(self.page, self.track, read_token())
             default = Path("runs") / "launch"
             folder, lock = claim(self.out, default, "launch", writable, self.resume)
@@ -249,6 +256,15 @@ class LaunchCommand(Command):
             err.print(f"offbeat: the run's folder is {shown(folder)}: {reason}")
         hosts = max(self.shards, self.ranks)
         with lock, watcher(folder) as forward_log, board() as show_status:
+            crowded = CrowdedGpu(self.workers)
+
+            def on_status(status: dict[str, Any]) -> None:
+                # the status has only the device of each worker's first rank
+                if not each_worker and self.ranks == 1 and (warning := crowded.warning(RunStatus(status))):
+                    err.print(f"offbeat: {shown(warning)}")
+                show_status(status)
+                forward_log()
+
             run = LocalRun(
                 folder,
                 server,
@@ -260,9 +276,9 @@ class LaunchCommand(Command):
                 environment=variables,
                 grace=seconds,
                 resume=self.resume,
-                on_status=lambda status: (show_status(status), forward_log())[0],
+                on_status=on_status,
                 on_line=line_printer(self.show),
-                each_worker=worker_variables(self.workers) if self.invite else (),
+                each_worker=each_worker,
                 invited=partial(self._show_invitation, folder) if self.invite else None,
             )
             end = run.run()
@@ -300,6 +316,12 @@ class LaunchCommand(Command):
             )
             return PARTLY
         return status or (0 if end.whole else FAILED)
+
+    def _worker_variables(self) -> list[dict[str, str]]:
+        """The environment variables of each worker. There are none by default, since a script may choose any GPU."""
+        if self.invite:
+            return worker_variables(self.workers, self.gpus)
+        return gpu_variables(self.workers, self.gpus) if self.gpus else []
 
     def _show_results(self, trace: Trace, folder: Path, argv: Sequence[str], model: bool) -> None:
         """Write the summary and the page of a run that has ended, and print its figures."""

@@ -1,24 +1,26 @@
-"""This machine in a run with an invitation: its name, its program, and the GPU and the cores of each worker."""
+"""This machine in a run: the GPUs and the cores of each worker, and with an invitation its name and its program."""
 
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import re
 import socket
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
-
-import torch
 
 from .. import __version__
 from .._base.cpus import cpus
 from .._base.log import printable
 from ..runtime.protocol.frames import Guest
 from ..runtime.protocol.seats import MAX_WORKERS, NAME, Program, options_of
+from ..runtime.worker.gpus import AND, usable_gpus
+from ..watch.status import RunStatus
 
 
 def introduce(name: str | None, workers: int, script: Sequence[str], own: Sequence[str] = ()) -> Guest:
@@ -52,20 +54,60 @@ def _module_file(module: str) -> Path:
     return Path(spec.origin)
 
 
-def gpus() -> tuple[str, list[str]]:
-    """The variable that selects GPUs on this machine, and the value for each GPU that this process may use."""
-    variable = "HIP_VISIBLE_DEVICES" if "HIP_VISIBLE_DEVICES" in os.environ else "CUDA_VISIBLE_DEVICES"
-    count, named = torch.cuda.device_count(), os.environ.get(variable)
-    return variable, [word.strip() for word in named.split(",")][:count] if named else list(map(str, range(count)))
-
-
 def default_workers() -> int:
     """One worker for each GPU, or one without any."""
-    return len(gpus()[1]) or 1
+    return len(usable_gpus()[1]) or 1
 
 
-def worker_variables(workers: int) -> list[dict[str, str]]:
-    """Environment variables for each worker: they assign GPUs round-robin, and an equal share of the cores."""
-    variable, values = gpus()
+def worker_variables(workers: int, gpus: float = 0.0) -> list[dict[str, str]]:
+    """Environment variables for each worker: they assign its `gpu_variables`, and an equal share of the cores."""
     threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, cpus() // workers)))}
-    return [threads | ({variable: values[k % len(values)]} if values else {}) for k in range(workers)]
+    return [threads | own for own in gpu_variables(workers, gpus)]
+
+
+def gpu_variables(workers: int, gpus: float = 0.0) -> list[dict[str, str]]:
+    """For each worker, the variable that lets it see only its own ``gpus`` GPUs, which are assigned round-robin.
+
+    With a fraction, workers share a GPU. With 0, as many share one as is necessary. Raises ``ValueError`` if this
+    machine has too few.
+    """
+    (variable, values), each = usable_gpus(), max(1, int(gpus))
+    if gpus > 1 and gpus != each:
+        raise ValueError(f"--gpus {gpus:g}: use a whole number, or a fraction below 1")
+    if gpus and not values:
+        raise ValueError(f"--gpus {gpus:g}: torch can use no GPU of NVIDIA, AMD or Intel on this machine; leave it out")
+    if gpus and (fitting := len(values) // each * max(1, int(1 / gpus + 1e-9))) < workers:
+        raise ValueError(
+            f"--gpus {gpus:g}: the {len(values)} GPUs of this machine are enough for {fitting} of {workers} workers; use "
+            f"fewer workers, or --gpus {_most_gpus(workers, len(values))}"
+        )
+    if not values:
+        return [{} for _ in range(workers)]
+    return [{variable: ",".join(values[k * each % len(values) :][:each])} for k in range(workers)]
+
+
+def _most_gpus(workers: int, count: int) -> str:
+    """The largest value of ``--gpus`` with which ``count`` GPUs are enough."""
+    return str(count // workers) if count >= workers else f"{1000 // math.ceil(workers / count) / 1000:g}"
+
+
+class CrowdedGpu:
+    """Finds out, once, whether workers that choose their own devices share a GPU while another one is idle."""
+
+    def __init__(self, workers: int) -> None:
+        self.workers, self._is_known = workers, False
+
+    def warning(self, status: RunStatus) -> str:
+        """A warning with the cure, for the first ``status`` that shows this; else an empty text."""
+        if self._is_known or len(status.devices) < self.workers:
+            return ""
+        self._is_known = True
+        users = Counter(gpu for text in status.devices.values() for gpu in text.split(AND) if ":" in gpu)
+        if not users or max(users.values()) < 2 or len(users) >= (count := len(usable_gpus()[1])):
+            return ""
+        [(gpu, sharing)], each = users.most_common(1), max(text.count(":") for text in status.devices.values())
+        gpus = each if each > 1 else _most_gpus(max(self.workers, count), count)
+        return (
+            f"{sharing} workers share the GPU {gpu}, and this run uses only {len(users)} of the machine's {count} GPUs: "
+            f"to spread the workers over them, launch with --gpus {gpus}"
+        )
