@@ -24,10 +24,16 @@ def status(*devices: str, **more: object) -> dict[str, object]:
 
 def test_the_table_has_the_device_and_the_starts_of_each_worker() -> None:
     console = display.Output(file=(text := io.StringIO()), width=120)
-    console.print(display.worker_table(status("cuda:0, RTX 4070", "cpu")))
+    console.print(display.worker_table(status("cuda:0, RTX 4070", "cpu"), console.width))
     titles, first, second = text.getvalue().splitlines()
     assert titles.split()[:3] == ["worker", "device", "starts"]
     assert (first.split()[:5], second.split()[:3]) == (["0", "cuda:0,", "RTX", "4070", "1"], ["1", "cpu", "1"])
+
+
+def test_a_narrow_terminal_has_the_devices_below_the_table() -> None:
+    console = display.Output(file=(text := io.StringIO()), width=80)
+    console.print(display.worker_table(status("cuda:0, RTX 4070", "cpu", "cpu"), console.width))
+    assert text.getvalue().splitlines()[4:] == ["device of 0: cuda:0, RTX 4070", "device of 1, 2: cpu"]
 
 
 def test_the_device_of_each_machine_is_named_once_also_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:

@@ -192,8 +192,9 @@ def device_lines(status: RunStatus) -> Iterator[str]:
         yield f"{names[worker].partition('/')[0]} trains on {device}" if worker in names else f"training on {device}"
 
 
-def worker_table(status: dict[str, Any]) -> Table:
-    """The device and the figures of each worker that is in a run."""
+def worker_table(status: dict[str, Any], width: int) -> Table | Group:
+    """The device and the figures of each worker that is in a run. If the table is wider than ``width`` characters, the
+    devices follow in lines of their own, so that no figure is cut."""
     from ..experiment.summaries import show  # imports torch
 
     names, devices = RunStatus(status).names, RunStatus(status).devices
@@ -207,7 +208,13 @@ def worker_table(status: dict[str, Any]) -> Table:
         ]
         for w in status["workers"]
     ]
-    return table(titles, lines, right=range(2, len(titles)))
+    if sum(2 + max(map(len, column)) for column in zip(titles, *lines, strict=True)) - 2 <= width:
+        return table(titles, lines, right=range(2, len(titles)))
+    users: dict[str, list[str]] = {}
+    for worker, device, *_ in lines:
+        users.setdefault(device, []).append(worker)
+    below = (shown(f"device of {', '.join(workers)}: {device}") for device, workers in users.items())
+    return Group(table([titles[0], *titles[2:]], [[line[0], *line[2:]] for line in lines]), *below)
 
 
 def headline(status: dict[str, Any]) -> str:
@@ -274,7 +281,7 @@ def _board() -> Iterator[Callable[[dict[str, Any]], None]]:
         def draw(status: dict[str, Any]) -> None:
             refused = f", {status['refused']} refused" if status["refused"] else ""
             head = f"{headline(status)}, {timedelta(seconds=round(status['seconds']))} so far{refused}"
-            tables = [worker_table(status)]
+            tables = [worker_table(status, err.width)]
             if machines := machine_lines(status.get("machines", ())):
                 tables.insert(0, table(["machine", "workers", "speed", "share", "link"], machines))
             live.update(Group(head, *tables), refresh=True)
