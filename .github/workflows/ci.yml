@@ -76,10 +76,10 @@ jobs:
       - run: >-
           python -m pytest tests/core/test_core.py tests/simulator/test_simulation.py tests/methods/test_laws.py tests/core/test_topology.py
           tests/simulator/test_cluster.py tests/simulator/test_faults.py tests/simulator/test_network.py tests/project/test_portability.py
-      - if: matrix.os == 'macos-latest'  # real runs
-        run: >-
-          python -m pytest tests/runtime/io/test_tls.py tests/runtime/io/test_strangers.py
-          tests/runtime/host/test_model_file.py::test_a_launched_run_has_both_files
+      # real runs
+      - run: python -m pytest tests/base tests/runtime/io/test_stream.py tests/system/test_every_system.py -m "not matrix"
+      - if: matrix.os == 'macos-latest'
+        run: python -m pytest tests/runtime/io/test_tls.py tests/runtime/io/test_strangers.py
       - if: matrix.os == 'macos-latest'  # steps on MPS, with the torch that a user gets
         run: |
           python -m pip install --upgrade torch

@@ -142,6 +142,7 @@ def test_help_of_compare_has_the_flags_of_a_grid(capsys: pytest.CaptureFixture[s
         ("server", "--idle-timeout", "--linger", "5"),
         ("worker", "--task", "--problem", "Digits()"),
         ("replay run", "--task", "--problem", "Digits()"),
+        ("join", "--may-differ", "--own", "lr"),
         ("join", "--show-worker", "--show", "all"),
         ("simulate", "--workers", "--learners", "3"),
     ],
@@ -156,23 +157,20 @@ def test_both_spellings_of_a_flag_mean_the_same_and_the_help_shows_both(
     assert re.search(rf" {old}( \S+)?,( --no-\S+,)? {new}\b", output(capsys, name, "--help"))
 
 
-def test_the_earlier_name_of_may_differ_works_and_is_not_in_the_help(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.warns(DeprecationWarning, match="--may-differ"):
-        assert cli.flags.parse(cli.COMMANDS["join"].load(), "join", ["--own", "lr"]).may_differ == "lr"
-    assert re.findall("--own|--may-differ", output(capsys, "join", "--help")) == ["--may-differ"]
-
-
-@pytest.mark.parametrize(
-    ("given", "listed"), [("", []), ("--method dana-zero", ["--momentum"]), ("--task=digits", ["--batch"])]
-)
-def test_help_of_launch_has_the_flags_of_a_method_or_a_task_only_if_one_is_named(
-    capsys: pytest.CaptureFixture[str], given: str, listed: list[str]
+def test_help_of_launch_begins_with_the_default_route_and_ends_with_a_method_and_a_task(
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    text = output(capsys, "launch", *given.split(), "--help")
-    assert [flag for flag in ("--momentum", "--batch") if f" {flag} " in text] == listed
-    assert "trains in the automatic mode" in " ".join(text.split())
-    launch = cli.flags.parse(cli.COMMANDS["launch"].load(), "launch", ["--momentum", "0.5", "--batch", "3"])
-    assert (launch.settings.momentum, launch.data.batch) == (0.5, 3)
+    text = " ".join(output(capsys, "launch", "--help").split())
+    parts = (
+        "trains in the automatic mode",
+        "--workers INT",
+        "--invite,",
+        "Only with --method",
+        "--momentum ",
+        "--batch ",
+    )
+    assert [text.rindex(part) for part in parts[3:]] == sorted(text.rindex(part) for part in parts[3:])
+    assert max(text.index(part) for part in parts[:3]) < text.index(parts[3])
 
 
 @pytest.mark.parametrize("command", ["launch", "server", "simulate", "compare"])

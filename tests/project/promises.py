@@ -100,7 +100,7 @@ def public_names(more: Iterable[str], inherited: bool = True) -> set[str]:
             names.update(_with_arguments(f"{name}.{member}", getattr(value, member, None)))
     for command in cli.COMMANDS:
         with contextlib.redirect_stdout(io.StringIO()) as text, contextlib.suppress(SystemExit):
-            cli.main([command, "--help", *(["--method", "dana-zero", "--task", "digits"] * (command == "launch"))])
+            cli.main([command, "--help"])
         flags = re.findall(r"(?m)(?:^. |[A-Z], |--no-[\w-]+, )(--[a-z][\w.-]*)", text.getvalue())
         names.update([f"offbeat {command}", *(f"offbeat {command} {flag}" for flag in flags)])
     return names

@@ -28,11 +28,6 @@ class Command(ABC):
     """What ``--help`` says after the command's docstring."""
 
     @classmethod
-    def unlisted(cls, argv: Sequence[str]) -> set[str]:
-        """The fields that ``--help`` leaves out beside the flags ``argv``. Their flags work all the same."""
-        return set()
-
-    @classmethod
     def defaults(cls, argv: Sequence[str]) -> Any:
         """The command with its default values. Of ``argv`` it reads only flags that add others, like ``--method``."""
         return tyro.MISSING_NONPROP

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import MISSING, field, fields, is_dataclass, make_dataclass
 from functools import partial
 from itertools import takewhile
@@ -67,6 +67,7 @@ SPELLINGS = {
     "every": "--snapshot-every",
     "linger": "--idle-timeout",
     "memory": "--memory-limit",
+    "own": "--may-differ",
     "problem": "--task",
     "show": "--show-worker",
     "stay": "--keep-serving",
@@ -78,15 +79,14 @@ SPELLINGS = {
 def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
     """The ``command`` (a subclass of `Command`, called ``name``) with the settings of ``argv``."""
     argv, script = _script(command, argv) if "script" in {f.name for f in fields(command)} else (argv, ())
-    argv = present_flags(argv, {f"--{f.name.replace('_', '-')}" for f in fields(command)})
+    argv = present_flags(argv, {f"--{f.name}" for f in fields(command)})
     if script and script[0] != "-m":  # --import finds the modules beside a script, as the script itself does
         sys.path.append(str(Path(script[0]).resolve().parent))
     with usage_errors():
         default = command.defaults(argv)
     parts = [getattr(default, f.name) for f in fields(command) if hasattr(default, f.name)]
     registry = _registry(command, [type(part) for part in parts if is_dataclass(part)])
-    unlisted = command.unlisted(argv) if {"-h", "--help"} & set(argv) else set()
-    parsed = tyro.cli(_grouped(command, default, unlisted), prog=f"offbeat {name}", args=list(argv), registry=registry)
+    parsed = tyro.cli(_grouped(command, default), prog=f"offbeat {name}", args=list(argv), registry=registry)
     values = dict(vars(parsed))
     for i in range(len(command.GROUPS)):
         values |= vars(values.pop(f"group{i}"))
@@ -94,9 +94,8 @@ def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
         return cast(Command, command(**values | ({"script": tuple(script)} if script else {})))
 
 
-def _grouped(command: Any, default: Any, unlisted: Collection[str]) -> type[Any]:
-    """The dataclass that tyro parses: the fields of ``command`` except the ``unlisted`` ones, with a nested dataclass
-    for each of its groups."""
+def _grouped(command: Any, default: Any) -> type[Any]:
+    """The dataclass that tyro parses: the fields of ``command``, with a nested dataclass for each of its groups."""
     hints, helps = get_type_hints(command, include_extras=True), {name: text for name, _, text in described(command)}
     defaults = {f.name: getattr(default, f.name, f.default) for f in fields(command)}
 
@@ -106,7 +105,7 @@ def _grouped(command: Any, default: Any, unlisted: Collection[str]) -> type[Any]
         value = field() if defaults[name] is MISSING else field(default_factory=lambda: defaults[name])
         return name, Annotated[hints[name], *extras], value
 
-    groups, names = [], [name for name in defaults if name not in unlisted]
+    groups, names = [], [*defaults]
     for i, (heading, members) in enumerate(command.GROUPS.items()):
         group = make_dataclass("Group", [flag(name, arg(prefix_name=False)) for name in members.split()])
         groups.append((f"group{i}", Annotated[group, arg(name=heading, help="")]))

@@ -41,7 +41,7 @@ class Join(Command):
     """Number of workers on this machine. GPUs are assigned to them round-robin."""
     name: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: its host name)")] = None
     """The name of this machine in the run."""
-    may_differ: Annotated[str, arg(metavar="FLAG,FLAG", help_behavior_hint="(default: none)")] = ""
+    own: Annotated[str, arg(metavar="FLAG,FLAG", help_behavior_hint="(default: none)")] = ""
     """Flags of the script whose values may differ from the host's, without their dashes, as in batch,data-dir."""
     model: bool = True
     """Download the trained model at the end of the run."""
@@ -95,7 +95,7 @@ class Join(Command):
                 raise ValueError(
                     "the invitation follows the script: put it first, as in offbeat join INVITATION train.py"
                 )
-            own = [flag.strip().lstrip("-") for flag in self.may_differ.split(",")]
+            own = [flag.strip().lstrip("-") for flag in self.own.split(",")]
             request, seconds = introduce(self.name, self.workers, checked(self.script), own), grace()
             invitation = self._read_invitation()
             folder, lock = claim(self.out, Path("runs/join"), "join", writable, cure="name another folder with --out")

@@ -48,7 +48,7 @@ class LaunchCommand(Command):
         "By default, a script that passes its optimizer to ob.Replica trains in the automatic mode: each worker steps "
         "with that optimizer at its own pace, and the run merges their updates in rounds whose length it chooses. Try "
         "offbeat launch --workers 2 train.py, and add --invite to let other machines join.\n\n"
-        "For the settings of a method or a task, add --method NAME or --task NAME to --help."
+        "The last two groups of flags are only for --method and --task. Name one before --help to see its own."
     )
     GROUPS: ClassVar = {
         "invitation": "invite port advertise name",
@@ -60,9 +60,9 @@ class LaunchCommand(Command):
     }
 
     settings: Annotated[Any, arg(name="method")]
-    """Settings of the method chosen with --method."""
+    """Only with --method, or for a task. Without a name, these are the settings of dana-zero."""
     data: Annotated[Any, arg(name="task")]
-    """Settings of the task chosen with --task."""
+    """Only for a built-in task. Without a name, these are the settings of digits."""
     method: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: the automatic mode)")] = None
     """The training method: a name from `offbeat methods`, or an expression such as "SlowMo(SGP(), period=8)". Without
     this flag, a script that names a method keeps it, and a task uses dana-zero."""
@@ -162,10 +162,6 @@ class LaunchCommand(Command):
             task_class(value_of(argv, "--task", cls.task)),
         )
         return cls(settings=method, data=task(), workers=default_workers() if "--invite" in argv else cls.workers)
-
-    @classmethod
-    def unlisted(cls, argv: Sequence[str]) -> set[str]:
-        return {name for name, flag in (("settings", "--method"), ("data", "--task")) if not value_of(argv, flag, "")}
 
     def _refuse_unused(self, argv: Sequence[str]) -> None:
         """Raise ``ValueError`` if ``argv`` has flags that would have no effect on the script."""

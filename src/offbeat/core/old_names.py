@@ -102,7 +102,7 @@ CLASSES = {
     "runtime.place.Place": "runtime.rendezvous.Rendezvous",
     "tasks.Entry": "tasks.TaskSummary",
 }
-FLAGS = {"--lanes": "--batched", "--abreast": "--threaded", "--own": "--may-differ"}
+FLAGS = {"--lanes": "--batched", "--abreast": "--threaded"}
 VALUES = {("--transport", "gloo"): "tcp", ("--batched", "None"): "1", ("--threaded", "None"): "1"}
 """Values of flags."""
 DEFAULTS = {

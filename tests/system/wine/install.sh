@@ -32,11 +32,12 @@ echo "Z:$PWD/src" > "$packages/offbeat.pth"
 
 cat > "$folder/python" <<'END'
 #!/usr/bin/env bash
-# Wine 8 lacks functions that numpy needs of the C library, and that torch's OpenMP needs to pin threads. Its installers
-# and its debugger would wait for a click. Python does not start under it if its output is a file.
+# Wine 8 lacks functions that numpy needs of the C library, and that torch's OpenMP needs to pin threads. With Microsoft's
+# C library, an exception in Wine's own C++ runtime corrupts the heap. Its installers and its debugger would wait for a
+# click. Python does not start under it if its output is a file.
 here=$(dirname "$(realpath "$0")")
 export WINEPREFIX="$here/prefix" WINEDEBUG=-all WINEPATH="Z:$here/home;Z:$here/home/Library/bin" KMP_AFFINITY=disabled
-export WINEDLLOVERRIDES="ucrtbase=n,b;mscoree,mshtml,winemenubuilder.exe,winedbg.exe="
+export WINEDLLOVERRIDES="ucrtbase,vcruntime140,vcruntime140_1,msvcp140,msvcp140_atomic_wait=n,b;mscoree,mshtml,winemenubuilder.exe,winedbg.exe="
 export PYTHONPYCACHEPREFIX="Z:$here/bytecode" PYTHONDONTWRITEBYTECODE=
 if [ -f /dev/stdout ] || [ -f /dev/stderr ]; then
     set -o pipefail

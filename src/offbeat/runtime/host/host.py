@@ -550,7 +550,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
 
     def _evaluate_last(self, evaluator: Evaluator, watch: Callable[[], None]) -> None:
         """Evaluate the final model and wait for the result, unless the host was asked to stop."""
-        self.ending = "evaluating the model"
+        self.ending = "evaluating the model" if self.machine.admission.problem else "finishing"
         deadline, begun = time.perf_counter() + EVALUATION_PATIENCE, False
         while not self.stop_requested and time.perf_counter() < deadline:
             if not evaluator.busy:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import torch
 
-from ..._base.cpus import text_or_empty
+from ..._base.cpus import kernel_text
 
 AND = " + "
 """Separates the devices of a model in the text of `describe_devices`."""
@@ -152,5 +152,5 @@ def _nvidia_card() -> tuple[str, int] | None:
 
 def _has_amd_card(root: Path = Path("/")) -> bool:
     """Whether Linux offers a graphics card of AMD for computing. ``root`` is the folder that contains ``dev`` and ``sys``."""
-    sizes = (text_or_empty(file).strip() for file in root.glob("sys/class/drm/card*/device/mem_info_vram_total"))
+    sizes = (kernel_text(file).strip() for file in root.glob("sys/class/drm/card*/device/mem_info_vram_total"))
     return (root / "dev/kfd").exists() and any(size.isdigit() and int(size) >= AMD_MEMORY for size in sizes)
