@@ -374,7 +374,7 @@ class Trace(Sequence[Event]):
 
     def write(self, path: str | Path) -> None:
         """Write the trace as JSON lines. Floats keep every bit."""
-        with open(path, "w", encoding="utf-8") as file:
+        with open(path, "w", encoding="utf-8", newline="\n") as file:
             file.writelines(line + "\n" for line in self._lines())
 
     @classmethod

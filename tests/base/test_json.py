@@ -105,5 +105,5 @@ def test_only_one_module_writes_json() -> None:
     for path in root.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.Attribute) and ast.unparse(node) in ("json.dumps", "json.dump"):
-                writers.add(str(path.relative_to(root)))
+                writers.add(path.relative_to(root).as_posix())
     assert writers == {"_base/json.py"}

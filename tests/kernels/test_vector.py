@@ -249,6 +249,8 @@ HUGE = (1 << 31) + (1 << 19) + 5
 
 
 def untouched(size):
+    if sys.platform != "linux":
+        pytest.skip("only Linux maps that much memory without reserving it")
     no_reserve = 0x4000
     return torch.frombuffer(
         mmap.mmap(-1, 4 * size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | no_reserve), dtype=torch.float32

@@ -6,13 +6,13 @@ import gc
 import itertools
 import json
 import math
-import os
 import statistics
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 from torch import Tensor
@@ -900,8 +900,7 @@ def test_a_handler_that_changes_parameters_in_place_is_refused(cls: type[ob.Meth
 
 def resident_bytes() -> int:
     """Bytes of memory that the process holds; 0 if the system does not report it."""
-    statm = Path("/proc/self/statm")
-    return int(statm.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") if statm.exists() else 0
+    return psutil.Process().memory_info().rss
 
 
 def test_memory_does_not_grow_during_a_run() -> None:

@@ -20,7 +20,7 @@ from offbeat.runtime.io import connection, reactor, sockets
 from offbeat.runtime.io.network import any_host, listen
 from offbeat.runtime.io.strangers import MAX_STRANGERS
 from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import DeadlinePassed, Event, PartReceived
+from offbeat.runtime.protocol.events import DeadlinePassed, Event, Opened, PartReceived
 from offbeat.runtime.protocol.handshake import GREETING
 from offbeat.runtime.protocol.wire import Place, checksum, encode
 from tests.support.endpoints import (
@@ -240,6 +240,21 @@ def test_a_part_of_a_frame_is_reported_before_the_rest_arrives(
     assert not a.frames
     b.links[0].sock.send(bytes(1))
     serve_until(a, b, condition=lambda: a.frames)
+
+
+@pytest.mark.parametrize("local", [True, False])
+def test_without_local_sockets_the_loopback_address_shows_a_process_of_this_machine(
+    make_endpoint: Callable[..., Endpoint], monkeypatch: pytest.MonkeyPatch, local: bool
+) -> None:
+    """As on macOS and Windows. A host would otherwise not keep the frozen parameters of its own machine's workers."""
+    monkeypatch.setattr("offbeat.runtime.io.network.LOCAL", False)
+    host, worker = make_endpoint(), make_endpoint()
+    host.network.local = local
+    listener = host.network.listen("127.0.0.1", 0, host)
+    worker.network.dial(f"127.0.0.1:{listener.port}", "the host", worker)
+    serve_until(host, worker, condition=lambda: host.links)
+    assert [event.is_local for event in host.events if isinstance(event, Opened)] == [local]
+    listener.close()
 
 
 # ---------------------------------------------------------------- strangers

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -296,6 +297,7 @@ def test_a_full_disk_stops_only_the_workers_that_need_it(run: Run, monkeypatch: 
     assert list(run.machine.sessions) == [0]
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="a mapped file cannot be deleted there")
 def test_a_file_that_was_deleted_is_fetched_again(run: Run) -> None:
     run.enter("a", Adapted(1), is_local=True)
     (run.archive.vault.folder / f"{BASE}.bin").unlink()
@@ -322,6 +324,8 @@ def test_a_resumed_host_has_the_large_tensors_and_its_snapshots_do_not(run: Run,
     resumed.enter("c", late := Adapted(3))
     resumed.take("c")
     assert same_frozen(late, Adapted(1))
+    if sys.platform == "win32":  # a mapped file cannot be cut there
+        return
     (run.archive.vault.folder / f"{TABLE}.bin").write_bytes(b"short")
     assert sorted(resumed.archive.read_state().data) == [BASE, SCALE]
     assert resumed.logged("the file has 5 bytes instead of 576")

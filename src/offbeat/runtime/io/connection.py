@@ -83,6 +83,7 @@ class Connection:
         self.timeout = timeout
         self.stream: Stream | None = None  # also its `sock`, once a connection over a network is open
         self.is_local = is_local(sock)
+        self.is_near = self.is_local  # whether the other end counts as a process of this machine
         staging = reactor.staging
         if self.is_local:
             staging.local.add(self)
@@ -508,7 +509,7 @@ class Connection:
         if not self.is_local:
             self._begin_stream(lane.stream)
         self.open = True
-        self.owner.handle(Opened(self, self.key, self.is_local))
+        self.owner.handle(Opened(self, self.key, self.is_near))
 
     # lanes
 

@@ -36,7 +36,7 @@ class Opened(Struct, frozen=True):
     key: Hashable = None
     """The key of the `Connect` that requested it; None: the other end has dialled."""
     is_local: bool = False
-    """Whether it is a local socket between two processes of one machine."""
+    """Whether it is a local socket between two processes of one machine, or stands for one on a system without them."""
 
 
 class Received(Struct, frozen=True):
