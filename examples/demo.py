@@ -20,6 +20,7 @@ import os
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
@@ -164,7 +165,7 @@ def train(role: str, args: argparse.Namespace) -> Result:
         OURS: [["-m", "offbeat", "launch", "--workers", str(WORKERS), "--out", str(args.out), *own]],
         THEIRS: [[*own, "--rank", str(k)] for k in range(WORKERS)],
     }[role]
-    environment = os.environ | {"OMP_NUM_THREADS": "1"}
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "OFFBEAT_ALLOW_CPU": "1"}
     processes = [subprocess.Popen([sys.executable, *c], env=environment, stdout=subprocess.DEVNULL) for c in commands]
     try:
         for process in processes:
@@ -251,7 +252,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, default=Path("runs/demo"), help="a folder that holds no run yet")
     parser.add_argument("--task", choices=["digits", "mnist"], default="digits", help="mnist needs its files")
-    parser.add_argument("--gradients", type=int, default=1600, help="gradients of each run, of all workers together")
+    parser.add_argument("--gradients", type=int, default=2400, help="gradients of each run, of all workers together")
     parser.add_argument("--seconds", type=float, default=0.02, help="minimum seconds of a gradient")
     parser.add_argument("--slow", type=float, default=3.0, help="how many times slower worker 0 is")
     parser.add_argument("--role", help=argparse.SUPPRESS)
@@ -264,13 +265,19 @@ def main() -> None:
         parser.error(f"--gradients {args.gradients}: must be at least {WORKERS}, one for each worker")
     args.gradients -= args.gradients % WORKERS
     print(
-        f"{args.task}, {args.gradients:,} gradients: offbeat on {WORKERS} workers, then one machine alone, then "
+        f"{args.task}, {args.gradients:,} gradients: offbeat on {WORKERS} workers, then one machine alone and "
         f"DistributedDataParallel.\nThe processes stand for machines: they sleep so that a gradient takes "
         f"{1000 * args.seconds:g} ms, and {args.slow:g} times as long at one worker.\n"
         "Another worker of offbeat is killed on the way.",
         flush=True,
     )
-    report({role: train(role, args) for role in (OURS, ALONE, THEIRS)}, args)
+    results = {OURS: train(OURS, args)}
+    with ThreadPoolExecutor(1) as pool:  # these two runs mostly sleep, so they can share the cores
+        theirs = pool.submit(train, THEIRS, args)
+        while not (theirs.done() or (args.out / "store").exists()):  # until its processes have imported torch
+            time.sleep(0.1)
+        results |= {ALONE: train(ALONE, args), THEIRS: theirs.result()}
+    report(results, args)
 
 
 if __name__ == "__main__":

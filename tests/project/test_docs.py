@@ -140,6 +140,9 @@ def test_python_on_a_page_runs(page: str, tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(ob.Replica, "__init__", recorded_init)
     try:
         for block in blocks(ROOT / page):
+            if block.language == "diff":  # it runs as it is after the change
+                kept = "".join(line[1:] for line in block.code.splitlines(keepends=True) if line[0] != "-")
+                block = block._replace(language="python", code=kept)
             if block.language == "python" and not reads_a_run(block.code):
                 if block.title:
                     Path(block.title).write_text(block.code, encoding="utf-8")
