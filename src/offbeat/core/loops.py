@@ -230,13 +230,19 @@ def settling_loop(method: ClockedMethod, node: Node, is_read: bool) -> Loop:
 
 def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Message]:
     """What a worker sends when it leaves, if the method `hands_in`. ``free``: see `Gradient.free`."""
-    due = method.fragments - free  # no step has followed the message of the last one
-    while not method.is_settled(node.state) if isinstance(method, ClockedMethod) else due > 0:
-        node.state, due = method.parting(node.state), due - 1
-        msg = method.push(node.state)
-        node.state = method.pull_after(node.state, msg, None)  # first, so that the old state is freed while it is sent
-        yield msg
-        del msg
+    if isinstance(method, ClockedMethod):
+        while not method.is_settled(node.state):
+            yield _last_message(method, node)
+    else:
+        for _ in range(method.fragments - free):  # no step has followed the message of the last one
+            yield _last_message(method, node)
+
+
+def _last_message(method: ServerMethod, node: Node) -> Message:
+    node.state = method.parting(node.state)
+    msg = method.push(node.state)
+    node.state = method.pull_after(node.state, msg, None)  # now, so that the old state is freed while it is sent
+    return msg
 
 
 @loop.register

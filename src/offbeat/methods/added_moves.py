@@ -387,9 +387,15 @@ class AddedMoves(ClockedMethod):
 
     def init_server(self, x: Tensor) -> Hub:
         zero, zeros = count(x), torch.zeros_like(x)
-        timetable = Timetable.first(zero, self._first_rung(x))
-        log = (_no_bytes(x),) * LOG, zero.new_zeros(1, LOG)
-        s = Hub(x, zeros, zeros, *log, timetable, zero, Changes.none(zero), *[zero] * 11)
+        s = Hub._make(zero for _ in Hub._fields)._replace(
+            x=x,
+            owed=zeros,
+            velocity=zeros,
+            log=(_no_bytes(x),) * LOG,
+            log_rungs=zero.new_zeros(1, LOG),
+            timetable=Timetable.first(zero, self._first_rung(x)),
+            changes=Changes.none(zero),
+        )
         return s.with_feedback(Feedback())
 
     def _first_rung(self, x: Tensor) -> int:
@@ -437,18 +443,12 @@ class AddedMoves(ClockedMethod):
         return lambda msg: msg if msg.is_model else msg.unpacked(like)
 
     def serve(self, s: Hub, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, Member, Update]:
-        arrival, version, zero, effort = _arrival(s, own, msg), s.timetable.version, count(s.x), msg.effort
-        is_own = _is_only_source(s, own)
-        settles = bool(s.settles or effort.settles or (is_own and (msg.is_model or effort.is_last)))
-        s = s._replace(was_own=zero + is_own, settles=zero + settles, is_read=zero + bool(s.is_read or effort.is_read))
-        s = s._replace(keeps_momentum=zero + bool(effort.keeps_momentum)) if arrival.steps else s
-        s, msg = self._as_move(s, own, msg)
-        mark = own.mark - msg.dense if effort.is_last and msg.rung and own.orders.is_alone else own.mark
-        s, own = _added(s, own._replace(edits=own.edits + (effort.edits > 0)), msg, arrival.steps, arrival.is_late)
+        arrival, version = _arrival(s, own, msg), s.timetable.version
+        s, move = self._as_move(_with_flags(s, own, msg), own, msg)
+        s, own = _added(s, _as_sender(own, move), move, arrival.steps, arrival.is_late)
         timetable, waits = s.timetable.arrived(int(own.row), arrival)
         s = s._replace(timetable=timetable, position=s.position + arrival.steps)
-        own = own._replace(round=version, release=version + waits, has_base=zero + bool(msg.rung))
-        own = own._replace(is_leaving=zero + bool(effort.is_last), mark=mark)
+        own = own._replace(round=version, release=version + waits)
         return s, own, _update(s, own.orders, int(version))  # `refresh` makes the reply that is sent
 
     def _as_move(self, s: Hub, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, UnpackedMove]:
@@ -599,6 +599,30 @@ def _is_only_source(s: Hub, own: Member) -> bool:
     timetable = s.timetable
     is_next = own.orders.version == timetable.version or (s.was_own and own.round == timetable.version - 1)
     return bool(timetable.is_alone and is_next and not timetable.messages and (s.was_own or not len(s.log[-1])))
+
+
+def _with_flags(s: Hub, own: Member, msg: Move | UnpackedMove) -> Hub:
+    """``s`` with what ``msg`` says about the round and the scripts."""
+    zero, effort, is_own = count(s.x), msg.effort, _is_only_source(s, own)
+    ends_alone = is_own and (msg.is_model or effort.is_last)
+    return s._replace(
+        was_own=zero + is_own,
+        settles=zero + bool(s.settles or effort.settles or ends_alone),
+        is_read=zero + bool(s.is_read or effort.is_read),
+        keeps_momentum=zero + bool(effort.keeps_momentum) if effort.steps > 0 else s.keeps_momentum,
+    )
+
+
+def _as_sender(own: Member, msg: UnpackedMove) -> Member:
+    """``own`` with what ``msg`` says about its worker."""
+    zero, effort = count(own.row), msg.effort
+    model_follows = effort.is_last and msg.rung and own.orders.is_alone
+    return own._replace(
+        has_base=zero + bool(msg.rung),
+        edits=own.edits + (effort.edits > 0),
+        is_leaving=zero + bool(effort.is_last),
+        mark=own.mark - msg.dense if model_follows else own.mark,
+    )
 
 
 def _replaced(s: Hub, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, UnpackedMove]:

@@ -157,9 +157,8 @@ class AutoStudy(Study):
         looks[MEAN] = {"color": "black", "marker": "|", "ms": 15, "mew": 2.5}
         rows, places = [findings(results, case) for case in CASES], range(len(CASES))
         for k, (name, look) in enumerate(looks.items()):
-            shift = (
-                0.0 if name == MEAN else 0.08 * (k - len(RECIPES) // 2)
-            )  # so that equal figures do not hide each other
+            # shifted, so that equal figures do not hide each other
+            shift = 0.0 if name == MEAN else 0.08 * (k - len(RECIPES) // 2)
             axes.plot([row[name].mean for row in rows], [y + shift for y in places], ls="", label=name, **look)
         ideal = [case.workers * (2 / 3 if case.machines == UNEVEN else 1) for case in CASES]
         axes.barh(places, ideal, 0.75, color=FAINT, alpha=0.2, label="all speeds added", zorder=0)
