@@ -8,6 +8,7 @@ import torch
 
 import offbeat as ob
 from offbeat.core.compression import Malformed
+from offbeat.core.loops import Node, last_messages
 from offbeat.core.server import ParameterServer
 from offbeat.methods import added_moves
 from tests.support.bowl import Bowl
@@ -83,6 +84,48 @@ def test_a_simulation_ends_with_all_that_codes_have_held_back(bits, events):
     pair = ob.Cluster(2, ob.Fixed((1.0, 1.0)), events)
     coded, dense = (slide(pair, 40, bits=each, seconds=100.0, overlap=False).x for each in (bits, 32))
     assert float((coded - dense).norm()) < 0.1 * float(dense.norm())
+
+
+def leaving(monkeypatch, workers, bits, dense_is_cheap):
+    """A server, and its worker 0, which leaves after some rounds."""
+    monkeypatch.setattr(added_moves, "SETTLING_SECONDS", 1e9 if dense_is_cheap else -1e9)
+    monkeypatch.setattr(added_moves, "SETTLING_SHARE", -1e9)
+    server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=bits), Slope().x0())
+    states = {k: server.method.init(server.join(k)) for k in range(workers)}
+    rungs_of_rounds(server, states)
+    return server, Node(0, server.method, states[0])
+
+
+@pytest.mark.parametrize(("bits", "rungs"), [(5, [1, 1]), (2, [2, 1, 1]), (0.31, [4, 1, 1])])
+def test_on_a_slow_link_a_worker_leaves_without_a_dense_message_and_keeps_back_almost_nothing(monkeypatch, bits, rungs):
+    server, node = leaving(monkeypatch, 2, bits, dense_is_cheap=False)
+    node.state = server.method.local(node.state, NOISE)
+    unsent, sent, applied = [node.state.mark - node.state.x], [], []
+    for msg in last_messages(server.method, node, False):
+        server.hand_in(0, msg)
+        unsent.append(unsent[-1] - msg.unpacked(NOISE).dense)
+        sent.append(int(msg.rung))
+        applied.append(server.method.applied(server.own[0]))
+    assert sent == rungs
+    assert applied == ["part"] * (len(rungs) - 1) + ["all"]
+    before, after = (unsent[k].view(-1, ob.Levels().block).abs().amax(1) for k in (-3, -1))
+    assert (after <= 0.006 * before).all()
+
+
+@pytest.mark.parametrize("bits", [5, 2, 0.31])
+def test_a_worker_leaves_with_one_dense_message_where_that_is_cheap(monkeypatch, bits):
+    server, node = leaving(monkeypatch, 2, bits, dense_is_cheap=True)
+    (msg,) = last_messages(server.method, node, True)
+    assert len(msg.dense) == D
+
+
+@pytest.mark.parametrize("bits", [5, 2, 0.31])
+def test_the_result_of_a_lone_worker_is_its_model_also_on_a_slow_link(monkeypatch, bits):
+    server, node = leaving(monkeypatch, 1, bits, dense_is_cheap=False)
+    for msg in last_messages(server.method, node, True):
+        server.hand_in(0, msg)
+    server.leave(0)
+    assert torch.equal(server.x(), node.state.x)
 
 
 def test_the_gain_follows_the_work_while_workers_come_and_go():

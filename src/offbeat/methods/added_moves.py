@@ -53,7 +53,10 @@ LOG = 16
 """The maximum number of updates that the server keeps for workers that have not received them."""
 SETTLING_SECONDS, SETTLING_SHARE = 0.25, 0.01
 """A pass that no script is known to read is settled if a dense exchange takes at most these seconds longer than one in
-the code, or this share of the time since the last one."""
+the code, or this share of the time since the last one. A worker that leaves then sends a dense message too."""
+REFINEMENTS = 2
+"""Where that takes longer, a worker that leaves sends this many messages in 4 bits. Each leaves at most 1/13 of the
+largest number in a group of `Levels`, so two leave 1/169. A last round that was itself in 4 bits counts as one."""
 
 
 class Orders(NamedTuple):
@@ -110,7 +113,7 @@ class Mover(NamedTuple):
     awaits: Tensor  # whether a reply is due, 0-dim
     orders: Orders
     effort: Effort
-    last_rung: Tensor  # of its last message; above 0, `x` has moves that the code has held back. 0-dim
+    refinements: Tensor  # that are due for what codes have held back in `x`: see `REFINEMENTS`. 0-dim
 
 
 class Move(NamedTuple):
@@ -187,6 +190,7 @@ class Member(NamedTuple):
     steps: Tensor  # in its last move
     edits: Tensor  # that its script has made
     is_leaving: Tensor  # then it gets no reply, and its last messages follow the same orders
+    refinements: Tensor  # `Mover.refinements` after that message
     mark: Tensor  # `Mover.mark` if it `is_alone`, else `unused` [d]; `Hub.x` until another worker has moved that
 
 
@@ -237,8 +241,9 @@ class AddedMoves(ClockedMethod):
     update stays in the worker's model, and whatever it drops from the server's update stays at the server, until a
     later round.
     Weight decay is part of the inner rule. Evaluation uses the server's model. Schedules count the gradients of all
-    workers. A worker that leaves sends its round, and then all that compression has held back. The server adds its own
-    remainder when the last one has left. A worker that crashes loses its steps of the round, and its remainder.
+    workers. A worker that leaves sends its round, and then what compression has held back: exactly if it is alone or
+    that takes little time, else to within 0.6 %. The server adds its own remainder when the last one has left. A worker
+    that crashes loses its steps of the round, and its remainder.
     """
 
     in_place = passes_gradient = True
@@ -313,12 +318,16 @@ class AddedMoves(ClockedMethod):
         return w._replace(orders=w.orders._replace(rung=zero), effort=effort)
 
     def is_settled(self, w: Mover) -> bool:
-        return self.is_sent(w) and not w.last_rung
+        return self.is_sent(w) and not w.refinements
 
     def parting(self, w: Mover) -> Mover:
-        # The short messages go first, in case the worker is cut off: its round, the remainder in 4 bits, the rest.
         zero = count(w.x)
-        rung = zero if w.orders.settles else w.orders.rung if w.effort.steps else zero + (w.last_rung > 1)
+        if w.orders.settles:
+            rung = zero
+        elif w.effort.steps:  # the short message goes first, in case the worker is cut off
+            rung = w.orders.rung
+        else:  # a lone worker sends its model in place of the last refinement, so that the result is exact
+            rung = zero + (w.refinements > (1 if w.orders.is_alone else 0))
         effort = w.effort._replace(is_hurried=zero + 1, is_last=zero + 1)
         return w._replace(orders=w.orders._replace(rung=rung), effort=effort)
 
@@ -353,7 +362,7 @@ class AddedMoves(ClockedMethod):
             w = w._replace(mark=w.sent.taken_from(w.mark), sent=Packed(msg.packed, msg.rung))
         else:
             w = w._replace(base=w.x, mark=w.x, sent=_nothing(w.x), has_base=zero)
-        w = w._replace(awaits=zero + 1, effort=effort, last_rung=msg.rung)
+        w = w._replace(awaits=zero + 1, effort=effort, refinements=_refinements(w.refinements, msg))
         return w if reply is None else self.arrived(w, reply)
 
     def reply_unpacker(self, w: Mover, msg: Move) -> Callable[[Update], Update | UnpackedUpdate]:
@@ -375,7 +384,7 @@ class AddedMoves(ClockedMethod):
             x = w.x + (base - w.sent.taken_from(w.mark) if change is None else change)
         effort = w.effort._replace(fresh_steps=zero, fresh_seconds=zero)
         orders = reply.orders._replace(position=reply.orders.position + reply.orders.stride * effort.steps)
-        return Mover(x, w.rule, base, base, _nothing(x), zero + 1, zero, orders, effort, w.last_rung)
+        return Mover(x, w.rule, base, base, _nothing(x), zero + 1, zero, orders, effort, w.refinements)
 
     def held(self, w: Mover) -> tuple[int, Tensor] | None:
         return (int(w.orders.version), w.base) if w.has_base else None
@@ -424,7 +433,8 @@ class AddedMoves(ClockedMethod):
         s, zero = s._replace(timetable=timetable), count(s.x)
         orders, moves = self._orders(s, Row(), False), (torch.zeros_like(s.changes.new), zero, zero, zero)
         times = timetable.now, zero, zero - 1, zero
-        return s, Member(zero + place, orders, zero, zero, *times, zero, *moves, zero, _mark(s)), _whole(s.x, orders)
+        own = Member(zero + place, orders, zero, zero, *times, zero, *moves, zero, zero, _mark(s))
+        return s, own, _whole(s.x, orders)
 
     def shortened(self, s: Hub, reply: Update, version: int) -> Update:
         return _update(s, reply.orders, version)
@@ -460,7 +470,7 @@ class AddedMoves(ClockedMethod):
         return _replaced(s, own, msg) if s.was_own else (s, msg.unpacked(own.mark))
 
     def applied(self, own: Member) -> Applied:
-        return "part" if own.has_base else "all"
+        return "part" if own.refinements else "all"
 
     def due(self, s: Hub) -> float:
         return s.timetable.due
@@ -621,6 +631,7 @@ def _as_sender(own: Member, msg: UnpackedMove) -> Member:
         has_base=zero + bool(msg.rung),
         edits=own.edits + (effort.edits > 0),
         is_leaving=zero + bool(effort.is_last),
+        refinements=_refinements(own.refinements, msg),
         mark=own.mark - msg.dense if model_follows else own.mark,
     )
 
@@ -668,6 +679,14 @@ def _code(rung: int) -> Code:
     if not 0 < rung < RUNGS:
         raise Malformed(f"the code {rung}, where 1 to {RUNGS - 1} are known")
     return CODES[rung - 1][0]
+
+
+def _refinements(due: Tensor, msg: Move | UnpackedMove) -> Tensor:
+    """`Mover.refinements` after ``msg``, if these were ``due`` before it."""
+    zero = count(due)
+    if msg.rung != 1:
+        return zero + REFINEMENTS * bool(msg.rung)
+    return zero + (REFINEMENTS - 1) if msg.effort.steps or msg.effort.edits else (due - 1).clamp(min=0)
 
 
 @lru_cache(maxsize=16)
