@@ -162,6 +162,19 @@ def test_a_rate_at_the_edge_of_stability_is_lowered_and_the_gain_returns():
     )
 
 
+def test_steps_during_exchanges_limit_the_momentum_of_moves_without_a_direction():
+    def momentum(drift, overlap):
+        class Drift(Slope):
+            def grad(self, x, worker, step):
+                return super().grad(x, worker, step)[0] - 1 + drift * NOISE.flip(0), 1.0
+
+        method = ob.AddedMoves(ob.SGD(1.0), overlap=overlap)
+        return figure(ob.simulate(method, Drift(), cluster(*[1] * 8, model=8.0), gradients=400), "momentum", 28, 45)
+
+    assert max(momentum(drift=0, overlap=True)) < 0.65
+    assert min(momentum(drift=0, overlap=False) + momentum(drift=1, overlap=True)) > 0.75
+
+
 def test_the_gain_of_a_round_holds_when_a_worker_leaves():
     server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=32), Slope().x0())
     rungs_of_rounds(server, {k: server.method.init(server.join(k)) for k in range(3)})

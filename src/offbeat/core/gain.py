@@ -9,6 +9,9 @@ the next. Noise and a steady slope give 0. It rises to 1 if all workers correct 
 - Strong agreement of moves that do not keep their direction is a *swing*. It shows a learning rate at the edge of
   stability. For a long time afterwards the workers take shorter steps, and the server's momentum supplies the gain.
 
+Workers that train during an exchange answer the server's momentum late. That can make a run swing slowly, which the
+agreement does not show. So the momentum is limited by that delay, unless the moves keep their direction.
+
 `docs/decisions/automatic.md` has the reasons for the constants.
 """
 
@@ -103,6 +106,8 @@ class Feedback(NamedTuple):
     """The steps of the fastest worker in those rounds, since the last jolt."""
     swing: float = 0.0
     """The strongest swing, from 0 to 1, as far as it has not faded."""
+    persistence: float = 0.0
+    """`Changes.persistence`, smoothed over the last rounds; 0 until it is measured."""
 
     def after(self, agreement: float, persistence: float, steps: float) -> Feedback:
         """The feedback after a round in which the fastest worker has taken ``steps``. See `Changes` for the rest."""
@@ -110,14 +115,20 @@ class Feedback(NamedTuple):
             agreement = (self.agreement + agreement) / 2
         calm = 0.0 if agreement > JOLT else self.calm + steps
         swing = max(self.swing * math.exp(-steps / MEMORY), agreement * (1 - persistence))
-        return Feedback(agreement, self.compared + 1, calm, swing)
+        if self.compared != 1:
+            persistence = (self.persistence + persistence) / 2 if self.compared else 0.0
+        return Feedback(agreement, self.compared + 1, calm, swing, persistence)
 
-    def gain(self, size: float, steps: float, whole: float, keeps_momentum: bool = False) -> Gain:
+    def gain(self, size: float, steps: float, whole: float, keeps_momentum: bool = False, delay: float = 0.0) -> Gain:
         """The gain for a round in which the fastest worker takes ``steps``, and all take ``size`` times as many. They
         count as ``whole`` workers: see `whole_workers`.
 
         A worker that ``keeps_momentum`` does not shorten it. The server's momentum on top of that would make the run
         swing slowly, which the agreement does not show. So the gain is then only what the learning rate can supply.
+
+        ``delay`` is the share of a round in which workers train without the last update. A momentum mu damps a slow
+        swing by 1 - mu in each round, and the delay drives it by up to ``delay``. So 1 - mu is at least ``delay``,
+        times the share of a move's energy that the move before does not predict.
         """
         tolerated = TOLERATED * min(1.0, self.calm / RAMP)
         c = max(0.0, self.agreement - tolerated) / (1 - tolerated)
@@ -128,6 +139,8 @@ class Feedback(NamedTuple):
         bold, careful = max(min(total, SAFE_RATE), total**INNER), max(EDGE_RATE, 1 / size)
         rate = bold ** (1 - strain) * careful**strain
         divisor = max(size, whole)
+        if (damping := delay * (1 - self.persistence**2)) > 0:
+            total = min(total, max(1.0, rate, rate * (size / divisor) / damping))
         return Gain(total, rate, divisor, 1 - rate / total * (size / divisor))
 
 

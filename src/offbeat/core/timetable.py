@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from statistics import median_low
 from typing import NamedTuple
 
 import torch
@@ -117,6 +118,12 @@ class Timetable(NamedTuple):
     def works(self) -> list[float]:
         """`Row.work` of each worker that the round is planned with."""
         return self._of_planned("work")
+
+    @property
+    def delay(self) -> float:
+        """The share of the round in which a usual worker trains during its exchange."""
+        exchanges = self._of_planned("exchange") if self.overlaps else []
+        return min(1.0, median_low(exchanges) / float(self.seconds)) if exchanges else 0.0
 
     @property
     def due(self) -> float:

@@ -214,6 +214,8 @@ class Hub(NamedTuple):
     swing: Tensor  # `Feedback.swing`, 0-dim
     keeps_momentum: Tensor  # `Effort.keeps_momentum` of the last message with steps, 0-dim
     crowding: Tensor  # the last `Costs.crowding` that was known, 0-dim
+    persistence: Tensor  # `Feedback.persistence`, 0-dim
+    delay: Tensor  # `Timetable.delay` of the round's plan, which holds like `whole`, 0-dim
 
     @property
     def feedback(self) -> Feedback:
@@ -488,7 +490,8 @@ class AddedMoves(ClockedMethod):
         if (c := s.changes.agreement()) is not None:
             s = s.with_feedback(s.feedback.after(c, s.changes.persistence(), s.timetable.steps))
         timetable = self._next_round(s)
-        s = s._replace(timetable=timetable, whole=zero + whole_workers(timetable.works), changes=Changes.none(zero))
+        whole, delay = zero + whole_workers(timetable.works), zero + timetable.delay
+        s = s._replace(timetable=timetable, whole=whole, delay=delay, changes=Changes.none(zero))
         if self._settles(s):
             s = _published(s._replace(settles=zero, settled=s.timetable.now), 0)
         else:
@@ -505,7 +508,8 @@ class AddedMoves(ClockedMethod):
         return bool(s.settles or not (s.timetable.present or s.was_own))
 
     def _gain(self, s: Hub) -> Gain:
-        return s.feedback.gain(float(s.timetable.size), s.timetable.steps, float(s.whole), bool(s.keeps_momentum))
+        size, steps = float(s.timetable.size), s.timetable.steps
+        return s.feedback.gain(size, steps, float(s.whole), bool(s.keeps_momentum), float(s.delay))
 
     def _next_round(self, s: Hub) -> Timetable:
         fixed = Fixed(self.seconds, self.overlap, self.bits is not None)
