@@ -86,8 +86,8 @@ class AutoStudy(Study):
     name = "auto"
     paper = "our own: several machines should end with the model of one machine alone, sooner"
     claim = (
-        "with the unchanged recipe of one machine, the automatic mode is 1.8, 3.3 and 5.8 times faster on 2, 4 and 8 "
-        "equal machines, 1.2, 2.2 and 4 times on uneven ones, and 1.5, 2.3 and 3 times with a slow link"
+        "with the unchanged recipe of one machine, the automatic mode should be 1.8, 3.3 and 5.8 times faster on 2, 4 "
+        "and 8 equal machines, 1.2, 2.2 and 4 times on uneven ones, and 1.5, 2.3 and 3 times with a slow link"
     )
     setting: ClassVar[dict[Scale, str]] = {
         scale: "a figure is the time that the fastest machine alone needs for a run's final test loss, with its whole "
