@@ -214,7 +214,7 @@ def test_an_automatic_run_of_format_4_resumes_with_its_agreement_and_a_gentle_ga
     assert resumed.resume()
     state = resumed.machine.server.state
     resumed.close()
-    assert state.feedback == (0.3, 0, 0, 0)
+    assert state.feedback == (0.3, 0, 0, 0, 0)
     assert state.feedback.gain(8.0, 2.0, float(state.whole))[::2] == pytest.approx((8 * 1.14 / 3.1, 8))
 
 
