@@ -4,9 +4,10 @@
 
 The workers run the README's lines, and name no method. One of them is killed after a quarter of the run, and the launcher
 starts it again. DistributedDataParallel would not survive that, so it loses none. It averages four gradients in a step,
-and gets twice the learning rate (square-root scaling, as is usual for Adam). All three compute the same number of gradients
-from the same initial weights, with AdamW, a warm-up and a linear decay. The picture demo.png shows their test losses
-over time: those of a fast worker's own model, and at the end that of the run's result.
+and gets twice the learning rate (square-root scaling, as is usual for Adam). All three start from the same weights, with
+AdamW, a warm-up and a linear decay. A gradient is worth less on four machines than on one, so those two runs get a third
+more of them. The picture demo.png shows the test losses over time: those of a fast worker's own model, and at the end
+that of the run's result.
 
 The processes stand for four machines, but share the few cores of this one. So each gradient lasts at least
 ``--seconds``, mostly by sleeping, and ``--slow`` times as long at worker 0. The machine alone is a fast one. All stay on
@@ -38,6 +39,8 @@ from offbeat.tasks.digits import load as load_digits
 from offbeat.tasks.mnist import load as load_mnist
 
 WORKERS, BATCH, LR, WARM_UP = 4, 32, 0.005, 0.05
+MORE = 4 / 3
+"""The gradients of four machines, for each one of the machine alone."""
 EVERY = 0.4
 """Seconds between two copies of the model, which are evaluated afterwards."""
 KILLED = 1
@@ -157,8 +160,9 @@ class Result(NamedTuple):
 
 def train(role: str, args: argparse.Namespace) -> Result:
     """Start the processes of one of the three runs, and evaluate their copies of the model when they have ended."""
-    own = [__file__, "--role", role]
-    for name in "out", "task", "gradients", "seconds", "slow":
+    length = args.gradients if role == ALONE else WORKERS * round(MORE * args.gradients / WORKERS)
+    own = [__file__, "--role", role, "--gradients", str(length)]
+    for name in "out", "task", "seconds", "slow":
         own += [f"--{name}", str(getattr(args, name))]
     commands = {
         ALONE: [own],
@@ -236,14 +240,14 @@ def report(results: dict[str, Result], args: argparse.Namespace) -> None:
         axes.yaxis.set_major_formatter(FormatStrFormatter("%g"))
         axes.grid(axis="y")
         axes.legend(frameon=False)
-        axes.set_title(f"The same recipe alone and on {WORKERS} workers, one {args.slow:g} times slower", loc="left")
+        axes.set_title(f"One machine, and {WORKERS} of which one is {args.slow:g} times slower", loc="left")
         return figure
 
     (args.out / "demo.png").write_bytes(png(draw))
     ours, alone = results[OURS], results[ALONE]
     print(
-        f"offbeat is {alone.seconds[-1] / ours.seconds[-1]:.1f} times faster than one machine alone for "
-        f"the same gradients, and ends with a test loss of {ours.losses[-1]:.3f} against {alone.losses[-1]:.3f}.\n"
+        f"offbeat is done {alone.seconds[-1] / ours.seconds[-1]:.1f} times sooner than one machine alone, "
+        f"and ends with a test loss of {ours.losses[-1]:.3f} against {alone.losses[-1]:.3f}.\n"
         f"picture: {args.out / 'demo.png'}; page of offbeat's run: {args.out / 'index.html'}"
     )
 
@@ -252,7 +256,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, default=Path("runs/demo"), help="a folder that holds no run yet")
     parser.add_argument("--task", choices=["digits", "mnist"], default="digits", help="mnist needs its files")
-    parser.add_argument("--gradients", type=int, default=2400, help="gradients of each run, of all workers together")
+    parser.add_argument("--gradients", type=int, default=2400, help="gradients of the machine alone")
     parser.add_argument("--seconds", type=float, default=0.02, help="minimum seconds of a gradient")
     parser.add_argument("--slow", type=float, default=3.0, help="how many times slower worker 0 is")
     parser.add_argument("--role", help=argparse.SUPPRESS)
@@ -263,9 +267,8 @@ def main() -> None:
         return
     if args.gradients < WORKERS:
         parser.error(f"--gradients {args.gradients}: must be at least {WORKERS}, one for each worker")
-    args.gradients -= args.gradients % WORKERS
     print(
-        f"{args.task}, {args.gradients:,} gradients: offbeat on {WORKERS} workers, then one machine alone and "
+        f"{args.task}: offbeat on {WORKERS} workers, then one machine alone and "
         f"DistributedDataParallel.\nThe processes stand for machines: they sleep so that a gradient takes "
         f"{1000 * args.seconds:g} ms, and {args.slow:g} times as long at one worker.\n"
         "Another worker of offbeat is killed on the way.",

@@ -110,9 +110,9 @@ def test_the_demo_compares_the_automatic_mode_with_one_machine_and_with_lockstep
     for label, processes in ("one machine alone", 1), ("DistributedDataParallel", 4), ("offbeat", 4):
         (line,) = (line for line in text.splitlines() if line[2:].startswith(label))
         gradients = [int(word) for word in line.split(line[0])[-2].split()]
-        assert (len(gradients), sum(gradients)) == (processes, 120)
+        assert (len(gradients), sum(gradients)) == (processes, 120 if processes == 1 else 160)
     trace = ob.Trace.read(tmp_path / "trace.jsonl")
-    assert len(trace) == 120
+    assert len(trace) == 160
     crashed = [incident.worker for incident in trace.incidents if incident.what == "crashed"]
     assert crashed == [1] * (tmp_path / "killed").exists()  # on a busy machine, the others may leave it no minibatch
     assert "gain" in trace.columns
