@@ -21,6 +21,7 @@ from offbeat._base.log import Lines, lines_to
 from offbeat.errors import LinkLost
 from offbeat.launcher.folder import FolderInUse, FolderLock, check_shards, choose, claim, holds_run
 from offbeat.launcher.hosting import host
+from offbeat.launcher.keeper import keep
 from offbeat.launcher.local_run import LocalRun, without_report
 from offbeat.launcher.processes import LogFile
 from offbeat.launcher.supervisor import Ending, Supervisor
@@ -473,3 +474,24 @@ def test_the_host_of_a_job_imports_the_users_modules(processes: Processes) -> No
     process = processes.start(*torchrun, "plain.py", "1", "ends", **variables)
     assert processes.wait(process) == 0, processes.output(process)
     assert ob.Trace.read(processes.folder / "run/trace.jsonl").header["method"].startswith("MyOwn(")
+
+
+# one worker that is kept running
+
+KEPT = """
+import os, queue, signal, sys
+from offbeat._base.stopping import follow_parent
+open("starts", "a").write(".")
+if os.path.getsize("starts") < 3:
+    sys.exit(5)
+follow_parent((requests := queue.SimpleQueue()).put)
+os.kill(os.getppid(), signal.SIGTERM)
+requests.get()
+sys.exit(6)
+"""
+
+
+@pytest.mark.parametrize(("restarts", "status", "starts"), [(0, 5, 1), (1, 5, 2), (9, 6, 3)])
+def test_a_kept_worker_is_restarted_until_it_is_asked_to_stop(restarts: int, status: int, starts: int) -> None:
+    assert keep([sys.executable, "-c", KEPT], restarts) == status
+    assert Path("starts").read_text() == "." * starts
