@@ -443,6 +443,7 @@ def wire(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         send(self, frame, payload, *more, **named)
 
     monkeypatch.setattr(network, "LOCAL", False)
+    monkeypatch.setattr(network, "is_loopback", lambda host: False)
     monkeypatch.setattr(Connection, "send", counted)
     return sizes
 
