@@ -71,6 +71,10 @@ def test_events_wake_the_background_thread_only_while_it_is_armed(waiting: Waiti
         woken.result(120)
 
 
+def test_a_bell_that_is_dropped_closes_its_sockets() -> None:
+    assert Bell().sock.fileno() == -1
+
+
 @pytest.mark.parametrize("sizes", [(3,), (3, 5, 7), (16, sockets.MAX_JOINED), (2 * sockets.MAX_JOINED, 9)])
 def test_pieces_are_sent_in_order_without_sendmsg_and_few_bytes_are_copied(sizes: tuple[int, ...]) -> None:
     pieces, sent = [memoryview(bytes([k]) * size) for k, size in enumerate(sizes)], []

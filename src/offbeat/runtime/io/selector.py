@@ -11,6 +11,7 @@ import select
 import selectors
 import socket
 import threading
+import weakref
 from selectors import EVENT_READ, EVENT_WRITE, SelectorKey
 from typing import Any, Protocol
 
@@ -27,6 +28,7 @@ class Bell:
         self.closed = False
         for sock in self.sock, self._other:
             sock.setblocking(False)
+            weakref.finalize(self, sock.close).atexit = False  # as a selector, it may be dropped without `close`
         if self._other.family != getattr(socket, "AF_UNIX", None):
             self._other.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
