@@ -72,7 +72,8 @@ def test_events_wake_the_background_thread_only_while_it_is_armed(waiting: Waiti
 
 
 def test_a_bell_that_is_dropped_closes_its_sockets() -> None:
-    assert Bell().sock.fileno() == -1
+    sock = Bell().sock
+    assert sock.fileno() == -1
 
 
 @pytest.mark.parametrize("sizes", [(3,), (3, 5, 7), (16, sockets.MAX_JOINED), (2 * sockets.MAX_JOINED, 9)])
