@@ -1,6 +1,5 @@
 """Compiled copies from a script's tensors, additions to them, and the memory for the copies."""
 
-import mmap
 from collections import Counter, defaultdict
 from itertools import accumulate
 
@@ -35,7 +34,6 @@ def test_other_tensors_are_left_to_torch(odd):
     assert direct([torch.ones(3), odd]) is None
 
 
-@pytest.mark.skipif(not hasattr(mmap, "MAP_ANONYMOUS"), reason="this system has no pool")
 def test_warming_adds_only_what_the_pool_lacks_and_changes_no_tensor(monkeypatch):
     monkeypatch.setattr(pages, "_free", defaultdict(list))
     monkeypatch.setattr(pages, "_places", Counter())

@@ -55,9 +55,9 @@ def replace(source: Path, target: Path, patience: float = PATIENCE) -> None:
     _patiently(partial(os.replace, source, target), target, patience)
 
 
-def remove(path: Path, patience: float = PATIENCE) -> None:
+def remove(path: Path) -> None:
     """Delete a file if it exists. Waits as `replace` does."""
-    _patiently(partial(path.unlink, missing_ok=True), path, patience)
+    _patiently(partial(path.unlink, missing_ok=True), path, PATIENCE)
 
 
 def sync(path: Path) -> None:

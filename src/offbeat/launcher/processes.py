@@ -51,7 +51,6 @@ class Process:
 
     def __init__(self, log: Path) -> None:
         self.log = LogFile(log)
-        self.starts = 0
         self._child: Child | None = None  # until its end is reported
         self._writer: Child | None = None  # until its output has ended
         self._log_start = 0  # the size of the log when the process was started
@@ -64,7 +63,6 @@ class Process:
         `lines` returns its standard output. If that is ``structured``, only its errors are logged, which it writes to
         the log itself. Otherwise `lines` logs all of its output, so that a script continues when the disk is full.
         """
-        self.starts += 1
         self.close()
         self.log.add(b"")  # creates the file
         self._log_start, self._structured = self.log.size(), structured

@@ -171,7 +171,7 @@ class Dana(Study):
 class DanaOnCifar(Study):
     name = "dana-cifar"
     paper = Dana.paper
-    claim = "on CIFAR-10, DANA still trains with so many workers that one momentum at the server fails"
+    claim = "on CIFAR-10, DANA still trains with a number of workers at which a single momentum at the server fails"
     setting: ClassVar[dict[Scale, str]] = {
         "laptop": "CIFAR-10, a convolutional network of 25,114 parameters, batches of 128, 8,000 gradients in all, "
         "learning rate 0.1, Nesterov momentum 0.9",
