@@ -29,6 +29,7 @@ from tests.support.runs import (
     wait_for_threads,
 )
 from tests.support.sweeps import SLOW, further
+from tests.support.virtual_runs import Clock
 
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, stopped workers would have another exit status
 os.environ["OFFBEAT_ALLOW_CPU"] = "1"  # on a machine with a GPU, each run would have a warning
@@ -137,6 +138,15 @@ def serve(tmp_path: Path) -> Iterator[Callable[..., ServerThread]]:
     for server in running:
         server.stop()
     wait_for_threads(before)
+
+
+@pytest.fixture
+def clock(tmp_path: Path) -> Iterator[Clock]:
+    """A world with a virtual clock, in which `Clock.serve` starts hosts. Its processes end with the test."""
+    clock = Clock(tmp_path)
+    with time_limit():
+        yield clock
+    clock.close()
 
 
 @pytest.fixture

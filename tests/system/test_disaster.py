@@ -16,9 +16,9 @@ import pytest
 import offbeat as ob
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.entry import enter
+from tests.support.world import Process, World
 from tests.system.disaster.mutations import PLANTED, planted
-from tests.system.disaster.schedule import HOST, TOKEN, Run, Slope, play, read, unmeasured
-from tests.system.disaster.world import Process, World
+from tests.system.disaster.schedule import HOST, TOKEN, Run, Slope, play, read
 
 CHUNK = 100
 
@@ -32,19 +32,17 @@ def test_every_promise_is_kept(first: int) -> None:
 
 def test_minibatches_that_were_reserved_for_a_lost_worker_are_reported() -> None:
     """The worker is killed before its first step, when the others have ended their loops."""
-    with unmeasured():
-        run = Run(3990)
-        run.loses_disk = False  # that would start the workers again
-        assert not run.play()
+    run = Run(3990)
+    run.loses_disk = False  # that would start the workers again
+    assert not run.play()
     assert run.host.close() == 2
 
 
 def test_a_host_that_has_lost_all_gradients_does_not_end_with_the_untrained_model() -> None:
     """It crashes without a snapshot when the workers have ended their loops. They join again only to say so."""
-    with unmeasured():
-        run = Run(13094)
-        run.loses_disk = False  # that would start the workers again
-        assert not run.play()
+    run = Run(13094)
+    run.loses_disk = False  # that would start the workers again
+    assert not run.play()
     assert run.hosts[0].snapshot is None
     assert run.host.machine.leases.used == run.gradients
 
@@ -66,8 +64,8 @@ def test_a_worker_does_not_wait_for_a_host_that_stays_silent() -> None:
     )
 
     def run(process: Process) -> None:
-        rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, 0, patience=10.0, timeout=5.0)
-        enter(rendezvous, Slope().x0(), ob.methods.ASGD(lr=0.1), {}, read, logging.getLogger(), network=process)  # type: ignore[arg-type]
+        rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, 0, patience=10.0, timeout=5.0, system=process)
+        enter(rendezvous, Slope().x0(), ob.methods.ASGD(lr=0.1), {}, read, logging.getLogger())
 
     worker = Process(world, "worker", "10.0.1.0", run)
     assert world.run(lambda: worker.ended, 100.0, 10_000)
@@ -78,8 +76,8 @@ def test_the_log_says_once_why_a_worker_has_not_joined_yet(caplog: pytest.LogCap
     world = World(0)
 
     def run(process: Process) -> None:
-        rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, 0, patience=30.0)
-        enter(rendezvous, Slope().x0(), ob.methods.ASGD(lr=0.1), {}, read, logging.getLogger(), network=process)  # type: ignore[arg-type]
+        rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, 0, patience=30.0, system=process)
+        enter(rendezvous, Slope().x0(), ob.methods.ASGD(lr=0.1), {}, read, logging.getLogger())
 
     worker = Process(world, "worker", "10.0.1.0", run)
     assert world.run(lambda: worker.ended, 100.0, 10_000)

@@ -41,6 +41,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.children import KILLED
 from .._base.stopping import Request, follow_parent, terminate_self
 from ..errors import LinkLost
+from ..runtime.io.system import SYSTEM, System
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
 
@@ -111,12 +112,12 @@ class Duties:
 class ExitGuard:
     """Makes one worker leave its run when its script ends."""
 
-    def __init__(self, log: logging.Logger, has_ranks: bool = False) -> None:
+    def __init__(self, log: logging.Logger, has_ranks: bool = False, system: System = SYSTEM) -> None:
         """``has_ranks``: the worker has other ranks, which need not fail when this one does.
 
         Installs a handler for SIGTERM if this is the main thread and the signal would end the process.
         """
-        self.log, self.has_ranks = log, has_ranks
+        self.log, self.has_ranks, self._system = log, has_ranks, system
         self.stop_status = stop_status()
         """The exit status after the worker has left because it was asked to stop."""
         self.driver: Driver | None = None
@@ -159,7 +160,7 @@ class ExitGuard:
 
     def terminating(self) -> bool:
         """Whether the process was asked to stop."""
-        return _process.asked is not None
+        return _process.asked is not None or self._system.is_stopped()
 
     @contextlib.contextmanager
     def driving(self) -> Iterator[None]:

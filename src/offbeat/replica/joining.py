@@ -15,7 +15,7 @@ from ..core.clocked import ClockedMethod
 from ..core.method import Method
 from ..launcher.hosting import host
 from ..names import launched_method, load, read
-from ..runtime.rendezvous import Address, Rendezvous
+from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.describe import Introduction, module_hello
 from ..runtime.worker.driver import MAX_NONFINITE, Conduct, Driver
 from ..runtime.worker.entry import enter
@@ -26,8 +26,8 @@ from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding
 from .seeds import seed_streams
 
-_workers: weakref.WeakValueDictionary[tuple[tuple[Address, ...], int], Driver] = weakref.WeakValueDictionary()
-"""The drivers of the replicas of this process, by the run's servers and the worker's number."""
+_workers: weakref.WeakValueDictionary[object, Driver] = weakref.WeakValueDictionary()
+"""The drivers of the replicas of this process, by their `membership`."""
 
 
 ONE_MODEL = (
@@ -103,13 +103,13 @@ def join_run(
 
 def membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:
     """Names the run and the worker that a replica joins as; None for one that trains alone."""
-    return (rendezvous.servers, rendezvous.token, rendezvous.worker) if rendezvous.servers else None
+    return (rendezvous.servers, rendezvous.token, rendezvous.worker, rendezvous.system) if rendezvous.servers else None
 
 
 def register(worker: Driver, rendezvous: Rendezvous) -> None:
     """Record that a replica's ``worker`` has joined, for `refuse_second`."""
     if rendezvous.servers and rendezvous.worker is not None:
-        _workers[rendezvous.servers, rendezvous.worker] = worker
+        _workers[membership(rendezvous)] = worker
 
 
 def refuse_import(rendezvous: Rendezvous) -> None:
@@ -134,7 +134,7 @@ def refuse_second(rendezvous: Rendezvous) -> None:
         return
     if was_done(membership(rendezvous)):
         raise RuntimeError(f"this process has trained a model in this run already, and {ONE_MODEL}")
-    other = None if rendezvous.worker is None else _workers.get((rendezvous.servers, rendezvous.worker))
+    other = _workers.get(membership(rendezvous))
     if other is not None and not other.left:
         raise RuntimeError(
             f"this process is worker {rendezvous.worker} of the run already, by another Replica. To train two modules "

@@ -8,7 +8,6 @@ from __future__ import annotations
 import base64
 import io
 import pickle
-import time
 from collections.abc import MutableMapping
 from typing import Any
 
@@ -66,12 +65,12 @@ class KeptObjects:
         self._due = 0.0
 
     def after_step(self) -> None:
-        if self._is_writing and self.passes.ranks.any(time.perf_counter() >= self._due):
+        if self._is_writing and self.passes.ranks.any(self.passes.worker.now() >= self._due):
             self.save()
 
     def save(self) -> None:
         """Give the run the states that have changed. Of one that no longer fits, the run keeps the last that did."""
-        self._due = time.perf_counter() + INTERVAL
+        self._due = self.passes.worker.now() + INTERVAL
         for name, kept in self._objects.items() if self._is_writing else ():
             try:
                 text = _text_of(kept, known=self._texts[name])

@@ -187,7 +187,7 @@ class Replica(Optimizer):
 
         # the run
         hello, is_alone = introduce(module, binding, wish, rendezvous), not rendezvous.servers
-        self._guard = guard = ExitGuard(WORKER, has_ranks=ranks.size > 1)
+        self._guard = guard = ExitGuard(WORKER, ranks.size > 1, rendezvous.system)
         try:
             self.worker = worker = join_run(self, rendezvous, wish, hello, binding, ranks, self._frozen, guard)
             self._sync = ModelSync(flat, worker, guard, binding, self._buffers, ranks, is_alone)

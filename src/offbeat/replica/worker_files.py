@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import pickle
-import time
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +37,7 @@ class WorkerFiles:
         self._folder, self._worker, self._binding = folder, worker, binding
         self._first_groups = [[_entries(group) for group in one.param_groups] for one in self._optimizers]
         self._average: tuple[AveragedModel, RunDecay] | None = None
-        self._began = time.perf_counter()
+        self._began = self._worker.now()
         self._due = self._began + SHORTEST
         if not worker.terms.step:  # they are of another run
             self._remove(OPTIMIZER, AVERAGE)
@@ -79,9 +78,9 @@ class WorkerFiles:
 
     def after_step(self) -> None:
         """Write the average if that is due."""
-        if self._average is not None and (began := time.perf_counter()) >= self._due:
+        if self._average is not None and (began := self._worker.now()) >= self._due:
             self._write_average()
-            now = time.perf_counter()
+            now = self._worker.now()
             usual = min(max(SHORTEST, AGE_SHARE * (now - self._began)), LONGEST)
             self._due = now + max(usual, (now - began) / TIME_SHARE)
 

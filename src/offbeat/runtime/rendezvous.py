@@ -19,6 +19,7 @@ from .._base.json import dumps
 from .._base.log import WORKER
 from .._base.token import SECRET, is_exposed, is_loopback, key, unpadded
 from ..errors import LinkLost
+from .io.system import SYSTEM, System
 from .jobs import Job, find_job
 
 Address = str | Callable[[], str]
@@ -65,6 +66,8 @@ class Rendezvous:
     empty: it keeps none. ``offbeat launch`` and ``offbeat join`` set it."""
     use_all: bool = False
     """Whether the worker takes part even if it is expected to slow the run down. Otherwise it then stands by."""
+    system: System = field(default=SYSTEM, repr=False, compare=False)
+    """The clock, connections and threads of the worker's process. It is for tests, and may change."""
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.names import read
+from offbeat.runtime.io.system import System
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.requests import AskEpoch, Grant
 from offbeat.runtime.protocol.wire import AT_ONCE
@@ -49,10 +51,10 @@ class Net(nn.Module):
 
 def run_worker(network: Any, method: ob.Method) -> Driver:
     """Join, take some steps and leave."""
-    shared = FrozenState(Net())
-    driver = enter(
-        PLACE, torch.ones(5, dtype=torch.float64), method, {}, read, make_logger(), frozen=shared, network=network
-    )
+    system = System()
+    system.network, system.now, system.sleep = lambda *_, **__: network, network.now, network.sleep
+    shared, place = FrozenState(Net()), replace(PLACE, system=system)
+    driver = enter(place, torch.ones(5, dtype=torch.float64), method, {}, read, make_logger(), frozen=shared)
     shared.has_joined = True
     for _ in range(4):
         lease = driver.draw()

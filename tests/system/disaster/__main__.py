@@ -20,7 +20,7 @@ from rich.progress import track
 from offbeat._base.cpus import cpus
 
 from . import accounted
-from .schedule import METHODS, Run, play, unmeasured
+from .schedule import METHODS, Run, play
 
 
 def main(argv: list[str]) -> int:
@@ -31,10 +31,9 @@ def main(argv: list[str]) -> int:
     if word and not (kinds or is_ledger):
         raise SystemExit(f"no kind of method begins with {word!r}: take one of {', '.join(METHODS)}")
     if len(argv) == 1:
-        with unmeasured():
-            run = (accounted.AccountedRun if is_ledger else Run)(int(argv[0]), print, kinds)
-            print(f"{run.kind}: {run.method!r}, {run.workers} workers, {run.gradients} minibatches")
-            violations = run.play()
+        run = (accounted.AccountedRun if is_ledger else Run)(int(argv[0]), print, kinds)
+        print(f"{run.kind}: {run.method!r}, {run.workers} workers, {run.gradients} minibatches")
+        violations = run.play()
         print("\n".join(violations) or "all guarantees hold")
         return bool(violations)
     first, last = map(int, argv)

@@ -16,11 +16,11 @@ from offbeat.methods.added_moves import leaving
 from offbeat.runtime.protocol.minibatches import Lease
 from offbeat.runtime.worker.driver import Driver
 from offbeat.trace import Incident
+from tests.support.world import ByteLink, Link, Process
 from tests.system.ledger.accounts import BITS, SIZE, STRIDE, direction, loss_of
 from tests.system.ledger.audit import FLUSHING, Audit, Step, messages_of
 
-from .schedule import Run, small_blocks, unmeasured
-from .world import ByteLink, Link, Process
+from .schedule import Run, small_blocks
 
 
 class AccountedRun(Run):
@@ -97,5 +97,4 @@ class AccountedRun(Run):
 
 def play(seed: int, log: Callable[[str], None] | None = None) -> list[str]:
     """Run the schedule of a seed, and return the violated guarantees."""
-    with unmeasured():
-        return AccountedRun(seed, log).play()
+    return AccountedRun(seed, log).play()

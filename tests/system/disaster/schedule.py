@@ -33,14 +33,13 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.events import Record, Save, Store
 from offbeat.runtime.protocol.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker import driver as driver_module
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.run_copy import RunCopy
 from offbeat.trace import Event
+from tests.support.world import Process, World
 
 from .ledger import Averages, Ledger
-from .world import Process, World
 
 M = ob.methods
 METHODS: dict[str, Callable[[], ob.Method]] = {
@@ -116,18 +115,6 @@ def with_failing_handler(method: Any) -> Any:
     faulty = copy(method)
     object.__setattr__(faulty, "meet", failing(method.meet))
     return faulty
-
-
-class NoMeter:
-    """Replaces `offbeat.runtime.meter.Meter`, which measures the real machine, and measures nothing."""
-
-    def read(self, gradients: int) -> None:
-        return None
-
-    def begin_exchange(self) -> None:
-        pass
-
-    end_exchange = begin_exchange
 
 
 class EventLogHandler(logging.Handler):
@@ -405,13 +392,13 @@ class Run:
         pace = self.rng.uniform(0.3, 2.0)
         self.asked_to_leave.discard(worker)
         backend = "nccl" if worker < self.with_backend and isinstance(self.method, ob.PeriodicMethod) else ""
-        rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=100.0, timeout=12.0, backend=backend)
+        rendezvous = Rendezvous(
+            (f"{HOST}:1",), TOKEN, worker, patience=100.0, timeout=12.0, backend=backend, system=process
+        )
         stopped = lambda: worker in self.asked_to_leave  # noqa: E731
         adapt = (lambda method: with_failing_handler(method)) if worker in self.faulty else (lambda method: method)
         kept = self.copies.setdefault(worker, RunCopy()) if self.loses_disk else None
-        driver = enter(
-            rendezvous, self._x0(), self.method, {}, read, self.logger, stopped, adapt, network=process, copy=kept
-        )  # type: ignore[arg-type]
+        driver = enter(rendezvous, self._x0(), self.method, {}, read, self.logger, stopped, adapt, copy=kept)  # type: ignore[arg-type]
         compilation = self.compilation if worker == 1 else 0.0
         for lease in self._minibatches(driver, process):
             if stopped() and driver.free:
@@ -575,17 +562,6 @@ def small_blocks(block: int = 2) -> Iterator[None]:
         blocks.BLOCK, blocks.LARGE = usual
 
 
-@contextmanager
-def unmeasured() -> Iterator[None]:
-    """While this is active, drivers do not measure processor time, which would take them system calls and files."""
-    meter, driver_module.Meter = driver_module.Meter, NoMeter  # type: ignore[assignment, misc]
-    try:
-        yield
-    finally:
-        driver_module.Meter = meter  # type: ignore[misc]
-
-
 def play(seed: int, log: Callable[[str], None] | None = None, kinds: Sequence[str] = ()) -> list[str]:
     """Run the schedule of a seed, and return the violated guarantees."""
-    with unmeasured():
-        return Run(seed, log, kinds).play()
+    return Run(seed, log, kinds).play()

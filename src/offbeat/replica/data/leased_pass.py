@@ -6,7 +6,6 @@ run gives each lease to one worker, and those of a lost worker to another one: s
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Generator, Iterator
 from typing import Any, NamedTuple
@@ -124,10 +123,10 @@ class LeasedPass:
         """Let the run compare this worker's data with those of others."""
         passes = self.passes
         if not isinstance(self.source.data, range) and (sample := passes.ranks.broadcast(self.source.sample())):
-            answer, end = passes.request(CompareData(self.opening, sample)), time.perf_counter() + VERDICT
+            answer, end = passes.request(CompareData(self.opening, sample)), self.worker.now() + VERDICT
             is_served = isinstance(self.worker.terms.method, ServerMethod)  # peers may wait for this one to get on
-            while answer.bulletin.is_doubted and is_served and not passes.ranks.any(time.perf_counter() > end):
-                time.sleep(0.05)
+            while answer.bulletin.is_doubted and is_served and not passes.ranks.any(self.worker.now() > end):
+                self.worker.sleep(0.05)
                 answer = passes.request(CheckIn())
         self.worker.wants_sample = False
 
@@ -190,17 +189,17 @@ class LeasedPass:
                 "combine the data sets (torch.utils.data.StackDataset) and shard one loader; to evaluate on some "
                 "minibatches in the middle of a pass, use the plain loader"
             )
-        end, pause = time.perf_counter() + MAX_WAIT, 0.02
+        end, pause = self.worker.now() + MAX_WAIT, 0.02
         while True:
             lease = worker.draw(self.opening, self._served, self._own_only)
             if lease is None:
                 if not (worker.book.may_get_more and worker.may_pause) or passes.ranks.any(
-                    time.perf_counter() > end or passes.guard.terminating()
+                    self.worker.now() > end or passes.guard.terminating()
                 ):
                     break
                 text = "has nothing left for this worker, which waits until others begin the next one"
                 passes.warn_once("wait", f"shard: pass {self.opening.number} {text}")
-                time.sleep(pause)
+                self.worker.sleep(pause)
                 pause = min(2 * pause, 1.0)
                 continue
             if (indices := self._indices(lease)) is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from numbers import Integral
 from typing import Any, Literal
 
@@ -85,15 +84,15 @@ def _gathered(passes: Passes, part: Part, wait: float | None) -> Whole:
     """The sum of ``part`` and those of other workers, once no further one can come, or after ``wait`` seconds."""
     if wait is None:
         wait = PATIENCE if _may_wait(passes) else IN_ROUNDS
-    began, pause, reminder = time.perf_counter(), PAUSE, REMINDER
+    began, pause, reminder = passes.worker.now(), PAUSE, REMINDER
     while True:
-        whole, waited = passes.request(AddPart(part)).whole, time.perf_counter() - began
+        whole, waited = passes.request(AddPart(part)).whole, passes.worker.now() - began
         if passes.ranks.any(not whole.awaited or waited >= wait or passes.guard.terminating()):
             return whole
         if waited >= reminder:
             reminder += REMINDER
             passes.worker.log.info(f"reduce: this worker has waited {waited:.0f} s for {_named(whole.awaited)}")
-        time.sleep(pause)
+        passes.worker.sleep(pause)
         pause = min(1.2 * pause, LONGEST_PAUSE)
 
 

@@ -5,7 +5,6 @@ The run records how far each partition is used, so a restarted worker continues 
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Generator, Iterator
 from itertools import chain, islice
@@ -87,7 +86,7 @@ class StreamedPass:
         self.first = self.end = place.first
         skip, limit = max(skip, self.plan.start - self.first), self.plan.limit(self.first)
         items = islice(self._stream, None if limit is None else limit * ranks.size)
-        checked, repeated = time.perf_counter(), list[tuple[int, Any]]()
+        checked, repeated = passes.worker.now(), list[tuple[int, Any]]()
         for k, item in enumerate(items):
             index, rank = divmod(k, ranks.size)
             self.end = self.first + index + self._is_step(item)
@@ -96,8 +95,8 @@ class StreamedPass:
             if any(index % partitions == partition and index < used for partition, partitions, used in place.streamed):
                 repeated = [(index, item)] if place.is_past else []
                 continue
-            if time.perf_counter() > checked + STOP_INTERVAL:
-                checked = time.perf_counter()
+            if passes.worker.now() > checked + STOP_INTERVAL:
+                checked = passes.worker.now()
                 if passes.stopped():
                     return
             repeated = []

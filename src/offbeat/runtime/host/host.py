@@ -36,8 +36,7 @@ from ...kernels.vector import dense
 from ...trace import Evaluation, Incident, Notice, Traffic, count
 from ...trace import Event as Gradient
 from ..io.actor import Actor
-from ..io.network import ProcessNetwork
-from ..meter import Meter
+from ..io.system import SYSTEM, System
 from ..protocol.admission import Parse
 from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
@@ -92,6 +91,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         port: int = 0,
         tls: bool = False,
         weights: Weights | None = None,
+        system: System = SYSTEM,
     ) -> None:
         """``tls``: encrypt connections from other machines. Workers then dial ``tls://HOST:PORT``. The first worker
         sends only those parts of its model that ``weights`` lack.
@@ -99,15 +99,16 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         Raises ``ValueError`` if other machines can reach ``host`` and ``token`` is too short.
         """
         require_secret(host, token)
-        super().__init__(ProcessNetwork(token, config.timeout, local=config.transport != "tcp", encrypted=tls), log)
+        super().__init__(system.network(token, config.timeout, local=config.transport != "tcp", encrypted=tls), log)
         self.config, self.folder, self.parse, self.weights = config, folder, parse, weights
+        self.system, self.now = system, system.now
         self.board = NoticeBoard(log)
         self.archive = Archive(folder, self.board.log)
         self.traffic = TrafficCounter()
         self.throughput = Throughput()  # since this process began
         self.machine = self._new_machine(config)
-        self.stopping = threading.Event()  # ends the thread that serves connections
-        self.attention = threading.Event()  # wakes the thread that calls `run`
+        self.stopping = system.event()  # ends the thread that serves connections
+        self.attention = system.event()  # wakes the thread that calls `run`
         self.snapshot_requested = False
         self._ending_since = math.inf  # see `_expects_end`
         self.stop_requested = self.stop_repeated = False
@@ -142,8 +143,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     ) -> ServerMachine | CoordinatorMachine:
         """The `HostMachine` for ``config.method``, or else for the ``method`` that the first worker names: that of a
         server if there is neither. ``resumed``: see `HostMachine`."""
-        epoch = time.time_ns() // 1_000_000
-        machine = machine_kind(config.method or method)(config, self.parse, self.network.now(), epoch, resumed)
+        epoch = int(1000 * self.system.time_of_day())
+        machine = machine_kind(config.method or method)(config, self.parse, self.now(), epoch, resumed)
         machine.transfers.vault = self.archive.vault
         machine.weights = None if self.weights is None else self.weights.vector
         machine.memory_limit = memory() if config.memory is None else config.memory * 1e9
@@ -179,7 +180,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
 
     def _main_loop(self, watch: Callable[[], None], evaluator: Evaluator) -> None:
         """Write the trace and snapshots, and start evaluations, until the run is over or this process must end."""
-        snapshot_due, meter = time.perf_counter() + (self.config.every or INTERVAL), Meter()
+        snapshot_due, meter = self.now() + (self.config.every or INTERVAL), self.system.meter()
         while not self.must_end:
             self.attention.wait(0.2 if not self.stop_requested else 0.02)
             self.attention.clear()
@@ -216,12 +217,12 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _is_time_to_save(self, due: float) -> bool:
         """Whether to write the snapshot that is ``due``. A large one keeps messages waiting, so it waits for the start of
         a round, when none is under way."""
-        if (now := time.perf_counter()) < due:
+        if (now := self.now()) < due:
             return False
         with self.lock:
             machine = self.machine
             if isinstance(machine, ServerMachine) and not self.config.every and now < due + INTERVAL:
-                machine.now = self.network.now()
+                machine.now = self.now()
                 if machine.expects_messages and machine.state_bytes > BRIEF * COPY_RATE:
                     return False
         return self.has_model_since(due)
@@ -230,15 +231,15 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         """Whether a snapshot that is due should wait, because the workers are leaving and the last one will follow. It
         would hold up their last messages, and the end."""
         with self.lock:
-            now, duration = time.perf_counter(), self.machine.state_bytes / COPY_RATE
+            now, duration = self.now(), self.machine.state_bytes / COPY_RATE
             self._ending_since = min(self._ending_since, now) if self.machine.is_done else math.inf
         return duration > BRIEF and 0 <= now - self._ending_since < min(INTERVAL, ENDING_FACTOR * duration)
 
     def _save_regularly(self) -> float:
         """Write a snapshot. Returns when the next one is due."""
         uploads = self.machine.upload_seconds if isinstance(self.machine, CoordinatorMachine) else 0.0
-        began = time.perf_counter()
-        saved, now = self.save(), time.perf_counter()
+        began = self.now()
+        saved, now = self.save(), self.now()
         with self.lock:  # the first snapshot is quicker than the next, because most of it is zeros
             duration = max(now - began, self.machine.state_bytes / COPY_RATE)
         pause = self.config.every or snapshot_interval(self.seconds, duration + uploads)
@@ -253,21 +254,19 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             if not isinstance(self.machine, CoordinatorMachine):
                 return True
             if self.machine.models_requested_at < moment:
-                self.machine.request_models(time.perf_counter())
-            overdue = (
-                time.perf_counter() - moment > (self.config.every or INTERVAL) and not self.network.staging.receiving
-            )
+                self.machine.request_models(self.now())
+            overdue = self.now() - moment > (self.config.every or INTERVAL) and not self.network.staging.receiving
             return not self.machine.is_collecting or overdue
 
     def _await_models(self, watch: Callable[[], None]) -> None:
         """Before the last snapshot of a run that is stopped, get the models of peers that still train."""
-        began = time.perf_counter()
+        began = self.now()
         while not (self.failure or self.stop_repeated or self.has_model_since(began)):
-            if time.perf_counter() - began > max(MODEL_PATIENCE, self.grace) and not self.network.staging.receiving:
+            if self.now() - began > max(MODEL_PATIENCE, self.grace) and not self.network.staging.receiving:
                 self.log.warning("no peer has sent its model in time: the last snapshot has an earlier one")
                 return
             watch()
-            time.sleep(0.02)
+            self.system.sleep(0.02)
 
     def admit(self, link: Link, frame: Frame, length: int) -> None:
         super().admit(link, frame, length)
@@ -320,7 +319,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 self.log.warning(f"{change.reason}; the run cannot roll back, because its best snapshot is damaged")
             elif old.change is not None:
                 self._abandoned = None if change.is_undo else old.x()
-                self.config, old.now = replace(self.config, method=old.running_method(old.change)), self.network.now()
+                self.config, old.now = replace(self.config, method=old.running_method(old.change)), self.now()
                 self.perform(old.hand_over())
                 self.act(lambda now: self._replace_machine(x))
 
@@ -348,7 +347,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         if content is None:
             return None
         machine = self._new_machine(replace(self.config, method=self.parse(content["method"])))
-        machine.resume(content, "the best snapshot", self.network.now())
+        machine.resume(content, "the best snapshot", self.now())
         return machine.x(), machine.gradients
 
     def _handle_payload(self, event: Received) -> None:
@@ -414,9 +413,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             except BaseException as error:
                 self.fail(name, error)
 
-        thread = threading.Thread(target=guarded, name=name, daemon=True)
-        thread.start()
-        self.threads.append(thread)
+        self.threads.append(thread := self.system.thread(name, guarded))
         return thread
 
     def fail(self, name: str, error: BaseException) -> None:
@@ -454,7 +451,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         with self.lock:
             if not self.stop_requested:
                 return self._ends_when_idle and self.machine.idle() >= self.config.linger
-            late = time.perf_counter() - self.stop_requested_at >= self.grace
+            late = self.now() - self.stop_requested_at >= self.grace
             signalled = self.stop_requested_at + SIGNAL_SKEW - self.machine.began  # in seconds of the run
             return late or all(sum(t > signalled for t, _ in s.moments) > 1 for s in self.machine.sessions.values())
 
@@ -467,13 +464,13 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         if self.reception is not None and isinstance(self.machine, ServerMachine):
             grace = 0.0  # guests are not asked, so they would not leave
         if not self.stop_requested:
-            self.stop_requested_at, self.grace, self.stop_requested = time.perf_counter(), grace, True
+            self.stop_requested_at, self.grace, self.stop_requested = self.now(), grace, True
 
     def stop(self, grace: float = 0.0) -> None:
         """As `ask_to_stop`. A second call, more than `SAME_SIGNAL` seconds later, waits for no worker, and gives up files
         that cannot be written."""
         self.ask_to_stop(grace)
-        self._first_stop = min(self._first_stop, now := time.perf_counter())
+        self._first_stop = min(self._first_stop, now := self.now())
         self.stop_repeated = self.stop_repeated or now - self._first_stop > SAME_SIGNAL
 
     def end_when_idle(self) -> None:
@@ -512,9 +509,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 self._hand_out(self.reception, watch)
             with self.network.locked():
                 self._stop_serving()
-        until = time.perf_counter() + 2.0
+        until = self.now() + 2.0
         for thread in self.threads:
-            thread.join(max(0.0, until - time.perf_counter()))
+            thread.join(max(0.0, until - self.now()))
         self.network.close()
         self.computations.drop_closed()
         self.is_written = complete
@@ -545,7 +542,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.log.warning(omission)
         self.ending = "writing the model"
         pages.trim()
-        began = time.perf_counter()
+        began = self.now()
         if (self.machine.over or self.is_final) and self.machine.state_bytes > BRIEF * COPY_RATE:
             with ThreadPoolExecutor(1, "the last snapshot") as pool:  # one computes while the other waits for the disk
                 saving = pool.submit(self.save)
@@ -554,15 +551,15 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             saved, has_model = self.save(), self._write_model(reporter)
         while not (saved and has_model):
             patience = STOP_PATIENCE if self.stop_requested else PATIENCE
-            if self.stop_repeated or time.perf_counter() - began > patience:
+            if self.stop_repeated or self.now() - began > patience:
                 missing = "the last snapshot" if has_model else "the model"
-                seconds = time.perf_counter() - began
+                seconds = self.now() - began
                 self.log.warning(
                     f"{missing} could not be written for {seconds:.1f} s: free some disk space, and resume the run"
                 )
                 return False
             watch()
-            time.sleep(min(1.0, patience / 10))
+            self.system.sleep(min(1.0, patience / 10))
             saved, has_model = saved or self.save(), has_model or self._write_model(reporter)
         return True
 
@@ -610,15 +607,15 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _evaluate_last(self, evaluator: Evaluator, watch: Callable[[], None]) -> None:
         """Evaluate the final model and wait for the result, unless the host was asked to stop."""
         self.ending = "evaluating the model" if self.machine.admission.problem else "finishing"
-        deadline, begun = time.perf_counter() + EVALUATION_PATIENCE, False
-        while not self.stop_requested and time.perf_counter() < deadline:
+        deadline, begun = self.now() + EVALUATION_PATIENCE, False
+        while not self.stop_requested and self.now() < deadline:
             if not evaluator.busy:
                 if begun:
                     return
                 evaluator.begin()
                 begun = True
             watch()
-            time.sleep(0.02)
+            self.system.sleep(0.02)
         if evaluator.busy:
             self.log.warning("an evaluation was aborted: the run ends")
 
@@ -627,7 +624,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     @property
     def seconds(self) -> float:
         """How long the run has lasted, in seconds."""
-        return self.network.now() - self.machine.began
+        return self.now() - self.machine.began
 
     def x(self) -> Tensor:
         """The run's current model. [d]"""
@@ -649,7 +646,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             with self.lock:
                 if not self.machine.running or self._is_torn:
                     return False
-                self.machine.now = self.network.now()
+                self.machine.now = self.now()
                 self._record_traffic()
                 self.machine.offer_snapshot(archive.number + 1)
                 content, model, entries = self.machine.snapshot(), self.machine.content(), len(archive.trace.pending)
@@ -676,7 +673,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.machine = self._machine_for(content)
         self.config = self.machine.config
         self.machine.transfers.model_state = self.archive.read_state()
-        effects = self.machine.resume(content, str(path), self.network.now(), restarted)
+        effects = self.machine.resume(content, str(path), self.now(), restarted)
         lost, seconds = self.archive.open(content["trace"], self._header())
         self.perform(effects)
         text = f"resumed from {path.name} at {self.machine.gradients:,} gradients; "
@@ -741,7 +738,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def status(self) -> dict[str, Any]:
         """The present state of the run and of each worker, for displays and for the launcher."""
         with self.lock:
-            machine, now, waiting = self.machine, self.network.now(), self.throughput.waiting
+            machine, now, waiting = self.machine, self.now(), self.throughput.waiting
             workers = [
                 {
                     "worker": s.worker,
@@ -812,7 +809,7 @@ class Evaluator:
         """Begin an evaluation if one is due and none is running."""
         done = self.host.machine.leases.used
         if self.every and done >= self.due and not self.busy:
-            self._due_since = min(self._due_since, time.perf_counter())
+            self._due_since = min(self._due_since, self.host.now())
             if self.host.has_model_since(self._due_since):
                 self.due, self._due_since = (done // self.every + 1) * self.every, math.inf
                 self.begin()

@@ -95,7 +95,7 @@ class ClockedWorker(Worker):
             self.book.return_queued()
             pause = FIRST_PAUSE
             while not self.conduct.is_stopped() and self._is_still_spare():
-                self._sleep(pause)
+                self.sleep(pause)
                 pause = min(2 * pause, LONGEST_PAUSE)
         except LinkLost as lost:
             self._rejoin(lost)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -18,6 +16,7 @@ from ...kernels.vector import Vector
 from ..host import snapshot
 from ..host.archive import SNAPSHOTS, STATE
 from ..host.trace_writer import WriteReporter
+from ..io.system import SYSTEM, System
 from .run_copy import Moment, RunCopy
 
 MAX_AGE = 540.0
@@ -32,26 +31,26 @@ class CopyWriter:
     """Writes ``copy`` into the run's ``folder``: when the last one is old, when the host is lost, and when the worker is
     ``stopped``. It has a thread of its own, because the script may be waiting for that host."""
 
-    def __init__(self, copy: RunCopy, folder: Path, stopped: Callable[[], bool], log: logging.Logger) -> None:
+    def __init__(
+        self, copy: RunCopy, folder: Path, stopped: Callable[[], bool], log: logging.Logger, system: System = SYSTEM
+    ) -> None:
         self.copy, self.folder, self.stopped = copy, folder / SNAPSHOTS, stopped
         self.reporter = WriteReporter("this machine's copy of the run", folder, log)
         self._written = self._retry_at = -math.inf  # the `Moment.time` of the copy on the disk
-        self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="offbeat's copy of the run", daemon=True)
+        self._system, self._closing = system, system.event()
 
     def start(self) -> None:
-        self._thread.start()
-        atexit.register(self.close)
+        self._system.at_exit(self._close, self._system.thread("offbeat's copy of the run", self._run))
 
-    def close(self) -> None:
-        """Write what is due, and end the thread."""
+    def _close(self, thread: threading.Thread) -> None:
+        """Write what is due, and end the ``thread``."""
         self._closing.set()
-        self._thread.join()
+        thread.join()
 
     def _run(self) -> None:
         while not (self._closing.wait(TICK) or self.copy.has_left()):
-            self.write_if_due(time.perf_counter())
-        self.write_if_due(time.perf_counter())
+            self.write_if_due(self._system.now())
+        self.write_if_due(self._system.now())
         self.copy.moment = None
 
     def write_if_due(self, now: float) -> None:

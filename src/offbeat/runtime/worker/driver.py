@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -21,7 +20,7 @@ from ...core.method import Message, Method
 from ...core.tree import leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected, UpdateRefused
 from ...trace import Trace
-from ..meter import Meter
+from ..io.system import SYSTEM, System
 from ..protocol.done import Tally
 from ..protocol.frames import Progress
 from ..protocol.minibatches import TASK, Lease, Opening, remedy
@@ -77,6 +76,7 @@ class Conduct(NamedTuple):
     """Whether the worker may stand by where it would slow the run down."""
     is_stopped: Callable[[], bool] = lambda: False
     """Returns whether the worker has been asked to stop."""
+    system: System = SYSTEM
 
 
 class Remarks(NamedTuple):
@@ -115,6 +115,7 @@ class Driver(ABC):
 
     def __init__(self, log: logging.Logger, conduct: Conduct) -> None:
         self.log, self.conduct = log, conduct
+        self.now, self.sleep = conduct.system.now, conduct.system.sleep
         self.lock = threading.RLock()  # held while the driver is in use, because another thread may call `leave`
         self.left = False
         self.book = LeaseBook()
@@ -128,8 +129,8 @@ class Driver(ABC):
         self.exchanges = 0  # a number that grows whenever a server's worker has sent a message or used a reply
         self.failures = 0  # incarnations in a row that ended before a message was accepted
         # when the current gradient or exchange began, and how many seconds the exchange before the gradient took
-        self._phase_start, self._waited = time.perf_counter(), 0.0
-        self.meter = Meter()
+        self._phase_start, self._waited = self.now(), 0.0
+        self.meter = conduct.system.meter()
 
     @property
     def x(self) -> Tensor:
@@ -285,13 +286,7 @@ class Driver(ABC):
             raise LinkLost(f"{lost}; {problem}") from None
         self.log.warning(f"{lost}; {action}")
         if self.failures > 1:
-            self._sleep(min(0.05 * 2**self.failures, 1.0))
-
-    def _now(self) -> float:
-        return time.perf_counter()
-
-    def _sleep(self, seconds: float) -> None:
-        time.sleep(seconds)
+            self.sleep(min(0.05 * 2**self.failures, 1.0))
 
     def _rejoin(self, lost: LinkLost) -> None:
         """After a lost connection, join again as a new incarnation. A driver without a connection raises ``lost``."""
@@ -316,15 +311,15 @@ class Driver(ABC):
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Count the time inside of ``with`` as a wait before the present gradient, and not as a part of it."""
-        began, waited, start = self._now(), self._waited, self._phase_start
+        began, waited, start = self.now(), self._waited, self._phase_start
         yield
-        seconds = self._now() - began
+        seconds = self.now() - began
         self._waited, self._phase_start = waited + seconds, start + seconds
 
     def _end_gradient(self, loss: SupportsFloat, remarks: Remarks) -> None:
         """Report the gradient that was just computed. Its exchange begins. A device has finished the gradient if that
         was checked."""
-        loss, now = float(loss), self._now()
+        loss, now = float(loss), self.now()
         self.meter.begin_exchange()
         self.book.history.stepped = self.book.current_pass
         report = self.report
@@ -346,7 +341,7 @@ class Driver(ABC):
         """Record that the exchange is over and the next gradient begins."""
         self.conduct.after_step(self)
         self.meter.end_exchange()
-        now = self._now()
+        now = self.now()
         self._waited, self._phase_start = now - self._phase_start, now
 
     @abstractmethod

@@ -13,7 +13,6 @@ from torch import Tensor
 
 from ...core.fragments import Fragments
 from ...errors import LinkLost
-from ..io.network import ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.done import Tally
 from ..protocol.form import Form
@@ -31,7 +30,7 @@ class Ending:
         self.worker, self.hosts = worker, list[HostLink]()
         self.others = Tally()  # see `Bulletin.others`; as of the last note
         self._has_values = False  # see `EndReached.has_values`
-        self.network = ProcessNetwork(run.token, run.timeout)
+        self.network = run.system.network(run.token, run.timeout)
         try:
             self.hosts += (HostLink(self.network, server, "the host") for server in run.servers)
             self.wait("now")

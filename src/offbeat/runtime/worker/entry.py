@@ -19,7 +19,6 @@ from ...core.periodic import PeriodicMethod
 from ...core.server_optimizer import served_with
 from ...core.shares import for_share, sends_shares
 from ...kernels.home import Home
-from ..io.network import ProcessNetwork
 from ..protocol.admission import OtherKind, Parse
 from ..rendezvous import Rendezvous
 from .clocked_worker import ClockedWorker
@@ -49,7 +48,6 @@ def enter(
     adapt: Callable[[Method], Method] = lambda method: method,
     ranks: RankGroup | None = None,
     frozen: FrozenState | None = None,
-    network: ProcessNetwork | None = None,
     copy: RunCopy | None = None,
     conduct: Conduct = PLAIN,
 ) -> Driver:
@@ -63,14 +61,13 @@ def enter(
     - ``adapt``: puts this worker's own optimizer into the run's method. Raises ``ValueError`` if that is impossible.
     - ``ranks``: the ranks that form this worker; None: this process alone.
     - ``frozen``: the frozen parameters and buffers of the model; None: there are none to compare.
-    - ``network``: used for all connections; None: a new one.
     - ``copy``: a copy of the run to keep up to date; None: one that is written to `Rendezvous.copy_to`, if that is set.
     - ``conduct``: that of a script; by default that of a task.
 
     Raises ``ValueError`` if the method, the ranks and the servers do not fit together, and the exceptions of
     `Applicant.join_with_retries`.
     """
-    model = OwnModel(x0)
+    model, conduct = OwnModel(x0), conduct._replace(system=run.system)
     shapes, d = dict(hello.get("layout", ())), model.size
 
     @cache
@@ -132,7 +129,7 @@ def enter(
     hello = hello | Introduction(method="" if method is None else repr(method))
     hello["device"] = hello.get("device") or describe_devices([model.device])
     if copy is None and run.copy_to and ranks.size == len(run.servers) == 1:
-        CopyWriter(copy := RunCopy(), Path(run.copy_to), stopped, log).start()
+        CopyWriter(copy := RunCopy(), Path(run.copy_to), stopped, log, run.system).start()
     if copy is not None:
         conduct = conduct._replace(after_step=copy.update)
     applicant = Applicant(run, model, hello, parse, log, stopped, frozen, copy)
@@ -144,13 +141,13 @@ def enter(
         fitted(served(method))  # raises an error before any connection is made
         if ranks.size > 1:
             rank, fragments = (ranks.rank, ranks.size), method.divide(d, shapes) if ranks.whole else None
-            remote = RemoteServer(applicant, network, rank, fragments)
+            remote = RemoteServer(applicant, rank, fragments)
             return join_server(RankExchange(remote, ranks), log, fitted_to_rank if ranks.whole else fitted, conduct)
     if method is None or isinstance(method, ServerMethod | Automatic):
-        remote = RemoteServer(replace(applicant), network)  # a peer would begin afresh
+        remote = RemoteServer(replace(applicant))  # a peer would begin afresh
         with contextlib.suppress(OtherKind):  # the host has named a method without a server
             return _copying(join_server(remote, log, fitted, conduct), copy)
-    return _copying(Peer(applicant, fitted, ranks, network, conduct), copy)
+    return _copying(Peer(applicant, fitted, ranks, conduct), copy)
 
 
 def join_server(

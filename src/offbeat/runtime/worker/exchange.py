@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -23,7 +22,6 @@ from ...kernels import blocks, compiler
 from ...kernels.home import Home
 from ...kernels.vector import Vector, dense, evaluate, is_large
 from ..io.incoming import Incoming
-from ..io.network import ProcessNetwork
 from ..protocol import frames as f
 from ..protocol.form import Form
 from ..protocol.parcel import Parcel, Payload, block_digests
@@ -119,14 +117,6 @@ class Exchange(Protocol):
         report this."""
         ...
 
-    def sleep(self, seconds: float) -> None:
-        """Sleep before the next attempt to join."""
-        time.sleep(seconds)
-
-    def now(self) -> float:
-        """The time in seconds, on a monotonic clock."""
-        return time.perf_counter()
-
 
 @dataclass(eq=False)
 class _ServerLink:
@@ -148,7 +138,6 @@ class RemoteServer(Exchange):
     def __init__(
         self,
         applicant: Applicant,
-        network: ProcessNetwork | None = None,
         rank: tuple[int, int] | None = None,
         fragments: Fragments | None = None,
     ) -> None:
@@ -166,7 +155,7 @@ class RemoteServer(Exchange):
             self.fragments = fragments
         self.needs_sums = False  # whether the servers need the totals of their sums for each message
         self.stamp = 0  # for the next `Push`
-        self.network = network or ProcessNetwork(run.token, run.timeout)
+        self.network = run.system.network(run.token, run.timeout)
         self.servers: list[_ServerLink] = []
         self.pushed, self.fragment = 0, 0  # the number of gradients in the last message, and its fragment
         self.history: f.History = 0, 0  # of the last first reply
@@ -440,12 +429,6 @@ class RemoteServer(Exchange):
                 server.host.wait_for_permission()
         self._disconnect()
         self.network.close()
-
-    def sleep(self, seconds: float) -> None:
-        self.network.sleep(seconds)
-
-    def now(self) -> float:
-        return self.network.now()
 
     @contextlib.contextmanager
     def _translated_errors(self) -> Iterator[None]:

@@ -20,6 +20,7 @@ from ...errors import LinkLost, MessageRejected, NumberTaken, UpdateRefused
 from ...kernels import background
 from ..io.network import ProcessNetwork
 from ..io.reactor import Owner
+from ..io.system import SYSTEM, System
 from ..protocol import frames as f
 from ..protocol.description import StateAccount
 from ..protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
@@ -146,7 +147,7 @@ class HostLink:
     def supply(self, ask: f.AskState) -> None:
         """Begin to send the entries that the host asks for, while the worker continues."""
         assert self.frozen is not None
-        connect = partial(_connected, self.address, self.network.token, self.title, self.timeout)
+        connect = partial(_connected, SYSTEM, self.address, self.network.token, self.title, self.timeout)
         self.supplies.append(supply(connect, self.incarnation, self.frozen, ask.entries))
 
     def start_heartbeats(self, welcome: f.Welcome | f.EndReached) -> None:
@@ -279,12 +280,12 @@ def exclusive(network: ProcessNetwork) -> Iterator[None]:
 def connected(run: Rendezvous, name: str, timeout: float) -> contextlib.AbstractContextManager[HostLink]:
     """A further connection to the first host of ``run``, for the time of a ``with`` block. See `HostLink` for ``name``
     and exceptions."""
-    return _connected(run.servers[0], run.token, name, timeout)
+    return _connected(run.system, run.servers[0], run.token, name, timeout)
 
 
 @contextlib.contextmanager
-def _connected(server: Address, token: str, name: str, timeout: float) -> Iterator[HostLink]:
-    network = ProcessNetwork(token, timeout)
+def _connected(system: System, server: Address, token: str, name: str, timeout: float) -> Iterator[HostLink]:
+    network = system.network(token, timeout)
     try:
         host = HostLink(network, server, name)
         yield host

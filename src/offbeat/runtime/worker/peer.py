@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -19,7 +18,7 @@ from ...core.tree import finite
 from ...errors import Diverged, LinkLost
 from ...kernels.vector import Vector, sample
 from ...trace import Trace
-from ..io.network import TLS, Listener, ProcessNetwork
+from ..io.network import TLS, Listener
 from ..protocol import frames as f
 from ..protocol.events import Effect
 from ..protocol.form import Form
@@ -46,7 +45,6 @@ class Peer(Driver):
         applicant: Applicant,
         adapt: Callable[[Method], Method] = lambda method: method,
         ranks: RankGroup | None = None,
-        network: ProcessNetwork | None = None,
         conduct: Conduct = PLAIN,
     ) -> None:
         """The other arguments are those of `entry.enter`."""
@@ -58,7 +56,7 @@ class Peer(Driver):
         self.span_minibatches = 0  # minibatches that were used in the current span of rounds
         self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that span began
         self.scheme = TLS if resolve(run.servers[0]).startswith(TLS) else ""  # of the addresses of all peers
-        self.network = network or ProcessNetwork(run.token, run.timeout, encrypted=bool(self.scheme))
+        self.network = run.system.network(run.token, run.timeout, encrypted=bool(self.scheme))
         self.actor = Router(self.network, log, applicant.process)
         self.network.owners.append(self.actor)
         self.listener: Listener | None = None
@@ -108,7 +106,7 @@ class Peer(Driver):
             machine.worker, machine.method, welcome.seed, welcome.workers, step, None, welcome.has_invitation
         )
         self.joins += 1
-        self._phase_start = time.perf_counter()
+        self._phase_start = self.now()
 
     def _follow_node(self) -> None:
         """Take over the node with which the machine has begun. Raises `LinkLost` unless all ranks are in one round."""
@@ -373,9 +371,6 @@ class Peer(Driver):
             if done and (values := farewell.values) is not None:
                 self.machine.link.send(f.SetValues(values.is_load), Form.of(values.x).pack(values.x))
         self._submit_report()
-
-    def _sleep(self, seconds: float) -> None:
-        self.network.sleep(seconds)
 
     def _rejoin(self, lost: LinkLost) -> None:
         self._disconnect()

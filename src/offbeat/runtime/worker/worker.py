@@ -45,7 +45,7 @@ class Worker(Driver):
         except ValueError:  # the script's optimizer does not fit the run's method
             exchange.leave(False, Progress())
             raise
-        self._phase_start = self._now()
+        self._phase_start = self.now()
 
     def _begin_incarnation(self, terms: Terms) -> None:
         """Start the loop at the first reply, which is in ``terms``."""
@@ -170,9 +170,9 @@ class Worker(Driver):
 
     def _send(self, answer: Message) -> Request:
         """The loop's next request. The time that it takes to make a message counts as `Progress.coding`."""
-        began = self._now()
+        began = self.now()
         request = self.loop.send(answer)
-        self.report.coding += self._now() - began if isinstance(request, Post) else 0.0
+        self.report.coding += self.now() - began if isinstance(request, Post) else 0.0
         return request
 
     def _answer(self, request: Request) -> Message:
@@ -285,12 +285,6 @@ class Worker(Driver):
     def _push_last(self, msg: Message, report: Progress) -> None:
         """Send a message that gets no reply."""
         self.exchange.push(msg, report, None)
-
-    def _now(self) -> float:
-        return self.exchange.now()
-
-    def _sleep(self, seconds: float) -> None:
-        self.exchange.sleep(seconds)
 
     def _rejoin(self, lost: LinkLost) -> None:
         """Join again, as a new incarnation that starts from the server's model."""

@@ -1,8 +1,9 @@
 """A simulated world for the processes of a run: a virtual clock, and a network that delays, splits and repeats
 frames, and breaks connections.
 
-The drivers of the runtime run in it unchanged. Each process is a greenlet, which continues when the condition that it
-waits for holds. So all events have one order, which the seed determines.
+Hosts, drivers and replicas run in it unchanged: a `Process` is their `System`. Each thread is a greenlet, which continues
+when the condition that it waits for holds. So all events have one order, which the seed determines. The test itself may
+wait too, and so drive a replica directly. `virtual_runs` has whole runs.
 """
 
 from __future__ import annotations
@@ -13,13 +14,16 @@ import math
 from collections.abc import Callable, Hashable
 from itertools import count
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 from torch import Tensor
 
+from offbeat.replica import exit
 from offbeat.runtime.io.connection import CLOSE_TIMEOUT
+from offbeat.runtime.io.staging import Staging
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.events import (
     Closed,
@@ -39,20 +43,27 @@ from offbeat.runtime.protocol.wire import NOTHING, Decoder, PayloadPlace, checks
 
 NUMBERED = f.PeerMessage, f.FirstState, f.Inherit, f.PeerVisit, f.AskMean, f.Accepted, f.Declined, f.Answer, f.Mean
 """The frames that may arrive twice. Others are never sent again, and a connection repeats nothing."""
+TICK = 1e-5
+"""Seconds by which a look at the clock advances it in a calm world, so that no computation takes no time."""
 
 
 class World:
     """The virtual clock and all future events.
 
-    ``log`` is called with a line for each event. With ``as_bytes`` all connections are `ByteLink`s, which are slower.
+    ``log`` is called with a line for each event. With ``as_bytes`` all connections are `ByteLink`s, which are slower. If
+    the world ``is_calm``, each frame takes 0.2 ms, and each dial succeeds.
     """
 
-    def __init__(self, seed: int, log: Callable[[str], None] | None = None, as_bytes: bool = False) -> None:
+    def __init__(
+        self, seed: int, log: Callable[[str], None] | None = None, as_bytes: bool = False, is_calm: bool = False
+    ) -> None:
         self.rng, self.log, self.link_class = Random(seed), log, ByteLink if as_bytes else Link
+        self.is_calm, self.processes = is_calm, list[Process]()
+        self.patience = 3600.0  # the time at which a test that waits in this world fails
         self.dials = Random(f"{seed}, dials")  # decides which of them fail at once, as without free descriptors
         self.now = 0.0
         self.events = 0  # the number of past events
-        self.main_greenlet = getcurrent()  # handles events, and switches to the processes
+        self.loop: Any = None  # the greenlet that handles events, and switches to those that wait
         self.listeners: dict[str, Listener] = {}
         self.links: list[Link] = []
         self.ports = count(1)
@@ -72,16 +83,44 @@ class World:
 
     def run(self, over: Callable[[], bool], until: float, max_events: int) -> bool:
         """Handle events until ``over()`` is true. Returns False if the time ``until`` or ``max_events`` comes first."""
+        self.loop = getcurrent()
+        try:
+            return self._run(over, until, max_events)
+        finally:
+            self.loop = None
+
+    def _run(self, over: Callable[[], bool], until: float, max_events: float) -> bool:
         while self._heap and (self.events & 7 or not over()):
             time, _, action, args = heapq.heappop(self._heap)
             self.events += 1
             if time > until or self.events > max_events:
                 return False
-            self.now = time
+            self.now = max(self.now, time)
             action(*args)
             for action in self._after.get(self.events, ()):
                 action()
         return over()
+
+    def suspend(self) -> None:
+        """Handle events until one continues the calling greenlet. If no `run` is under way, the test itself waits."""
+        if self.loop is None or self.loop.dead:
+            self.loop = greenlet(self._run_for_test)
+        is_enabled = torch.is_grad_enabled()  # of the thread, which all greenlets share
+        try:
+            self.loop.switch()
+        finally:
+            torch.set_grad_enabled(is_enabled)
+
+    def _run_for_test(self) -> None:
+        self._run(lambda: False, self.patience, math.inf)
+        waiting = ", ".join(process.name for process in self.processes if process.waiters)
+        raise TimeoutError(f"after {self.now:g} virtual seconds, these are still waiting: {waiting}")
+
+    def close(self) -> None:
+        """Kill all processes."""
+        for process in self.processes:
+            process.kill()
+        self._heap.clear()
 
     def log_event(self, text: str) -> None:
         if self.log is not None:
@@ -89,7 +128,7 @@ class World:
 
     def random_delay(self) -> float:
         """A random time in seconds until a frame arrives. Most are short."""
-        return 0.001 + self.rng.random() ** 8 * 0.5
+        return 0.0002 if self.is_calm else 0.001 + self.rng.random() ** 8 * 0.5
 
 
 class Link:
@@ -144,6 +183,9 @@ class Link:
             self.closed = True
             reason = f"{self.process.name} has closed the connection"
             self.process.world.at(self._next_arrival(), self.other.lose, reason)
+
+    def abort(self) -> None:
+        self.cut()
 
     def lose(self, reason: str, error: Exception | None = None) -> None:
         """Report to the owner that the connection is lost."""
@@ -286,27 +328,124 @@ class Collectives:
         self.calls = {}
 
 
-class Process:
-    """A simulated process, which calls ``run(self)``. Its driver uses it in place of a `ProcessNetwork`."""
+class Thread:
+    """A thread of ``process`` that calls ``run``."""
 
-    def __init__(self, world: World, name: str, address: str, run: Callable[[Process], Any] | None = None) -> None:
-        self.world, self.name, self.address = world, name, address
+    def __init__(self, process: Process, name: str, run: Callable[[], Any]) -> None:
+        self.process, self.name, self._run = process, name, run
+        self.result: Any = None  # what ``run`` has returned or raised
+        self._has_ended = False
+        process.world.at(process.world.now, self._start)
+
+    def _start(self) -> None:
+        if self.process.paused:
+            self.process.postponed.append((self._start, ()))
+        elif self.process.alive:
+            greenlet(self._main).switch()
+
+    def _main(self) -> None:
+        torch.set_grad_enabled(True)
+        try:
+            self.result = self._run()
+        except GreenletExit:
+            return
+        except BaseException as error:
+            self.result = error
+        self._has_ended = True
+        getcurrent().parent = self.process.world.loop
+        self.process.wake()
+
+    def is_alive(self) -> bool:
+        return self.process.alive and not self._has_ended
+
+    def join(self, timeout: float = math.inf) -> None:
+        self.process.wait(lambda: self._has_ended, self.process.world.now + timeout)
+
+
+class Flag:
+    """A ``threading.Event`` of ``process``."""
+
+    def __init__(self, process: Process) -> None:
+        self.process, self._is_set = process, False
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        self.process.wake()
+
+    def clear(self) -> None:
+        self._is_set = False
+
+    def wait(self, timeout: float = math.inf) -> bool:
+        return self.process.wait(self.is_set, self.process.world.now + timeout)
+
+
+class NoMeter:
+    """Replaces `offbeat.runtime.meter.Meter`, which measures the real machine, and measures nothing."""
+
+    def read(self, gradients: int) -> None:
+        return None
+
+    def begin_exchange(self) -> None:
+        pass
+
+    end_exchange = begin_exchange
+
+
+class NoLock(contextlib.nullcontext):
+    """One thread runs at a time, and its computations take no time."""
+
+    seconds = 0.0
+
+
+class Network:
+    """One `ProcessNetwork` of ``process``, which does all the work. Only the owners are its own."""
+
+    def __init__(self, process: Process, token: str, timeout: float) -> None:
+        self.process, self.token, self.timeout, self.owners = process, token, timeout, list[Any]()
+        self.staging, self.relay = Staging(), SimpleNamespace(splices=process.splices)
+        process.networks.append(self)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.process, name)
+
+    def close(self) -> None:
+        self.owners.clear()
+
+
+class Process:
+    """A simulated process, whose main thread calls ``run(self)``. It is a `System`, and has the methods of a network.
+
+    Its connections to processes of the same ``machine`` are local.
+    """
+
+    meter = NoMeter
+
+    def __init__(
+        self, world: World, name: str, address: str, run: Callable[[Process], Any] | None = None, machine: str = ""
+    ) -> None:
+        self.world, self.name, self.address, self.machine = world, name, address, machine
         self.alive, self.paused, self.was_killed = True, False, False
+        self.is_asked_to_stop = False
         self.owners: list[Any] = []
+        self.networks: list[Any] = [self]
         self.postponed: list[tuple[Callable[..., None], tuple[Any, ...]]] = []  # events during a pause
         self.error: BaseException | None = None  # raised by an owner; `wait` raises it again
         self.result: Any = None  # what ``run`` has returned or raised
         self.ended = run is None
-        self.lock = self.computing = contextlib.nullcontext()
+        self.on_end: Callable[[], None] = lambda: None  # is called when it has ended, or was killed
+        self.lock = self.computing = NoLock()
         self.timeout = 12.0
         self.links: list[Link] = []
         self.splices: dict[tuple[int, int], tuple[Link, Link]] = {}
-        self._awaited: tuple[Callable[[], bool], float] | None = None  # the condition and time-out of `wait`
+        self.waiters: dict[greenlet, tuple[Callable[[], bool], float]] = {}  # the condition and time-out of each
         self._alarm = math.inf  # the time of the next call of `_on_alarm`
-        self._run = run
-        self._greenlet = greenlet(self._main, world.main_greenlet) if run is not None else None
+        self._run, self._exits = run, list[tuple[Callable[..., Any], tuple[Any, ...]]]()
+        world.processes.append(self)
         if run is not None:
-            world.at(world.now, self._resume)
+            self.thread("main", self._main)
 
     def _main(self) -> None:
         assert self._run is not None
@@ -316,17 +455,53 @@ class Process:
             raise
         except BaseException as error:
             self.result = error
+        try:
+            self._exit()
+        except Exception as error:
+            self.result = self.result or error
         self.ended = True
         self.world.log_event(f"{self.name} ends: {self.result!r}"[:500])
         self.world.at(self.world.now, self.kill)  # closes its connections
 
-    # the interface of a network
+    def _exit(self) -> None:
+        """What the interpreter does when it exits."""
+        error = self.result if isinstance(self.result, BaseException) else None
+        for guard in self._guards():
+            guard.end(error, is_certain=error is not None)
+        for function, args in reversed(self._exits):
+            function(*args)
+
+    def _guards(self) -> list[exit.ExitGuard]:
+        return [guard for guard in exit._process.guards if guard._system is self]
+
+    # the interface of a system
 
     def now(self) -> float:
+        self.world.now += TICK if self.world.is_calm else 0.0
         return self.world.now
+
+    def time_of_day(self) -> float:
+        return 1.7e9 + self.world.now
 
     def sleep(self, seconds: float) -> None:
         self.wait(lambda: False, self.world.now + seconds)
+
+    def network(self, token: str, timeout: float, **options: Any) -> Network:
+        return Network(self, token, timeout)
+
+    def thread(self, name: str, run: Callable[[], Any]) -> Thread:
+        return Thread(self, name, run)
+
+    def event(self) -> Flag:
+        return Flag(self)
+
+    def at_exit(self, function: Callable[..., Any], *args: Any) -> None:
+        self._exits.append((function, args))
+
+    def is_stopped(self) -> bool:
+        return self.is_asked_to_stop
+
+    # the interface of a network
 
     def wait(self, condition: Callable[[], bool], until: float = math.inf, spin: bool = False) -> bool:
         while True:
@@ -336,10 +511,18 @@ class Process:
                 return True
             if self.world.now >= until:
                 return False
-            self._awaited = condition, until
+            if not self.alive:
+                raise GreenletExit
+            self.waiters[getcurrent()] = condition, until
             if until < math.inf:
                 self.world.at(until, self._on_timeout)
-            self.world.main_greenlet.switch()
+            try:
+                self.world.suspend()
+            finally:
+                self.waiters.pop(getcurrent(), None)
+
+    def wake(self) -> None:
+        self.world.at(self.world.now, self._on_timeout)
 
     def locked(self) -> contextlib.AbstractContextManager[None]:
         return self
@@ -348,7 +531,7 @@ class Process:
         pass
 
     def __exit__(self, *error: object) -> None:
-        if self.world.main_greenlet is not getcurrent():  # otherwise `handle` does this after the event
+        if self.world.loop is not getcurrent():  # otherwise `handle` does this after the event
             self.set_alarm()
 
     def listen(self, host: str, port: int, owner: Any, trouble: Any = None) -> Listener:
@@ -379,16 +562,20 @@ class Process:
         if not self.alive:
             return
         listener = self.world.listeners.get(address)
-        if listener is None or not listener.process.alive or self.world.dials.random() < 0.05:
+        if listener is None or not listener.process.alive or self._dial_fails():
             self.handle(owner, Closed(None, f"cannot connect to {address}", key))
             return
-        dialling = self.world.link_class(self, owner, name, key, True)
-        accepting = self.world.link_class(listener.process, listener.owner, self.name, None, True)
+        is_local = self.machine == listener.process.machine
+        dialling = self.world.link_class(self, owner, name, key, is_local)
+        accepting = self.world.link_class(listener.process, listener.owner, self.name, None, is_local)
         dialling.other, accepting.other = accepting, dialling
         for link in (accepting, dialling):
             link.process.links.append(link)
             self.world.links.append(link)
             self._report_opened(link)
+
+    def _dial_fails(self) -> bool:
+        return self.world.dials.random() < 0.05 and not self.world.is_calm
 
     def _report_opened(self, link: Link) -> None:
         process = link.process
@@ -423,11 +610,12 @@ class Process:
         self._check_condition()
 
     def _check_condition(self) -> None:
-        """Continue the process if the condition that it waits for holds, its time is up, or an owner has failed."""
-        if self._awaited is not None and not self.paused and self.alive:
-            condition, until = self._awaited
-            if self.error is not None or self.world.now >= until or condition():
-                self._resume()
+        """Continue each thread whose condition holds or whose time is up, and all if an owner has failed."""
+        for waiter in list(self.waiters):
+            if waiter in self.waiters and self.alive and not self.paused:
+                condition, until = self.waiters[waiter]
+                if self.error is not None or self.world.now >= until or condition():
+                    waiter.switch()
 
     def _on_timeout(self) -> None:
         if self.paused:
@@ -435,14 +623,12 @@ class Process:
         else:
             self._check_condition()
 
-    def _resume(self) -> None:
-        if self.alive and not self.ended and self._greenlet is not None:
-            self._awaited = None
-            self._greenlet.switch()
+    def _all_owners(self) -> list[Any]:
+        return [owner for network in self.networks for owner in network.owners]
 
     def set_alarm(self) -> None:
         """Schedule `_on_alarm` for the earliest deadline of the owners."""
-        for owner in self.owners:
+        for owner in self._all_owners():
             if (deadline := owner.deadline) < self._alarm:
                 self._alarm = deadline
                 self.world.at(deadline, self._on_alarm, deadline)
@@ -455,7 +641,7 @@ class Process:
             self.postponed.append((self._on_alarm, (deadline,)))
             return
         self._alarm = math.inf
-        for owner in list(self.owners):
+        for owner in self._all_owners():
             if owner.deadline <= self.world.now:
                 self.handle(owner, DeadlinePassed())
         self.set_alarm()
@@ -493,5 +679,10 @@ class Process:
                 self.world.at(
                     self.world.now + self.world.random_delay(), link.other.lose, f"{self.name} is disconnected"
                 )
-        if self._greenlet is not None and getcurrent() is self.world.main_greenlet:
-            self._greenlet.throw(GreenletExit)
+        for guard in self._guards():  # so that nothing makes its worker leave
+            guard.forked = True
+            guard.forget()
+        for waiter in [waiter for waiter in self.waiters if waiter.parent is not None]:  # all but the test itself
+            waiter.parent = getcurrent()
+            waiter.throw(GreenletExit)
+        self.on_end()

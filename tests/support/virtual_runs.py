@@ -1,0 +1,141 @@
+"""Real hosts and replicas on the virtual clock of a `World`. The test drives its replicas directly, or in `together`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+import offbeat as ob
+from offbeat.names import read
+from offbeat.runtime.host.host import Host
+from offbeat.runtime.io.actor import Actor
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.rendezvous import Rendezvous
+from tests.support.runs import TOKEN, make_logger
+from tests.support.world import Process, World
+
+HOST = "10.0.0.1"
+
+
+class VirtualHost(Host):
+    """The host of ``process``. It computes at once, because other threads would take real time."""
+
+    admit, store = Actor.admit, Actor.store
+
+    def __init__(self, process: Process, config: RunConfig, folder: Path, log: logging.Logger, port: int = 0) -> None:
+        super().__init__(config, TOKEN, folder, read, log, HOST, port, system=process)
+
+
+class VirtualRun:
+    """A run's host, which starts at once. It has the interface of `runs.ServerThread`."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        config: RunConfig,
+        folder: Path,
+        resume: bool = False,
+        port: int = 0,
+        restarted: bool = False,
+    ) -> None:
+        self.clock, self.folder, self.log_lines = clock, folder, list[str]()
+        self.process = Process(clock.world, "the host", HOST)
+        self.server: Any = VirtualHost(self.process, config, folder, make_logger(self.log_lines), port)
+        self.succeeded: bool | None = None  # the result of `Host.run`; None until it returns
+        self.resumed = resume and self.server.resume(restarted)
+        self.thread = self.process.thread("main", self._run)
+
+    def _run(self) -> None:
+        try:
+            self.process.set_alarm()
+            self.succeeded = self.server.run()
+        finally:
+            self.clock.world.at(self.clock.world.now + 0.01, self.process.kill)
+
+    @property
+    def address(self) -> str:
+        return f"{HOST}:{self.server.port}"
+
+    @property
+    def machine(self) -> Any:
+        return self.server.machine
+
+    def rendezvous(self, worker: int | None = None, machine: str = "", **other: Any) -> Rendezvous:
+        """The settings with which ``worker`` connects, as a new process. The host's ``machine`` has the empty name."""
+        process = Process(self.clock.world, f"worker {worker}", f"10.0.1.{next(self.clock.addresses)}", machine=machine)
+        own = {"servers": (self.address,), "token": TOKEN, "worker": worker, "patience": 10.0, "system": process}
+        return Rendezvous(**own | other)
+
+    def cut(self, worker: int) -> None:
+        """Break the connection to a worker."""
+        self.machine.sessions[worker].link.cut()
+
+    def join(self) -> None:
+        """Wait until the run is over."""
+        self.clock.wait_until(lambda: not self.thread.is_alive(), f"the end of the run: {self.log_lines}")
+        if isinstance(self.thread.result, BaseException):
+            raise self.thread.result
+
+    def stop(self) -> None:
+        self.server.stop()
+        self.join()
+
+    def trace(self) -> ob.Trace:
+        self.server.flush()
+        return ob.Trace.read(self.folder / "trace.jsonl")
+
+    def notices(self) -> list[str]:
+        return [notice.text for notice in self.trace().notices]
+
+    def x(self) -> Tensor:
+        return self.server.x()
+
+
+class Clock:
+    """A test's access to its world. The files of its runs are in ``folder``."""
+
+    def __init__(self, folder: Path, seed: int = 0) -> None:
+        self.world, self.folder, self.addresses = World(seed, as_bytes=True, is_calm=True), folder, count(1)
+        self._process = Process(self.world, "the test", "")
+        self.now, self.sleep = self._process.now, self._process.sleep
+        self._runs: list[VirtualRun] = []
+
+    def serve(self, config: RunConfig, folder: str = "run", **options: Any) -> VirtualRun:
+        """Start a host."""
+        self._runs.append(VirtualRun(self, config, self.folder / folder, **options))
+        return self._runs[-1]
+
+    def wait_until(self, condition: Callable[[], Any], awaited: str, seconds: float = 120.0) -> Any:
+        """As `runs.wait_until`, in virtual seconds."""
+        end, pause = self.now() + seconds, 0.001
+        while not (value := condition()):
+            if self.now() > end:
+                raise TimeoutError(f"{awaited}: not within {seconds:g} virtual seconds")
+            self.sleep(pause := min(1.5 * pause, 0.05))
+        return value
+
+    def together(self, *scripts: Callable[[], Any]) -> list[Any]:
+        """Call the ``scripts`` side by side, and return their results. The first exception of one is raised."""
+        threads = [self._process.thread("a script", script) for script in scripts]
+
+        def errors() -> list[BaseException]:
+            return [thread.result for thread in threads if isinstance(thread.result, BaseException)]
+
+        self._process.wait(lambda: bool(errors()) or not any(thread.is_alive() for thread in threads))
+        if errors():
+            raise errors()[0]
+        return [thread.result for thread in threads]
+
+    def close(self) -> None:
+        """Kill all processes. Raises the error of a host that has failed."""
+        self.world.close()
+        for run in self._runs:
+            if run.server.archive.trace is not None:
+                run.server.archive.trace.close()
+        if errors := [run.process.error for run in self._runs if run.process.error]:
+            raise errors[0]
