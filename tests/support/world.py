@@ -59,6 +59,7 @@ class World:
     ) -> None:
         self.rng, self.log, self.link_class = Random(seed), log, ByteLink if as_bytes else Link
         self.is_calm, self.processes = is_calm, list[Process]()
+        self.latency = 0.5  # the most seconds that a frame takes
         self.patience = 3600.0  # the time at which a test that waits in this world fails
         self.dials = Random(f"{seed}, dials")  # decides which of them fail at once, as without free descriptors
         self.now = 0.0
@@ -128,7 +129,7 @@ class World:
 
     def random_delay(self) -> float:
         """A random time in seconds until a frame arrives. Most are short."""
-        return 0.0002 if self.is_calm else 0.001 + self.rng.random() ** 8 * 0.5
+        return 0.0002 if self.is_calm else 0.001 + self.rng.random() ** 8 * self.latency
 
 
 class Link:
