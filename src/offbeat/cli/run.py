@@ -23,7 +23,7 @@ from tyro.conf import arg
 from .._base.awake import kept_awake
 from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
-from .._base.stopping import Request, follow_parent
+from .._base.stopping import VARIABLE, Request, follow_parent
 from .._base.token import is_loopback, read_token
 from ..core.problem import Problem, widened
 from ..errors import Failure
@@ -212,6 +212,7 @@ class Serve(Command):
                 self.memory,
                 self.relay or self.invite,
                 self.invite,
+                has_launcher=self.status and VARIABLE in os.environ,
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()
@@ -272,7 +273,7 @@ class Serve(Command):
         lock.close()
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
-        failed = INCOMPLETE if is_over and server.is_written and server.machine.miscounted else FAILED
+        failed = INCOMPLETE if is_over and server.is_written and server.machine.course.miscounted else FAILED
         if complete and server.verdict and not self.status:  # a launcher reads it in the trace
             return _exit_if_busy(server, INCOMPLETE)
         return _exit_if_busy(server, failed if not complete else 0 if is_over else stopped)
@@ -359,8 +360,8 @@ def train(
 
     number, began = worker.terms.worker, time.perf_counter()
     times = speed.stream(worker.terms.seed, number) if speed else None
-    while not (stopped() and worker.free) and (lease := worker.draw()) is not None:
-        worker.use(lease)
+    while not (stopped() and worker.free) and (ticket := worker.draw()) is not None:
+        worker.use(ticket)
         start = time.perf_counter()
         g, loss = problem.grad(worker.x, number, worker.node.gradient)
         duration = max(time.perf_counter() - start, next(times) if times else 0.0)

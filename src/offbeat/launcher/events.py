@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from ..runtime.protocol.course import End
+
 # events
 
 
@@ -49,6 +51,8 @@ class ServerStatus:
     """Whether other machines are present, which get the model at the end."""
     invites: bool = False
     """Whether the run has an invitation."""
+    end: End = End.TRAINING
+    """What the end of the run waits for."""
     is_done: bool = False
     """See `HostMachine.is_done`."""
     stopped: frozenset[int] = frozenset()
@@ -72,9 +76,10 @@ class ServerStatus:
             steps,
             frozenset(content["finished"]),
             content["ending"],
-            is_busy=bool(machines and (content["workers"] or content.get("is_awaiting"))),
+            is_busy=bool(machines and (content["workers"] or content.get("end") == End.AWAITS_LOST)),
             has_guests=sum(m["present"] for m in machines) > 1,
             invites="machines" in content,
+            end=End(content.get("end", End.TRAINING)),
             is_done=content.get("is_done", False),
             stopped=frozenset(content.get("stopped", ())),
             sent_away=frozenset(content.get("sent_away", ())),

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.awake import kept_awake
 from .._base.children import TICK
 from .._base.json import numbers
-from .._base.log import LAUNCH
+from .._base.log import LAUNCH, printable
 from .._base.stopping import Request, stop_signals
 from .._base.throughput import Names
 from .._base.token import read_token
@@ -190,7 +190,7 @@ class LocalRun:
     def _carry_out(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Notify):
-                line = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {effect.text}\n"
+                line = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {printable(effect.text)}\n"
                 self._log_file.add(line.encode(errors="backslashreplace"))
                 self.log.warning(effect.text)
                 continue

@@ -18,6 +18,7 @@ import math
 from collections.abc import Mapping
 from enum import Enum, auto
 
+from ..runtime.protocol.course import End
 from ..runtime.shutdown import GRACE, INCOMPLETE
 from .events import (
     Dismissed,
@@ -114,6 +115,7 @@ class Supervisor:
         self._joined = set[int]()  # workers, in any of their processes
         self._signals = 0
         self._is_paused = False  # whether the owner has taken the machine back, so that no worker is started
+        self._is_main_due = False  # whether worker 0 runs once more, also during a pause, because the others are done
         self._began = 0.0
         self._idle: float | None = None  # since when no worker is left
         self._reported_wait = False  # that the run waits for a machine, since it last had a worker
@@ -255,10 +257,12 @@ class Supervisor:
         for p in self.processes.values():
             if p.state is ProcessState.DEAD:
                 self._decide_restart(p, now)
-            if p.state is ProcessState.WAITING and now >= p.restart_at and (p.is_server or not self._is_paused):
+            if p.state is ProcessState.WAITING and now >= p.restart_at and not self._is_held(p):
                 self._start(p, now)
             if p.state is ProcessState.RUNNING and now >= p.deadline:
                 self._enforce(p, now)
+        if self.phase is Phase.RUNNING and not self.is_guest:
+            self._look_after_main(now)
         if self.phase is Phase.STARTING:
             self._while_starting(now)
         elif self.phase is Phase.RUNNING:
@@ -270,6 +274,28 @@ class Supervisor:
                 self._terminate(server, now, SERVER_GRACE)
         self.ended = all(p.state is ProcessState.ENDED for p in self.processes.values())
 
+    def _is_held(self, p: ProcessRecord) -> bool:
+        """Whether a pause keeps a process from running."""
+        return self._is_paused and not p.is_server and not (p.number == 0 and self._is_main_due)
+
+    def _look_after_main(self, now: float) -> None:
+        """Start worker 0 if the run waits for it, or stop a run that cannot begin without it."""
+        main, end = self.workers[0], self._status.end
+        if main.state in (ProcessState.RUNNING, ProcessState.DEAD) or self._status.made <= main.ended:
+            return
+        has_ended = main.state is ProcessState.ENDED
+        if end is End.AWAITS_MAIN and not self._is_main_due and (main.was_stopped if has_ended else self._is_paused):
+            self._report(
+                "the other workers have finished: worker 0 runs once more, so that its script saves the result"
+            )
+            self._is_main_due = True
+            self._start(main, now)
+        elif end is End.AWAITS_START and has_ended and main.joined and self._has_lost_work(main):
+            self._start(main, now)
+        elif end is End.AWAITS_START and has_ended:
+            why = f"the run begins where the script of worker 0 says, and that has ended before its training: see {main.log}"
+            self._stop(now, RunOutcome.FAILED, why)
+
     def _while_starting(self, now: float) -> None:
         if now - self._began > START_TIMEOUT:
             late = next(server for server in self.servers if not server.listening)
@@ -279,11 +305,12 @@ class Supervisor:
 
     def _while_running(self, now: float) -> None:
         running = [worker for worker in self.workers if worker.state is ProcessState.RUNNING]
-        for worker in running if self._is_paused else ():
+        for worker in filter(self._is_held, running):
             if worker.number not in self._status.finished:  # else it may be saving its result
                 worker.returns = True
                 self._terminate(worker, now, self.grace)
-        if not (self._joined or self._reported_absence) and any(now > w.started + JOIN_TIME for w in running):
+        is_absent = not (self._joined or self._reported_absence or self._status.end is End.AWAITS_START)
+        if is_absent and any(now > w.started + JOIN_TIME for w in running):
             self._reported_absence = True
             self._report(
                 f"no script has joined the run after {JOIN_TIME:g} s, which is fine if it still loads. {HOW_TO_JOIN}"
@@ -303,6 +330,7 @@ class Supervisor:
         elif (
             self._status.ending
             or self._status.is_busy
+            or (self.is_guest and self._status.end in (End.AWAITS_START, End.AWAITS_MAIN))
             or self._status.made <= first.started
             or not all(server.listening for server in self.servers)
         ):

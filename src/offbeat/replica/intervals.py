@@ -9,15 +9,25 @@ from __future__ import annotations
 from .data.passes import Passes
 from .kept import KeptObjects
 
+NEAR = 16
+"""Steps of the run that may pass between two of the main worker's, in the ordinary course of a run."""
+
+
+def is_near(step: int, due: int, interval: int) -> bool:
+    """Whether the model at ``step`` may stand for that of the step ``due``, which is a multiple of ``interval``."""
+    return step - due <= max(interval // 2, NEAR)
+
 
 class Intervals:
     """The intervals of one replica."""
 
     def __init__(self, passes: Passes, kept: KeptObjects) -> None:
         self.passes, self.kept = passes, kept
-        self._reached: dict[int, int] | None = None  # by interval: the run's step at the last call; None: not read yet
+        self._reached: dict[int, int] = {}  # by interval: the run's step at the last call that was due
         self._listed: int | None = None  # the run's step at the last call of `new_steps`
         self._answers: dict[int, tuple[object, list[int]]] = {}  # by interval: when the last call was, and its result
+        if not passes.worker.terms.worker:  # now, because the script may first ask when the worker has left
+            kept.add("intervals", self._reached)
 
     def new_steps(self) -> range:
         """See `Replica.new_steps`."""
@@ -34,9 +44,6 @@ class Intervals:
         passes.keep_last(passes.worker.book.current_pass)
         if passes.worker.terms.worker:
             return []
-        if self._reached is None:
-            self._reached = {}
-            self.kept.add("intervals", self._reached)
         now = step, passes.guard.steps  # the run's step stands still at a minibatch that is out of order
         if self._answers.get(interval, (None,))[0] != now:  # else two places in the script ask at the same step
             last = self._reached.get(interval, passes.origin - (step < passes.position))
@@ -46,5 +53,9 @@ class Intervals:
             if steps:
                 self._reached[interval] = step
                 self.kept.hurry()
-            self._answers[interval] = now, steps
+            if missed := [due for due in steps if not (passes.alone or is_near(step, due, interval))]:
+                named = f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}"
+                text = f"it has missed what its script does every {interval} steps at {named}: the run is at {step}"
+                passes.warn_host(text, text)
+            self._answers[interval] = now, steps[len(missed) :]
         return [] if passes.ranks.rank else list(self._answers[interval][1])

@@ -91,7 +91,7 @@ def join_run(
             hands_in=True,
             on_spoilt=binding.clear_state,
             may_stand_by=not rendezvous.use_all and ranks.size == 1,
-            is_stopped=guard.terminating,
+            is_stopped=lambda: ranks.any(guard.terminating()),
         ),
     )
     guard.joined(worker, owner, membership(rendezvous))

@@ -33,7 +33,7 @@ class KeptObjects:
         self._texts: dict[str, str] = {}  # as the run has them
         self._registered = 0
         self._due = 0.0
-        passes.before_pass.append(self.save)
+        passes.before_pass.append(lambda number: self.save())
 
     def register(self, kept: Any) -> None:
         """Keep an object of the script."""

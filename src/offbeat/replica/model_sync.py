@@ -25,6 +25,7 @@ from ..kernels import background, pages
 from ..kernels.vector import is_large, vectors
 from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
+from ..runtime.protocol.requests import AskEpoch
 from ..runtime.protocol.values import Values
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.ranks import RankGroup
@@ -98,6 +99,22 @@ class ModelSync:
         self.custody.unfinished = None
         return joins != self.worker.joins
 
+    def is_step_void(self) -> bool:
+        """Before a step, `recover`. Returns True if the worker has joined again since the model was written. The run
+        then repeats the step's minibatches, and the model gets the worker's parameters."""
+        if self.recover():
+            return True
+        if not self._has_rejoined:
+            return False
+        with self.exchanging():
+            self.worker.book.void()
+            self.load()
+        return True
+
+    @property
+    def _has_rejoined(self) -> bool:
+        return self._joins != self.worker.joins
+
     def load(self, keep_gradients: bool = False) -> None:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
         with self.custody.exchanging():
@@ -121,7 +138,7 @@ class ModelSync:
             self.binding.rule.follow(worker.node.state)
             if is_new:
                 self.move_masters()
-        if self._joins != worker.joins:  # the state that had them is gone
+        if self._has_rejoined:  # the state that had them is gone
             self.custody.record_edits(are_training=True)
         self._joins, self._stepped_at = worker.joins, None
         self.custody.record(Contents.TRAINING)
@@ -201,10 +218,11 @@ class ModelSync:
         """Whether the model must be left alone, because the script may only have borrowed it, as for an evaluation.
 
         A worker with timed rounds would send it at once. Its own parameters are also the shipped ones, so it has nothing
-        to write until a step follows.
+        to write until a step follows. Nor is it urgent to write those of a worker that has joined again.
         """
-        is_current = self.worker.is_clocked and self.stepped and self._joins == self.worker.joins
-        return is_current and self.custody.contents is Contents.SCRIPT
+        return (
+            self.stepped and (self.worker.is_clocked or self._has_rejoined) and self.custody.contents is Contents.SCRIPT
+        )
 
     def vouch(self) -> None:
         """Make sure that `custody` has no doubt about the model as it is now, at the end of a step."""
@@ -217,13 +235,12 @@ class ModelSync:
         Gradients that no step has used yet stay, as with any optimizer, unless the worker has joined again since.
         """
         self.recover()
-        if self.shipped and self._joins == self.worker.joins:
-            if not steps and self._is_with_script():
-                return
+        if not (self.shipped or self._has_rejoined) or (not steps and self._is_with_script()):
+            return
+        if not self._has_rejoined:
             self.keep_edits()
-        if self.shipped or self._joins != self.worker.joins:
-            self.load(keep_gradients=self._joins == self.worker.joins)
-            pages.trim()
+        self.load(keep_gradients=not self._has_rejoined)
+        pages.trim()
 
     def master(self) -> Tensor:
         """The run's current parameters [d]. Asking for them may end a round, whose result the model gets."""
@@ -356,11 +373,18 @@ class ModelSync:
             if isinstance(self.flat, BlockParameters):  # the state has only borrowed the new parameters
                 self.load(keep_gradients=True)
 
+    def await_start(self) -> None:
+        """Wait until the main worker has begun, unless that is this one, or this one has."""
+        if self.worker.terms.worker and not self.stepped:
+            with self.guard.driving():
+                self.worker.patiently(lambda: self.worker.ask(AskEpoch()))
+
     def offer_initial(self) -> None:
         """Let the run begin at weights that the script has loaded before the worker's first step, if no gradient was
         taken in it."""
         if self.stepped or not self.flat.touched():
             return
+        self.await_start()
         with self.guard.driving():
             held, x = self.flat.held, self.flat.read()
             if not self.worker.offer_initial(x):

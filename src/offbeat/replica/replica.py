@@ -82,7 +82,7 @@ class Replica(Optimizer):
     **Optimizer.** A replica is a ``torch.optim.Optimizer``, and is used in place of yours. Gradients stay in
     ``model.parameters()`` until `step`, so you can clip, accumulate and scale them as usual, and call
     ``scaler.step(replica)``. A step that ``GradScaler`` would skip is taken with a zero gradient, so that no other
-    worker waits for it.
+    worker waits for it. If its loss is not finite either, it counts as a gradient that is not finite: see `step`.
 
     **Learning rate.** ``param_groups[0]["lr"]`` is the learning rate for this worker's gradients, whether the worker or
     the server applies them. PyTorch's schedulers can set it, unless the method was given a schedule. If you pass
@@ -280,7 +280,8 @@ class Replica(Optimizer):
         The list is empty except at the `main` worker. So ``if replica.every(100):`` replaces
         ``if step % 100 == 0 and replica.main:``, and ``for step in replica.every(100):`` also gives each step's number,
         for the names of files. Call it in each step, at all workers. Before the step it includes 0. The end is known from
-        ``max_steps``, `epochs` or `steps`. A restarted main worker makes up for what it has missed.
+        ``max_steps``, `epochs` or `steps`. A multiple that the run has left far behind, as while the main worker was away,
+        is left out, and the terminal names it: a file with its number would have a later model.
         """
         return self._intervals.due(steps)
 
@@ -311,8 +312,8 @@ class Replica(Optimizer):
         tensor of ``int64``. With "mean", ``value`` is a mean over minibatches, and workers are weighted by their
         numbers. Calls are matched by ``name``, and then by their order.
 
-        It waits for all living workers, and is exact. If a worker has died with its part, the result is an estimate
-        from the other minibatches, and a warning says so. With ``wait``, it waits at most that many seconds, and then
+        It waits for all living workers, and is exact. If a worker has died with its part, or minibatches were
+        computed twice, the result is scaled to the size of the pass, and a warning says so. With ``wait``, it waits at most that many seconds, and then
         estimates without a warning.
         """
         return reduce(self.passes, value, reduction, name, wait)
@@ -427,10 +428,11 @@ class Replica(Optimizer):
         if callable(loss):
             loss, closure = None, loss
         require_step(self._binding.all_given)
-        if self._sync.recover():  # the minibatch of these gradients is repeated, with the rest of its round
-            return None if closure is None else torch.enable_grad()(closure)()
+        is_void = self._sync.recover()
         self._prepare_step()
         scaling = self._scaler_reader.read(self, self._binding.all_given, grad_scaler)
+        if is_void or self._sync.is_step_void():  # its minibatch is repeated, with the rest of its round
+            return None if closure is None else torch.enable_grad()(closure)()
         loss = self._stepper.step(loss, closure, scaling)
         self._end_step()
         return None if closure is None else loss
@@ -488,6 +490,8 @@ class Replica(Optimizer):
         if self._binding.direct is None:
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
         self._rates.before_step()
+        if self._sync.is_step_void():
+            return
         self._stepper.follow_own_step(loss)
         self._end_step()
 

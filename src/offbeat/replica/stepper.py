@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, SupportsFloat
 
@@ -17,6 +17,7 @@ from ..kernels.devices import Reading
 from ..model.block_parameters import BlockParameters
 from ..model.vitals import VitalsGauge
 from ..runtime.worker.driver import Remarks
+from ..runtime.worker.lease_book import Stage
 from .adjustment import Adjustment
 from .data.passes import Passes
 from .data.rates import RunRates
@@ -30,6 +31,8 @@ NOT_FINITE = torch.tensor([math.nan])
 """Passed to the worker in place of a gradient that the optimizer has not used, because it is not finite."""
 MAX_EMPTY_STEPS = 8
 """How many steps in a row may find no gradient at all."""
+MAX_OVERFLOWS = 30
+"""How many steps in a row a scaler may skip. By then it has divided its scale by a billion, so the scale is not the cause."""
 
 
 class _NotFinite(Exception):
@@ -53,6 +56,7 @@ class Stepper:
         self._adjustments = [Adjustment(one, passes, lambda: binding.direct is not None, restored) for one in adjusted]
         self._gauge = VitalsGauge(self.flat.tensors) if watchdog and not passes.alone else None
         self._empty_steps: int | None = None  # in a row without a gradient; None before the first one with a gradient
+        self._overflows = 0  # in a row
 
     def step(self, loss: Loss | None, closure: Closure | None, scaling: GradientScaling) -> Loss | None:
         """Take a step. Returns the loss of ``closure``, if there is one."""
@@ -63,9 +67,26 @@ class Stepper:
         with self.passes.skips.stepping(has_gradient, binding.custom):
             needs_closure = binding.rule is not None and binding.rule.needs_closure
             remarks = self._remarks(loss is None and not scaling.has_overflowed, scaling.scale, needs_closure)
-            if rule is None:
-                return self._give_gradient(loss, closure, scaling, remarks)
-            return self._step_in_model(rule, loss, closure, scaling, remarks)
+            self._overflows = self._overflows + 1 if scaling.has_overflowed and self.passes.ranks.size == 1 else 0
+            with self._postponing() if self._overflows and not self._has_failed(loss) else contextlib.nullcontext():
+                if rule is None:
+                    return self._give_gradient(loss, closure, scaling, remarks)
+                return self._step_in_model(rule, loss, closure, scaling, remarks)
+
+    def _has_failed(self, loss: Loss | None) -> bool:
+        """Whether the scaler skips this step for a cause that no lower scale would cure."""
+        is_finite = not self._overflows or loss is None or math.isfinite(_number(loss))
+        return not is_finite or self._overflows > MAX_OVERFLOWS
+
+    @contextlib.contextmanager
+    def _postponing(self) -> Iterator[None]:
+        """The minibatches of a step that has overflowed count with the next one, or fail with it if the card is bad."""
+        book = self.worker.book
+        book.move(tickets := book.at(Stage.BEGUN) if self.worker.terms.has_several else [], Stage.POSTPONED)
+        try:
+            yield
+        finally:
+            book.move(tickets, Stage.BEGUN)
 
     def follow_own_step(self, loss: Loss | None) -> None:
         """Continue from a step that the script has taken itself."""
@@ -106,7 +127,8 @@ class Stepper:
             with torch.enable_grad():
                 loss = closure()
         self.sync.pass_edits()
-        self._advance(partial(self._gradient, scaling.has_overflowed, scaling.scale), _number(loss), remarks)
+        filling = (math.nan if self._has_failed(loss) else 0.0) if scaling.has_overflowed else None
+        self._advance(partial(self._gradient, filling, scaling.scale), _number(loss), remarks)
         return loss
 
     def _step_in_model(
@@ -117,6 +139,8 @@ class Stepper:
             result: Loss | None = None
             gradient: Callable[[], Tensor] | None = None
             try:
+                if self._has_failed(loss):
+                    raise _NotFinite(None)
                 if not scaling.has_overflowed:
                     result = self._step_optimizer(rule, closure, scaling.scale)
             except _NotFinite as failure:
@@ -169,10 +193,11 @@ class Stepper:
                 stack.enter_context(adjustment.applied())
             return rule.take(None if closure is None else checked_closure)
 
-    def _gradient(self, skip: bool, scale: float | None) -> Tensor:
-        """The gradient [d] of the model, divided by ``scale`` and with its `Passes.weight`; 0 if the step is to be skipped."""
-        if skip:
-            return torch.zeros_like(self.flat.gradient())
+    def _gradient(self, filling: float | None, scale: float | None) -> Tensor:
+        """The gradient [d] of the model, divided by ``scale`` and with its `Passes.weight`. A step that is skipped has
+        the ``filling`` instead."""
+        if filling is not None:
+            return torch.zeros_like(self.flat.gradient()) + filling
         if self.passes.weight != 1:
             scale = (scale or 1.0) / self.passes.weight
         return self.flat.gradient() if scale is None else self.flat.unscaled_gradient(scale)

@@ -35,6 +35,7 @@ from offbeat.runtime.protocol.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter
+from offbeat.runtime.worker.lease_book import Stage, Ticket
 from offbeat.runtime.worker.run_copy import RunCopy
 from offbeat.trace import Event
 from tests.support.world import Process, World
@@ -400,35 +401,35 @@ class Run:
         kept = self.copies.setdefault(worker, RunCopy()) if self.loses_disk else None
         driver = enter(rendezvous, self._x0(), self.method, {}, read, self.logger, stopped, adapt, copy=kept)  # type: ignore[arg-type]
         compilation = self.compilation if worker == 1 else 0.0
-        for lease in self._minibatches(driver, process):
+        for ticket in self._minibatches(driver, process):
             if stopped() and driver.free:
-                driver.book.unused.append(lease)
+                driver.book.move([ticket], Stage.VOID)
                 break
-            driver.use(lease)
+            driver.use(ticket)
             process.sleep(pace * self.rng.uniform(0.5, 1.5) + compilation)
             compilation = 0.0
-            self._step(driver, process, lease)
+            self._step(driver, process, ticket.lease)
         process.sleep(self.evaluation)
         done = not stopped()
         driver.leave(done)
         if done and not stopped() and not self.host.machine.over:  # once asked to stop, it does not dial again
             self.done.add(worker)
 
-    def _minibatches(self, driver: Driver, process: Process) -> Iterator[Lease]:
+    def _minibatches(self, driver: Driver, process: Process) -> Iterator[Ticket]:
         """Yield a worker's minibatches: those of passes over the data, as `Replica.shard` does, or those of a task."""
         if not self.passes:
             yield from iter(driver.draw, None)
         for number in range(self.passes):
             opening = Opening(COUNTED, number, self.gradients // self.passes, "loader a")
             served, end = False, process.now() + 60.0
-            while (lease := driver.draw(opening, served)) or (
+            while (ticket := driver.draw(opening, served)) or (
                 driver.book.may_get_more and driver.may_pause and process.now() < end
             ):
-                if lease is None:
+                if ticket is None:
                     process.sleep(1.0)
                 else:
                     served = True
-                    yield lease
+                    yield ticket
             driver.book.close_pass(opening)
             if self.kind in AUTOMATIC:  # as a script that evaluates, which ends the round
                 driver.master()

@@ -78,7 +78,12 @@ class Play:
         self.world = World(schedule.seed, as_bytes=schedule.in_blocks)
         self.world.latency = 0.1
         config = RunConfig(
-            METHODS[schedule.method], timeout=TIMEOUT, beat=3.0, every=schedule.snapshots, has_invitation=True
+            METHODS[schedule.method],
+            timeout=TIMEOUT,
+            beat=3.0,
+            every=schedule.snapshots,
+            has_invitation=True,
+            has_launcher=True,
         )
         self.home = Home(self.world, schedule.seed, folder, schedule.traits, config, schedule.paces, log)
         joins = [(gradients, "join", number) for number, gradients in enumerate(schedule.joins, 1)]

@@ -126,7 +126,7 @@ class Script:
     def __init__(self, traits, diary, machine, method, rendezvous=None, stop_after=None):
         self.traits, self.diary, self.machine, self.stop_after = traits, diary, machine, stop_after
         self.model = torch.nn.ParameterDict({"w": torch.zeros(MARKS, dtype=traits.dtype)})
-        self.optimizer = Tight(self.model.parameters(), 1.0)
+        self.optimizer = (torch.optim.SGD if isinstance(method, ob.ASGD) else Tight)(self.model.parameters(), 1.0)
         self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, traits.rate) if traits.scheduler else None
         self.scaler = torch.amp.GradScaler("cpu", 4.0, enabled=traits.scaler)
         self.checkpoint = machine.folder / "checkpoint.pt"

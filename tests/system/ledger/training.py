@@ -18,6 +18,7 @@ from torch import Tensor
 import offbeat as ob
 from offbeat.kernels import pages
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.runtime.worker.lease_book import Stage
 from tests.support.optimizers import widened
 
 from .accounts import ORIGIN, SIZE, STRIDE, direction, loss_of
@@ -149,7 +150,7 @@ class Script:
             for _ in replica.epochs(plan.epochs):
                 for index in replica.steps(length):
                     self.wait()
-                    leases = replica.worker.book.begun
+                    leases = [ticket.lease for ticket in replica.worker.book.at(Stage.BEGUN)]
                     self.minibatch = leases[-1].number * length + index  # it may be of another epoch
                     if not self.accidents.attempt(self._step):
                         self._note(None)

@@ -11,6 +11,7 @@ from typing import Any
 from ...core.method import ServerMethod
 from ...runtime.protocol.done import Done, Rest
 from ...runtime.protocol.requests import AskDone, ContinueFrom
+from ...runtime.worker.lease_book import Stage
 from ..excerpt import excerpt
 from .passes import Passes
 
@@ -25,7 +26,11 @@ def data_state(passes: Passes) -> dict[str, Any]:
         passes.model.read_shipped(has_pass_ended=False)
     done = passes.request(AskDone(series)).done
     method = worker.terms.method  # the model of a peer has the steps that it has not reported, as has one with edits
-    own = set(worker.report.used if worker.is_clocked or not isinstance(method, ServerMethod) else ())
+    own = {
+        ticket.lease
+        for ticket in worker.book.at(Stage.STEPPED)
+        if worker.is_clocked or not isinstance(method, ServerMethod)
+    }
     rests = [
         rest._asdict()
         | {"left": [k for k in rest.left if (series, rest.number, k) not in own]}
@@ -45,5 +50,10 @@ def load_data_state(passes: Passes, state: Mapping[str, Any]) -> None:
         raise ValueError(f"load_data_state: state = {excerpt(state)}: must be what data_state() has returned") from None
     if passes.has_stepped:
         raise ValueError("load_data_state: this worker has trained already: call it before the loop")
-    passes.request(ContinueFrom(done))
-    passes.resume(done, *positions)
+    passes.was_ahead = done.extent > passes.request(ContinueFrom(done)).done.extent
+    if passes.was_ahead:
+        passes.warn_host(
+            "ahead", f"its checkpoint, of step {positions[1]}, is ahead of the run, which keeps its own place"
+        )
+    else:
+        passes.resume(done, *positions)

@@ -6,12 +6,13 @@ are its ``state_dict()``. Copies and pickles have the original class, and follow
 
 from __future__ import annotations
 
+import inspect
 import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
-from torch.optim.lr_scheduler import ChainedScheduler, OneCycleLR
+from torch.optim.lr_scheduler import ChainedScheduler, OneCycleLR, SequentialLR
 
 
 class _Lead(NamedTuple):
@@ -87,6 +88,18 @@ def advance(scheduler: Any, steps: int) -> None:
         warnings.filterwarnings("ignore", "Detected call of")  # this optimizer has not stepped yet, but others have
         while steps_taken(scheduler) < steps:
             lead.kind.step(scheduler)
+
+
+def rewind(scheduler: Any) -> None:
+    """Take a scheduler of ``torch.optim.lr_scheduler`` back to its beginning, as far as it has a formula for its rates."""
+    for part in reversed(parts := getattr(scheduler, "_schedulers", ())):  # the first one sets the rates
+        rewind(part)
+    lead = _lead(scheduler)
+    with lead.around(), warnings.catch_warnings(action="ignore"):
+        if isinstance(scheduler, SequentialLR):
+            scheduler.last_epoch = 0
+        elif not parts and "epoch" in inspect.signature(lead.kind.step).parameters:
+            lead.kind.step(scheduler, 0)
 
 
 def _lead(scheduler: Any) -> _Lead:

@@ -6,20 +6,23 @@ run gives each lease to one worker, and those of a lost worker to another one: s
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Generator, Iterator
 from typing import Any, NamedTuple
 
-from ...core.method import ServerMethod
+from ...core.method import ServerMethod, only_sends_gradients
 from ...core.seeds import derive
-from ...runtime.protocol.minibatches import Key, Lease, Opening
+from ...runtime.protocol.minibatches import UNOPENED, Key, Lease, Opening
 from ...runtime.protocol.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
+from ...runtime.worker.lease_book import Share, Stage, Ticket
 from .orders import Order, preserved
 from .passes import Passes, PassPlan
 from .sources import AccumulatedSource, DataSource
 
 MAX_WAIT = 60.0
-"""Seconds for which a worker that got nothing of a pass waits for the next pass to begin."""
+"""Seconds for which a worker that got nothing of a pass waits for the next pass to begin, and for which the main
+worker waits for the others' last minibatches."""
 VERDICT = 10.0
 """Seconds for which a newcomer whose data are in doubt waits for the comparison, before it trains on them."""
 
@@ -27,10 +30,14 @@ VERDICT = 10.0
 class Loading(NamedTuple):
     """A minibatch that the loader has drawn, and that has not begun."""
 
-    joins: int  # of the worker, when it was leased
-    leases: list[Lease]  # that it uses up
+    last: Ticket  # from which it has its last example
+    tickets: list[Ticket]  # that it uses up
     indices: list[Any]
     place: Lease  # its pass, and its index in the script's own loader
+
+    @property
+    def is_void(self) -> bool:
+        return self.last.stage is Stage.VOID
 
 
 class LeasedPass:
@@ -52,7 +59,9 @@ class LeasedPass:
         self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
         self._other: tuple[Key, Order | None] = key, self.order  # the pass of the last lease, which may be a later one
         self._served = False  # whether this loop has had a minibatch
-        self._exhausted = False  # whether the run has no more for it
+        self._exhausted: int | None = None  # `LeaseBook.voidings` when the run had no more for it
+        self._has_waited = self._waits = False  # see `has_more`
+        self._share = Share(key)
         self._has_answered = False  # whether it has sent a sample because the run has asked for one
         self._own_only = False  # whether leases of other passes are refused
 
@@ -84,40 +93,31 @@ class LeasedPass:
         with preserved(self.source.owners):
             return self.order.count(self.opening.limit)
 
-    def items(self, skip: int) -> Generator[Any]:
-        """This worker's minibatches, but none of the first ``skip`` of the pass."""
-        passes, worker, whole = self.passes, self.worker, False
+    def items(self, skip: int, share: Share) -> Generator[Any]:
+        """This worker's minibatches, but none of the first ``skip`` of the pass. They are counted in ``share``."""
+        passes, worker, whole, self._share = self.passes, self.worker, False, share
         passes.leased[self] = self.opening.number
         try:
             if passes.is_new(self.source.data):
                 self._send_sample()
             passes.keep_last(self.opening)  # before a reserve could take it
-            if (skip := max(skip, self.plan.start - self.first)) > 0:
-                passes.request(SkipFirst(self.opening, skip))
-            for minibatch in self._load_all():
-                if worker.wants_sample and not self._has_answered and passes.running == 1:
-                    self._has_answered = True
-                    self._send_sample()
-                passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
-                if self._begin():
-                    yield minibatch
-            while self.loading:  # a loader that filters drew them, but did not yield them
-                self._begin()
-            whole = True
+            if (count := max(skip, self.plan.start - self.first)) > 0:
+                passes.request(SkipFirst(self.opening, count, is_start=count > skip or passes.share is None))
+            while not whole:  # minibatches may come back after a loader that reads ahead has drawn the last one
+                for minibatch in self._load():
+                    if worker.wants_sample and not self._has_answered and passes.running == 1:
+                        self._has_answered = True
+                        self._send_sample()
+                    passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
+                    if self._begin():
+                        yield minibatch
+                while len(self.loading) > len(self._ahead):  # a loader that filters drew them, but did not yield them
+                    self._begin()
+                whole = not (self._has_run_out and self.has_more())
         finally:
             del passes.leased[self]
             worker.book.close_pass(self.opening, whole)
-            worker.book.unused.extend(
-                lease for one in self.loading if one.joins == worker.joins for lease in one.leases
-            )
-
-    def _load_all(self) -> Iterator[Any]:
-        """`_load`, and again if the worker has joined anew meanwhile. The host has then taken back its minibatches,
-        perhaps after a loader that reads ahead had drawn the last one."""
-        joins = None
-        while joins != self.worker.joins and not self.worker.left:
-            joins, self._exhausted = self.worker.joins, False
-            yield from self._load()
+            worker.book.move([ticket for one in self.loading for ticket in one.tickets], Stage.VOID)
 
     def _send_sample(self) -> None:
         """Let the run compare this worker's data with those of others."""
@@ -134,10 +134,37 @@ class LeasedPass:
         return self.source.load(self)
 
     def has_more(self) -> bool:
-        """Whether another minibatch follows. It is leased, but not loaded, since that may draw random numbers."""
-        if not self.loading and (indices := self._next()) is not None:
+        """Whether another minibatch follows. It is leased, but not loaded, since that may draw random numbers.
+
+        No later pass would make up for a minibatch of the run's last one. So there the main worker has the run commit its
+        own, and waits until those of the others are committed too, or have come back.
+        """
+        if not all(one.is_void for one in self.loading):
+            return True
+        if (indices := self._next()) is None and not self._has_waited and self._ends_run:
+            if self.worker.is_clocked:
+                self.passes.model.read_shipped(has_pass_ended=False)
+            self._exhausted, self._waits = None, True
+            indices = self._next()
+            self._has_waited, self._waits = indices is None, False
+        if indices is not None:
             self._ahead.append(indices)
-        return bool(self.loading)
+        return indices is not None
+
+    @property
+    def _has_run_out(self) -> bool:
+        """Whether the loader has drawn all that the run had. It may also have ended by itself."""
+        return self._exhausted is not None or bool(self._ahead)
+
+    @property
+    def _ends_run(self) -> bool:
+        """Whether this is the main worker's last pass, with a method that commits each step by the end of its pass."""
+        passes, worker, (series, number) = self.passes, self.worker, self.opening.key
+        if worker.terms.worker or worker.left or not worker.terms.has_several or series > 0 or passes.running > 1:
+            return False
+        is_named = passes.end is not None and self.opening.length is not None and (series == 0 or number == 0)
+        commits = worker.is_clocked or only_sends_gradients(worker.terms.method)
+        return commits and worker.may_pause and (is_named or self.end == self.plan.stop)
 
     def __iter__(self) -> Iterator[list[Any]]:
         while (indices := self._ahead.popleft() if self._ahead else self._next()) is not None:
@@ -145,17 +172,16 @@ class LeasedPass:
 
     def _next(self) -> list[Any] | None:
         """Lease a minibatch for the loader. Returns its indices; None at the end."""
-        while not self._exhausted and (leased := self._lease()) is not None:
-            lease, indices = leased
+        while (leased := self._lease()) is not None:
+            ticket, indices = leased
             if not self.source.too_small(indices):
-                self.loading.append(Loading(self.worker.joins, [lease], indices, lease))
+                self.loading.append(Loading(ticket, [ticket], indices, ticket.lease))
                 return indices
-            self.worker.use(lease)
-        self._exhausted = True
+            self.worker.book.begin(ticket, self._share)
         return None
 
     def _begin(self) -> bool:
-        """Mark the next minibatch as begun. Returns False if it must not be used, because another worker has it now."""
+        """Mark the next minibatch as begun. Returns False if it is void."""
         if not self.loading:
             if not self._served:
                 raise ValueError(
@@ -163,25 +189,38 @@ class LeasedPass:
                     "so they cannot be shared: shard a DataLoader that creates its iterator when a loop over it begins"
                 )
             return True  # the loader makes several minibatches from one lease
-        joins, leases, indices, place = self.loading.popleft()
-        if joins != self.worker.joins:
+        _, tickets, indices, place = loaded = self.loading.popleft()
+        if loaded.is_void:
             return False
-        for lease in leases:
-            self.worker.use(lease, indices)
+        for ticket in tickets:
+            self.worker.book.begin(ticket, self._share, indices)
         if place.key == self.opening.key:
             self.done = max(self.done, place.minibatch + 1)
         if self.passes.running == 1:  # a pass inside of another one is an evaluation
             self.passes.weight = self.weight
-        self.passes.count(place, self._position(place))
+        self.passes.count(place, max(self._position(place), self._run_position()))
         return True
 
     def _position(self, place: Lease) -> int:
         """The position of a minibatch among those of all passes, from 1 on."""
         return self.first + (place.number - self.opening.number) * (self.opening.length or 0) + place.minibatch + 1
 
-    def _lease(self) -> tuple[Lease, list[Any]] | None:
+    def _run_position(self) -> int:
+        """The position that the run had come to at its last answer. A minibatch that is late takes that one."""
+        front, opening = self.worker.front, self.opening
+        if front is None or front.series != opening.series or (front.key != opening.key and not opening.length):
+            return 0
+        return min(self._position(self._place_of(front)), self.plan.stop or sys.maxsize)
+
+    def _place_of(self, lease: Lease) -> Lease:
+        """The index of a leased minibatch in the script's own loader."""
+        return lease
+
+    def _lease(self) -> tuple[Ticket, list[Any]] | None:
         """The next lease and its indices; None at the end."""
         passes, worker = self.passes, self.worker
+        if self._exhausted == worker.book.voidings or worker.left:
+            return None
         if (innermost := next(reversed(passes.leased))) is not self:
             raise ValueError(
                 f"shard: pass {self.opening.number} continues before the end of pass {passes.leased[innermost]}, which "
@@ -191,22 +230,26 @@ class LeasedPass:
             )
         end, pause = self.worker.now() + MAX_WAIT, 0.02
         while True:
-            lease = worker.draw(self.opening, self._served, self._own_only)
-            if lease is None:
+            with passes.guard.driving():
+                ticket = worker.draw(self.opening, self._served, self._own_only, self._waits)
+            if ticket is None:
                 if not (worker.book.may_get_more and worker.may_pause) or passes.ranks.any(
                     self.worker.now() > end or passes.guard.terminating()
                 ):
                     break
-                text = "has nothing left for this worker, which waits until others begin the next one"
-                passes.warn_once("wait", f"shard: pass {self.opening.number} {text}")
-                self.worker.sleep(pause)
-                pause = min(2 * pause, 1.0)
+                if not self._waits:
+                    text = "has nothing left for this worker, which waits until others begin the next one"
+                    passes.warn_once("wait", f"shard: pass {self.opening.number} {text}")
+                with worker.waiting():
+                    worker.sleep(pause)
+                pause = min(2 * pause, 0.1 if self._waits else 1.0)
                 continue
-            if (indices := self._indices(lease)) is not None:
+            if (indices := self._indices(ticket.lease)) is not None:
                 self._served = True
-                return lease, indices
-            worker.book.unused.append(lease)
-        if not self._served and not worker.left and not passes.stopped():
+                return ticket, indices
+            worker.book.move([ticket], Stage.VOID)
+        self._exhausted = worker.book.voidings
+        if not self._served and not passes.stopped():
             passes.warn_once(
                 "nothing",
                 f"shard: pass {self.opening.number} has nothing left for this worker, so the body of its loop does "
@@ -222,7 +265,7 @@ class LeasedPass:
                     order = self._order(lease.key)
                     self._other = (
                         lease.key,
-                        order if self.source.digest(order) == self.worker.book.drawn_order else None,
+                        order if self.worker.book.drawn_order in (UNOPENED, self.source.digest(order)) else None,
                     )
                 self.plan.set_epoch(self.opening.number)
             if self._other[1] is None:

@@ -16,8 +16,9 @@ from torch.utils._pytree import tree_leaves
 
 from ...core.seeds import derive
 from ...runtime.protocol.minibatches import Key
-from ...runtime.protocol.requests import AskPlace
+from ...runtime.protocol.requests import AskPlace, SkipFirst
 from ...runtime.protocol.samples import Sample
+from ...runtime.worker.lease_book import Share
 from .leased_pass import LeasedPass
 from .orders import GeneratorStates, Order, digest
 from .passes import Passes, PassPlan
@@ -98,10 +99,10 @@ class LeasedStream(LeasedPass):
         self.stream = NumberedStream(source, passes, key, plan)
         super().__init__(passes, self.stream, key, plan)
 
-    def items(self, skip: int) -> Generator[Any]:
+    def items(self, skip: int, share: Share) -> Generator[Any]:
         if streamed := self.passes.request(AskPlace(self.opening)).streamed:  # it was begun in partitions
-            skip = max(skip, min(used for _, _, used in streamed))
-        yield from super().items(skip)
+            self.passes.request(SkipFirst(self.opening, min(used for _, _, used in streamed)))
+        yield from super().items(skip, share)
 
     def _length(self) -> int:
         stream, limit = self.stream, self.opening.limit

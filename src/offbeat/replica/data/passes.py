@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ...runtime.protocol.done import Done
 from ...runtime.protocol.minibatches import COUNTED, Key, Lease, Opening
 from ...runtime.protocol.requests import A, AskEpoch, HostRequest, KeepLast, note_request
 from ...runtime.worker.driver import Driver, raise_refusal
+from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
 from .script_epoch import ScriptEpochs, script_epoch
 from .skips import Skips
 from .sources import Clones
+
+MAIN_EPOCH = "epoch of worker 0"
+"""The name of a note with the first epoch whose end the main worker has not come to."""
 
 
 class PassPlan(NamedTuple):
@@ -46,16 +48,6 @@ class PassPlan(NamedTuple):
     def limit(self, first: int) -> int | None:
         """How many steps may follow the position ``first``; None: any number."""
         return None if self.stop is None else max(0, self.stop - first)
-
-
-@dataclass
-class Share:
-    """What a worker has had of a pass that has ended."""
-
-    key: Key
-    minibatches: float  # of this worker
-    whole: float  # those of all workers; 0 if its loop was left early, so that their number is unknown
-    calls: Counter[str] = field(default_factory=Counter)  # of `Replica.reduce` since, by name
 
 
 class Passes:
@@ -117,14 +109,17 @@ class Passes:
         """Whether the script cannot loop over `epochs`, because an integration numbers its passes."""
         self.keeps_objects = False
         """Whether the script has registered objects, which the run restores."""
-        self.before_pass: list[Callable[[], None]] = []
-        """Called when a pass begins."""
+        self.was_ahead = False
+        """Whether the script has loaded a checkpoint that the run has not come to."""
+        self.before_pass: list[Callable[[int], None]] = []
+        """Called with the number of a pass that begins."""
         self.before_minibatch: list[Callable[[int, int], None]] = []
         """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
         self._resumed: Done | None = None  # see `resume`
         self._script_epochs = ScriptEpochs()
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
+        self._main_epoch: int | None = None  # see `reach_epoch`
         self._announced: object = None  # see `keep_last`
         self._first_epoch: int | None = None  # that the script has named
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
@@ -148,17 +143,31 @@ class Passes:
             )
             if first >= epochs.stop:  # its work is done without a step, and the run need not wait for it
                 self.guard.unfinished = False
+        self.reach_epoch(min(first, epochs.stop))
         try:
             for self._current in range(first, epochs.stop):
                 self.guard.epochs_left = epochs.stop - 1 - self._current
                 if on_epoch is not None:
                     on_epoch(self._current)
                 yield self._current
+                self.reach_epoch(self._current + 1)
                 if self.is_at_limit or self.is_complete():
                     self.guard.epochs_left = 0
                     return
         finally:
             self._current = None
+
+    def reach_epoch(self, epoch: int) -> None:
+        """Record that the script has come to an ``epoch``. The terminal names those that the main worker has missed."""
+        last, self._main_epoch = self._main_epoch, epoch
+        if self.alone or self.worker.terms.worker or self.worker.left or last == epoch:
+            return
+        first = int(self.note(MAIN_EPOCH) or epoch) if last is None else last + 1
+        if first < epoch and (last is None or self.has_plain_epochs):  # a plain loop may leave out numbers
+            missed = f"epoch {first}" if first + 1 == epoch else f"epochs {first} to {epoch - 1}"
+            text = f"it has missed the end of {missed}, and with it what its script does there, such as saving"
+            self.warn_host(text, text)
+        self.note(MAIN_EPOCH, str(epoch))
 
     def resume(self, done: Done, first: int, step: int, start: int) -> None:
         """Continue at the ``step`` of a checkpoint, in a pass that follows the position ``first``. The checkpoint has
@@ -238,6 +247,7 @@ class Passes:
         if index is None:
             number = max(self._counted, least)
             if not self.alone and (label := script_epoch()) is not None:
+                self.model.await_start()
                 counted, number = number, self._script_epochs.number(label, number, self.note)
                 if number != counted and not self._script_epochs.is_trusted:
                     self.warn_host(
@@ -294,8 +304,7 @@ class Passes:
     def request(self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""
         with self.guard.driving():
-            answer = self.worker.ask(request)
-        self.worker.learn(answer.bulletin)
+            answer = self.worker.patiently(lambda: self.worker.ask(request))
         raise_refusal(answer.bulletin.refused)
         if warning := answer.bulletin.warning:
             self.warn_once(warning, warning)

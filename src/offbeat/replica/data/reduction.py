@@ -11,8 +11,9 @@ from torch import Tensor
 
 from ...runtime.protocol.epoch_sums import LIMIT, MAX_NUMBERS, Part, Whole
 from ...runtime.protocol.requests import AddPart
+from ...runtime.worker.lease_book import Share
 from ..excerpt import excerpt
-from .passes import Passes, Share
+from .passes import Passes
 
 Reduction = Literal["sum", "mean"]
 PAUSE, LONGEST_PAUSE = 0.01, 0.25
@@ -62,12 +63,17 @@ def _combined(passes: Passes, share: Share, own: Tensor, reduction: Reduction, n
     ranks = passes.ranks
     if ranks.size > 1:  # a rank without a minibatch may still have the integer 0
         own = ranks.total(own.double() if ranks.any(own.is_floating_point()) else own)
-    if reduction == "mean":  # a worker without a minibatch may have divided by 0
-        own = own * (share.minibatches / ranks.size) if share.minibatches else torch.zeros_like(own)
+    covered = share.minibatches and share.minibatches + share.strays
+    if not covered and (share.strays or reduction == "mean"):  # it is of other passes, or was divided by 0
+        own = torch.zeros_like(own)
+    elif reduction == "mean":
+        own = own * (covered / ranks.size)
     share.calls[name] += 1
     label = f"{share.calls[name]} {name[:100]}"
-    whole = _gathered(passes, Part(share.key, label, share.minibatches, share.whole, tuple(own.tolist())), wait)
-    is_exact = share.whole - whole.minibatches < 1 if share.whole else not whole.absent
+    is_doubtful = bool(covered and (share.void or share.strays))
+    part = Part(share.key, label, covered, share.whole, tuple(own.tolist()), share.skipped, is_doubtful)
+    whole = _gathered(passes, part, wait)
+    is_exact = not whole.is_repeated and (whole.minibatches >= share.whole if share.whole else not whole.absent)
     if not is_exact and wait is None:
         _warn_of_estimate(passes, share, whole)
     is_whole = all(isinstance(number, int) for number in whole.numbers)
@@ -106,6 +112,8 @@ def _warn_of_estimate(passes: Passes, share: Share, whole: Whole) -> None:
         why = f"{passes.worker.terms.method.name} lets no worker wait for {_named(whole.awaited)} between two steps"
     elif workers := whole.awaited or whole.absent:
         why = f"no value has come from {_named(workers)}"
+    elif whole.is_repeated:
+        why = "some were computed again, after their first steps were lost or refused"
     else:
         why = "the values of the others were lost in a restart"
     what = "an estimate from" if share.whole else "only that of"

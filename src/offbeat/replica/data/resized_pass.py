@@ -16,6 +16,7 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 from ...runtime.protocol.minibatches import Key, Lease
+from ...runtime.worker.lease_book import Share, Stage, Ticket
 from .leased_pass import LeasedPass, Loading
 from .passes import Passes, PassPlan
 from .sources import Batching, DataSource
@@ -48,49 +49,43 @@ class ResizedPass(LeasedPass):
     ) -> None:
         super().__init__(passes, batching.resized(size), key, plan, weight)
         self.own, self.batching, self.size = source, batching, size
-        self._examples: deque[tuple[Any, Lease, int]] = deque()  # leased, each with how many of its lease follow it
-        self._joins = self.worker.joins  # when they were leased
+        self._examples: deque[tuple[Any, Ticket, int]] = deque()  # leased, each with how many of its lease follow it
 
-    def items(self, skip: int) -> Generator[Any]:
+    def items(self, skip: int, share: Share) -> Generator[Any]:
         self.worker.book.per_step = self.batching.size / self.size
         try:
-            yield from super().items(skip * self.batching.size // self.size)
+            yield from super().items(skip * self.batching.size // self.size, share)
         finally:
             self.worker.book.per_step = None
-            self._forget_stale()
-            self.worker.book.unused.extend(lease for _, lease, rest in self._examples if not rest)
+            self.worker.book.move([ticket for _, ticket, _ in self._examples], Stage.VOID)
 
     def _load(self) -> Iterator[Any]:
         return self.own.load(self)
 
     def _next(self) -> list[Any] | None:
         count, examples = self.batching.size, self._examples
-        self._forget_stale()
-        while len(examples) < count and not self._exhausted:
-            leased = self._lease()
-            self._forget_stale()
-            if leased is None:
-                self._exhausted = True
-            else:
-                lease, indices = leased
-                examples.extend((index, lease, len(indices) - 1 - k) for k, index in enumerate(indices))
+        while True:
+            while examples and examples[0][1].stage is Stage.VOID:
+                examples.popleft()
+            if len(examples) >= count or (leased := self._lease()) is None:
+                break
+            ticket, indices = leased
+            examples.extend((index, ticket, len(indices) - 1 - k) for k, index in enumerate(indices))
         taken = [examples.popleft() for _ in range(min(count, len(examples)))]
-        complete = [lease for _, lease, rest in taken if not rest]
+        complete = [ticket for _, ticket, rest in taken if not rest]
         indices = self.batching.step_of([index for index, _, _ in taken])
         if not indices or self.own.too_small(indices):
-            for lease in complete:
-                self.worker.use(lease)
+            for ticket in complete:
+                self.worker.book.begin(ticket, self._share)
             return None
         _, last, rest = taken[-1]
-        done = math.ceil((min((last.minibatch + 1) * self.size, self.batching.examples) - rest) / count)
-        self.loading.append(Loading(self._joins, complete, indices, last._replace(minibatch=done - 1)))
+        self.loading.append(Loading(last, complete, indices, self._place_of(last.lease, rest)))
         return indices
 
-    def _forget_stale(self) -> None:
-        """Drop the examples of an earlier incarnation, whose leases the run has taken back."""
-        if self._joins != self.worker.joins:
-            self._joins = self.worker.joins
-            self._examples.clear()
+    def _place_of(self, lease: Lease, rest: int = 0) -> Lease:
+        """``rest``: how many of its examples follow the step."""
+        examples = min((lease.minibatch + 1) * self.size, self.batching.examples) - rest
+        return lease._replace(minibatch=math.ceil(examples / self.batching.size) - 1)
 
     def _position(self, place: Lease) -> int:
         return place.number * (self.own.length or 0) + place.minibatch + 1

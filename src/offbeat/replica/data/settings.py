@@ -1,8 +1,8 @@
 """Makes the settings with which worker 0 begins those of the run: learning rates, other numbers of its optimizer, and the
 positions of its schedulers. They may come from a file or a checkpoint that only its machine has.
 
-Worker 0 writes them into a note before its first minibatch. Each other process compares its own, as soon as that note
-exists, and never waits for it.
+Worker 0 writes them into a note before its first minibatch. Each other process compares its own as soon as that note
+exists, which in a script with passes is before its first minibatch.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 from ..._base.json import dumps_note
 from ...runtime.protocol.notes import START
-from .following import advance, steps_taken
+from .following import advance, rewind, steps_taken
 from .passes import Passes
 from .rates import Group, RunRates
 from .schedulers import Schedulers
@@ -37,10 +37,14 @@ class RunSettings:
         self._number: int | None = None  # of the pass of the last call
         self._taken: int | None = None  # of the last `RATES` that were taken; None: its schedule is right
         passes.before_minibatch.insert(0, lambda number, _: self.before_minibatch(number))  # before the schedulers
+        if not passes.worker.terms.worker:  # before it asks for a minibatch, with which the others begin
+            passes.before_pass.append(lambda number: self.before_minibatch(number) if self._own is None else None)
 
     def before_minibatch(self, number: int) -> None:
         """Prepare for a minibatch of the pass ``number``. Raises ``ValueError`` if the run's settings cannot be taken."""
         is_first, is_new, self._number = self._number is None, number != self._number, number
+        for scheduler in self.schedulers.counting if is_first and self.passes.was_ahead else ():
+            rewind(scheduler)
         if not self._is_agreed:
             self._own, self._asked = self._own or self._describe(number), self._asked + 1
             if self._asked.bit_count() == 1:  # a request may have to wait for a reply, so they become rare

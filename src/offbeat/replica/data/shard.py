@@ -10,10 +10,11 @@ from typing import Any, Generic, TypeVar
 from torch.utils.data import DataLoader, IterableDataset
 
 from ...runtime.protocol.minibatches import Key
+from ...runtime.worker.lease_book import Share
 from .leased_pass import LeasedPass
 from .leased_stream import LeasedStream
 from .loader_state import LoaderState
-from .passes import Passes, PassPlan, Share
+from .passes import Passes, PassPlan
 from .resized_pass import sized_pass
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
 from .streamed_pass import StreamedPass
@@ -83,13 +84,15 @@ class Shard(Generic[T]):
         guard.check()
         guard.unfinished = True
         for prepare in passes.before_pass:
-            prepare()
+            prepare(key[1])
+        if key[0] == 0:
+            passes.reach_epoch(key[1])
         model.offer_initial()
         model.show_own()
         is_watched = self._is_watched and not passes.running  # a pass inside of another one is an evaluation
         if is_watched:
             passes.skips.begin_pass()
-        is_training, count = key[0] <= 0 and not passes.running, 0.0
+        is_training, share = key[0] <= 0 and not passes.running, Share(key)
         plan = self._training_plan() if is_training else self._plan._replace(is_whole_run=False)
         steps = guard.steps
         passes.running += 1
@@ -109,9 +112,8 @@ class Shard(Generic[T]):
                 length = source.length if isinstance(source, DataSource) else None
                 first = current.first if length is None or plan.first is not None else key[1] * length
                 passes.note_beginning(key, first, length, skip, plan.is_whole_run)
-            with closing(current.items(skip)) as items:
+            with closing(current.items(skip, share)) as items:
                 for item in items:
-                    count += passes.worker.book.per_step or 1
                     guard.unfinished = True  # the end of a nested pass has reset it
                     if state is not None:
                         state.done = max(state.done, current.done * (self._accumulate or 1))
@@ -120,12 +122,12 @@ class Shard(Generic[T]):
                     model.recover()  # first, so that the pass has the minibatches that are to be repeated
         finally:
             passes.running -= 1
-            passes.share = Share(key, count, 0)
+            passes.share = share
             if is_training and passes.is_at_limit:  # also if the script has left the loop itself
                 guard.unfinished, guard.epochs_left = False, 0
             if key[0] <= 0:  # not the second or a later pass of an epoch
                 passes.completed = max(passes.completed, key[1] + 1)
-        passes.share = Share(key, count, current.end - current.first - skip)
+        share.whole = current.end - current.first - skip
         if key[0] <= 0:
             passes.reached = current.end
         if is_training and not (plan.is_whole_run or current.end == plan.stop):

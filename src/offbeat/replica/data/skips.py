@@ -18,8 +18,9 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor, nn
 
-from ...runtime.protocol.minibatches import Lease, Opening
+from ...runtime.protocol.minibatches import Opening
 from ...runtime.worker.driver import Driver
+from ...runtime.worker.lease_book import Stage, Ticket
 from ..edits import StepMonitor
 
 MAX_IDLE = 64
@@ -40,7 +41,7 @@ class Habit:
     """Whether it has taken a step for a minibatch that had seemed idle."""
     was_prompt: bool = False  # its last step
     most: int = 0  # idle minibatches before one step
-    doubtful: list[Lease] = field(default_factory=list)  # idle before earlier steps, at which the habit was unknown
+    doubtful: list[Ticket] = field(default_factory=list)  # idle before earlier steps, at which the habit was unknown
 
 
 class Skips:
@@ -60,20 +61,13 @@ class Skips:
         self._trained: Opening | None = None  # the last pass with a step
         self._trains_in_eval_mode = False
         self._thread = threading.get_ident()  # that has asked for the last minibatch
-        self._reset()
-
-    def _reset(self) -> None:
-        self._joins, self._trained = self.worker.joins, None
-        self._current: Lease | None = None  # in the script's hands, without a step so far
-        self._accumulated: list[Lease] = []  # since the last step, and in the gradients
-        self._idle: list[Lease] = []  # since the last step
+        self._current: Ticket | None = None  # in the script's hands, without a step so far
+        self._accumulated: list[Ticket] = []  # since the last step, and in the gradients
+        self._idle: list[Ticket] = []  # since the last step
         self._streak = 0  # idle minibatches since the last step, with those that were skipped
-        for habit in self._habits.values():
-            habit.doubtful = []
 
     def begin_pass(self) -> None:
         """Judge what is left of the last pass."""
-        self._follow_joins()
         if not self._habit.has_stepped:
             self._skip_idle()
         elif self._habit.is_prompt:  # no step has followed the pass, as it would if the script read ahead
@@ -83,25 +77,24 @@ class Skips:
     @contextmanager
     def watching(self, opening: Opening) -> Iterator[None]:
         """Inside of ``with``, the script has the minibatch that the worker has begun last, in the pass ``opening``."""
-        self._follow_joins()
         self._pass, self._habit = opening, self._habits[opening.series, opening.length]
-        self._current, self._thread = next(reversed(self.worker.book.begun), None), threading.get_ident()
+        self._current, self._thread = self.worker.book.last_begun, threading.get_ident()
         if not self._accumulated:  # a script may keep the gradients of its last step
             self._gradients.has_grown()
         try:
             yield
         finally:
-            lease, self._current = self._current, None
-        if lease is None or self._joins != self.worker.joins or self._is_evaluating():
+            ticket, self._current = self._current, None
+        if ticket is None or ticket.stage is Stage.VOID or self._is_evaluating():
             return
         if self.monitor.seen is not None:  # the script has stepped by itself, and calls `exchange` later
             self._accumulated, self._idle, self._streak = [], [], 0
             return
         self._notice_dropped()
         if self._gradients.has_grown():
-            self._accumulated.append(lease)
+            self._accumulated.append(ticket)
         else:
-            self._idle.append(lease)
+            self._idle.append(ticket)
             self._streak += 1
         if self._habit.is_prompt or self._streak > max(MAX_IDLE, 2 * self._habit.most):
             self._skip_idle()
@@ -114,9 +107,8 @@ class Skips:
             self.before_step(has_gradient, is_own)
             yield
         except BaseException:
-            begun = self.worker.book.begun
-            self._current = current if current in begun else None
-            self._accumulated = [lease for lease in accumulated if lease in begun]
+            self._current = current if current and current.stage is Stage.BEGUN else None
+            self._accumulated = _begun(accumulated)
             raise
 
     def before_step(self, has_gradient: bool = True, is_own: bool = False) -> None:
@@ -124,7 +116,6 @@ class Skips:
 
         If the step ``is_own``, the script has taken it already, and may have cleared the gradients.
         """
-        self._follow_joins()
         if not is_own:
             self._notice_dropped()
         habit, has_minibatch = self._habit, bool(self._current or self._accumulated)
@@ -143,7 +134,8 @@ class Skips:
         if habit.is_prompt or not has_gradient:
             self._skip_idle()
         elif self._current is not None and not (habit.gathers or habit.reads_ahead):
-            habit.doubtful += self.worker.book.withdraw(self._idle)
+            self.worker.book.move(idle := _begun(self._idle), Stage.POSTPONED)
+            habit.doubtful += idle
             habit.gathers = len(habit.doubtful) > MAX_IDLE
         if habit.gathers or habit.reads_ahead:
             self._resolve_doubts()
@@ -151,7 +143,6 @@ class Skips:
 
     def close(self) -> None:
         """Judge all that is left, because the script is done."""
-        self._follow_joins()
         self._idle += self._accumulated
         self._skip_idle()
         for habit in self._habits.values():
@@ -164,11 +155,6 @@ class Skips:
                 f"worker {self.worker.terms.worker}: minibatches that led to no step at this worker: {self.count}"
             )
 
-    def _follow_joins(self) -> None:
-        """Forget the minibatches of an earlier incarnation, which the host has taken back."""
-        if self._joins != self.worker.joins:
-            self._reset()
-
     def _is_in_eval_mode(self) -> bool:
         return not all(module.training for module in self.modules)
 
@@ -177,6 +163,7 @@ class Skips:
         return is_switched and self._pass != self._trained
 
     def _notice_dropped(self) -> None:
+        self._accumulated, self._idle = _begun(self._accumulated), _begun(self._idle)
         if self._accumulated and self._gradients.were_dropped():
             self._streak += len(self._accumulated)
             self._idle, self._accumulated = self._idle + self._accumulated, []
@@ -186,16 +173,16 @@ class Skips:
         if self._habit.is_prompt:
             self._skip(doubtful)
         else:
-            self.worker.book.begun += doubtful
+            self.worker.book.move(doubtful, Stage.BEGUN)
 
     def _skip_idle(self) -> None:
         idle, self._idle = self._idle, []
-        self._skip(self.worker.book.withdraw(idle))
+        self._skip(_begun(idle))
 
-    def _skip(self, leases: list[Lease]) -> None:
-        if not leases:
+    def _skip(self, tickets: list[Ticket]) -> None:
+        if not (leases := [ticket.lease for ticket in tickets if ticket.stage is not Stage.VOID]):
             return
-        self.worker.book.skipped += leases
+        self.worker.book.move(tickets, Stage.SKIPPED)
         self._first_pass = self._first_pass or self._pass
         if (
             self._habit.has_stepped
@@ -206,6 +193,10 @@ class Skips:
                 others = "" if self._pass.partitions else "; other workers get it, and all further ones that it skips"
                 self.worker.log.warning(f"worker {self.worker.terms.worker} has skipped {leases[0]}{others}")
             self.count += len(leases)
+
+
+def _begun(tickets: list[Ticket]) -> list[Ticket]:
+    return [ticket for ticket in tickets if ticket.stage is Stage.BEGUN]
 
 
 class GradientTrace:

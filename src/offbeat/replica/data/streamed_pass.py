@@ -13,6 +13,7 @@ from typing import Any
 from ...core.seeds import derive
 from ...runtime.protocol.minibatches import Key, Lease, Opening
 from ...runtime.protocol.requests import AskPlace, PassPlace
+from ...runtime.worker.lease_book import Share, Ticket
 from .orders import GeneratorStates, digest
 from .passes import Passes, PassPlan
 from .sources import StreamSource
@@ -37,7 +38,7 @@ class StreamedPass:
         self._own: Iterator[tuple[int, Any]] = iter(())
         self._ahead: deque[tuple[int, Any]] = deque()  # what `has_more` has read
 
-    def items(self, skip: int) -> Generator[Any]:
+    def items(self, skip: int, share: Share) -> Generator[Any]:
         """This worker's items, but none of the first ``skip`` of the pass."""
         passes, name = self.passes, self.source.name
         passes.warn_once(
@@ -58,7 +59,7 @@ class StreamedPass:
             index, item = self._ahead.popleft()
             lease, self.done = Lease(*self.key, index), index + 1
             passes.model.show_own()
-            passes.worker.use(lease)
+            passes.worker.book.begin(Ticket(lease), share)
             passes.count(lease, self.first + index + self._is_step(item))
             yield item
 

@@ -41,6 +41,7 @@ from ..protocol.admission import Parse
 from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
+from ..protocol.course import End
 from ..protocol.events import Effect, Event, Link, Received, Record, Save, Transmit
 from ..protocol.frames import Frame, Guest, Hello, Model, Push
 from ..protocol.needs import MIN_STAGING
@@ -185,7 +186,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.attention.wait(0.2 if not self.stop_requested else 0.02)
             self.attention.clear()
             if self.over():
-                if problem := self.machine.miscounted:
+                if problem := self.machine.course.miscounted:
                     self.log.error(problem)
                     self.failure = problem
                 return
@@ -450,7 +451,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             return True
         with self.lock:
             if not self.stop_requested:
-                return self._ends_when_idle and self.machine.idle() >= self.config.linger
+                return self._ends_when_idle and self.machine.course.idle(self.machine.now) >= self.config.linger
             late = self.now() - self.stop_requested_at >= self.grace
             signalled = self.stop_requested_at + SIGNAL_SKEW - self.machine.began  # in seconds of the run
             return late or all(sum(t > signalled for t, _ in s.moments) > 1 for s in self.machine.sessions.values())
@@ -495,7 +496,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 self._stop_serving()
         if self.machine.running and not self._is_torn:
             complete = self._write_last(watch)
-            if self.machine.over or self.machine.trained:
+            if self.machine.over or self.machine.trained or self.machine.end is End.AWAITS_MAIN:
                 self._judge()
             if evaluator is not None:
                 self._evaluate_last(evaluator, watch)
@@ -771,7 +772,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "sent_away": sorted(machine.records.sent_away),
                 "last_left": machine.last_left,
                 "is_done": machine.is_done,
-                "is_awaiting": machine.is_awaiting,
+                "end": machine.end.value,
                 "ending": self.ending,
                 "shortage": machine.shortage,
                 "notices": self.board.notices(),

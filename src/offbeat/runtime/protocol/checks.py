@@ -10,8 +10,8 @@ import math
 from collections import OrderedDict
 from typing import NamedTuple
 
+from .course import Course
 from .frames import Progress
-from .leases import Leases
 
 UNUSED = 0.01
 """A run has failed if more than this share of its minibatches were never used."""
@@ -30,10 +30,10 @@ class Shortfall(NamedTuple):
 
 
 class Checks:
-    """Of one run, whose minibatches are in ``leases``."""
+    """Of one run."""
 
-    def __init__(self, leases: Leases) -> None:
-        self.leases = leases
+    def __init__(self, course: Course) -> None:
+        self.course, self.leases = course, course.leases
         self.findings: list[str] = []
         """What other checks have found incomplete."""
         self._unfinished: dict[int, bool] = {}  # the last `Progress.is_schedule_unfinished` of each worker
@@ -69,6 +69,12 @@ class Checks:
                 "and the others had ended their loops. Resume the run to use them"
             )
             found.append(Shortfall(text, unused > max(1, UNUSED * leases.used)))
+        if passes := [number for _, number in leases.unopened]:
+            text = f"no worker has trained on passes {passes[0]} to {passes[-1]}: the scripts have resumed behind them"
+            found.append(Shortfall(text, any(series == 0 for series, _ in leases.unopened)))
+        if self.course.lacks_main:
+            text = "the script of worker 0 has not come to its end, so it has not saved its result. Resume the run for that"
+            found.append(Shortfall(text, False))
         if stepless := leases.stepless:
             total = leases.used + stepless
             text = f"{stepless:,} of {total:,} minibatches have led to no step, because the script has skipped them"

@@ -25,7 +25,7 @@ from .admission import Parse, Refusal
 from .config import RunConfig
 from .events import INFO
 from .outlines import Entries, entries_of
-from .requests import StandbyReason
+from .requests import AskStandby
 from .server import ServerMachine, Visit, WorkerSession
 from .sessions import State
 from .turns import Turns
@@ -37,7 +37,7 @@ SHORT_ROUND = 1.0
 LONG_WAIT = 5.0
 """Seconds of a round that a newcomer does not wait for. The rounds of a worker that is alone last up to minutes."""
 OLD_COPY = 480.0
-"""Seconds after which a worker that stands by fetches the model, if it keeps a copy of the run."""
+"""Seconds after its last outline at which a worker that stands by fetches the model, if it keeps a copy of the run."""
 FORCING = "To use it anyway, add --use-all to offbeat join, or set OFFBEAT_USE_ALL=1 on its machine"
 
 
@@ -55,7 +55,6 @@ class ClockedServerMachine(ServerMachine):
         self._turns = Turns()
         self._queued: dict[WorkerSession, tuple[float, Message]] = {}  # replies, each with the time of its turn
         self._recorded = 0  # the last round whose plan is in the trace
-        self._standing_by: dict[int, float] = {}  # since when each worker does, without a break
         self._benched: set[int] = set()  # the workers of which the log has last said that they stand by
 
     @property
@@ -96,7 +95,6 @@ class ClockedServerMachine(ServerMachine):
             )
             self.records.announce(Notice(self.seconds, self.gradients, "incomplete", text))
         self._queued.pop(session, None)
-        self._standing_by.pop(session.worker, None)
         self._benched.discard(session.worker)
         super()._on_leave(session, orderly)
 
@@ -110,30 +108,30 @@ class ClockedServerMachine(ServerMachine):
 
     def _respond(self, session: WorkerSession, frame: f.AskHost) -> f.HostAnswer:
         reply = super()._respond(session, frame)
-        if isinstance(reply.answer, StandbyReason):
-            reply.answer.text = self._why_standing_by(session)
+        if isinstance(frame.request, AskStandby):
+            reply.answer.bulletin.waits = self._is_spare(session)
         return reply
 
-    def _why_standing_by(self, session: WorkerSession) -> str:
-        """Why a worker is to stand by, or empty. It goes on when the others have finished its pass, so that its script
+    def _is_spare(self, session: WorkerSession) -> bool:
+        """Whether a worker is to stand by. It goes on when the others have finished its pass, so that its script
         keeps up with theirs."""
         server, worker = self.started, session.worker
         self._send_replies(server.elapse(self.seconds))
         reasons = {other: self.method.standby(server.state, own) for other, own in server.own.items()}
-        reason, since = reasons[worker], self._standing_by.pop(worker, self.now)
+        reason = reasons[worker]
         if reason is None and worker in self._benched:
             self._benched.discard(worker)
             self.records.log(f"worker {worker} takes part again", INFO)
         others = [other for other, each in reasons.items() if each is None]
-        needs_model = session.keeps_copy and self.now > since + OLD_COPY
+        needs_model = session.keeps_copy and self.now > session.outlined_at + OLD_COPY
         if reason is None or needs_model or not self.leases.is_left_to(others, worker):
-            return ""
-        self._standing_by[worker], session.last_active = since, self.seconds
+            return False
+        session.last_active = self.seconds
         text = f"worker {worker} stands by: {why_standing_by(reason)}. {FORCING}"
         if worker not in self._benched and reason.exchange and reason.fastest:
             self._benched.add(worker)
             self.records.announce(Notice(self.seconds, self.gradients, "choice", text))
-        return text
+        return True
 
     # visits
 
@@ -252,8 +250,9 @@ class ClockedServerMachine(ServerMachine):
         if server.due < math.inf or server.version == self._round_version:
             return
         self._round_outline, self._round_version = None, server.version
+        keepers = {worker for worker, session in self.sessions.items() if session.keeps_copy}
         is_due = is_large(self.admission.parameters) or self.now >= self._outlined + SHORT_ROUND
-        if is_due and any(session.keeps_copy for session in self.sessions.values()):
+        if (is_due and keepers) or keepers & self.leases.standing_by:  # a spare fetches few models, and needs each
             self._round_outline, self._outlined = entries_of(self.outline()), self.now
 
     def _outline_before(self, session: WorkerSession, reply: Message) -> None:

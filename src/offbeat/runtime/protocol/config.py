@@ -43,6 +43,8 @@ class RunConfig:
     """Whether peers accept no connection, and reach each other through the host only."""
     has_invitation: bool = False
     """Whether other machines are invited, so that `workers` counts only a part of the workers."""
+    has_launcher: bool = False
+    """Whether a launcher looks after worker 0, and ends the run if that cannot come. So the run waits for it."""
 
     def __post_init__(self) -> None:
         if self.gradients is not None:

@@ -103,6 +103,10 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         self._parting: dict[int, Tensor] = {}  # the model of a peer whose `Leaving` follows
 
     @property
+    def may_pause(self) -> bool:
+        return not self.has_rounds
+
+    @property
     def running(self) -> bool:
         return self.models is not None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, assert_never, cast
 
 from . import requests as r
@@ -24,15 +25,21 @@ class Dispatcher:
         self.sums = EpochSums()
         self.tallies = Tallies()
         self.shared_rates: SharedRates | None = None  # the newest that a script has set
+        self.holds_back: Callable[[int], bool] = lambda worker: False  # see `Course.holds_back`
+        self.may_wait = True  # whether the method lets the others train while one worker does not
+        self._held_back: set[int] = set()
+        self._finished: dict[int, list[Opening]] = {}  # see `Handback.finished`; of workers that may be ahead
 
     def join(self, worker: int) -> None:
         """Add a worker: see `Leases.join`."""
-        self.samples.forget(worker)
+        self.leave(worker)
         self.leases.join(worker)
 
     def leave(self, worker: int) -> int:
         """Remove a worker: see `Leases.leave`."""
         self.samples.forget(worker)
+        self._held_back.discard(worker)
+        self._finished.pop(worker, None)
         return self.leases.leave(worker)
 
     def learn_rates(self, rates: SharedRates | None) -> None:
@@ -43,13 +50,36 @@ class Dispatcher:
         """Carry out the request of a worker that has joined, and return the answer."""
         try:
             self.leases.take_back(worker, request.handback)
-            warning = "" if (opening := opened_by(request)) is None else self.leases.open(worker, opening)
+            self._finished.setdefault(worker, []).extend(request.handback.finished)
+            if self._must_wait(worker, request):
+                return request.answer_kind(bulletin=r.Bulletin(waits=True))
+            warning = ""
+            if (opening := opened_by(request)) is not None:
+                self.leases.repeat(worker, self._finished.pop(worker))
+                warning = self.leases.open(worker, opening)
             answer = cast(r.A, self._carry_out(worker, cast(r.AnyRequest, request)))
             answer.bulletin.warning = answer.bulletin.warning or warning
         except ValueError as error:
             answer = request.answer_kind(bulletin=r.Bulletin(refused=str(error)))
         self._complete(answer.bulletin, worker)
         return answer
+
+    def _must_wait(self, worker: int, request: r.HostRequest[Any]) -> bool:
+        """Whether a request would decide the run's start in the place of worker 0, or move the run on to a later pass."""
+        leases, opening = self.leases, opened_by(request)
+        decides = isinstance(request, r.AskEpoch | r.ContinueFrom) or getattr(request, "keeps_earlier", False)
+        if (opening or decides) and self.holds_back(worker):
+            self._held_back.add(worker)
+            return True
+        self._held_back.discard(worker)
+        if (key := request.part.key if isinstance(request, r.AddPart) else opening and opening.key) is None:
+            return False
+        leases.ahead.discard(worker)
+        if leases.is_ahead(worker, key):
+            others = leases.held.keys() - leases.ahead - self._held_back - {worker}
+            if opening is None or (others and self.may_wait):
+                leases.ahead.add(worker)
+        return opening is not None and worker in leases.ahead
 
     def answer_at_end(self, worker: int, request: r.ReadNote | r.WriteNote) -> r.Response:
         """Like `answer`, for a worker that has left."""
@@ -70,8 +100,8 @@ class Dispatcher:
                 return leases.place(worker, opening)
             case r.EndPass(opening, length):
                 leases.end(opening.key, length)
-            case r.SkipFirst(opening, minibatches):
-                leases.skip(opening.key, minibatches)
+            case r.SkipFirst(opening, minibatches, is_start):
+                leases.skip(opening.key, 0 if is_start and leases.has_begun else minibatches)
             case r.KeepLast(opening):
                 leases.keep_last(opening.key)
             case r.CompareData(opening, sample):
@@ -86,6 +116,7 @@ class Dispatcher:
                 return r.DoneSoFar(leases.done(series))
             case r.ContinueFrom(done):
                 leases.continue_from(done)
+                return r.DoneSoFar(leases.done(done.series))
             case r.ReadNote(name):
                 return r.NoteText(self.notes.read(name))
             case r.WriteNote(name, text, keeps_earlier):
@@ -97,9 +128,7 @@ class Dispatcher:
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
             case r.AskTally():
                 return r.OwnTally(self.tallies.of(worker))
-            case r.AskStandby():
-                return r.StandbyReason()
-            case r.CheckIn():
+            case r.CheckIn() | r.AskStandby():
                 pass
             case _:
                 assert_never(request)
@@ -109,7 +138,7 @@ class Dispatcher:
         """Add what each answer to ``worker`` says about the run."""
         bulletin.refused = self.samples.refusal(worker) or bulletin.refused
         bulletin.shared_rates, bulletin.others = self.shared_rates, self.tallies.of_others(worker)
-        bulletin.wants_sample = self.samples.wants(worker)
+        bulletin.wants_sample, bulletin.front = self.samples.wants(worker), self.leases.front(worker)
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.held)
 
     def state(self) -> dict[str, Any]:

@@ -30,6 +30,11 @@ class Done(NamedTuple):
     rests: Sequence[Rest]
     number: Count = 0  # of the pass in which the script continues
 
+    @property
+    def extent(self) -> tuple[int, int]:
+        """Grows as the run goes on."""
+        return self.passes, -sum((rest.length or rest.next) - rest.next + len(rest.left) for rest in self.rests)
+
 
 class Tally(NamedTuple):
     """Totals over steps, from which a Trainer logs the losses and speeds of the whole run."""

@@ -24,6 +24,8 @@ class Part(NamedTuple):
     minibatches: float  # that it covers
     of: float  # the minibatches of the pass; 0: unknown
     numbers: Annotated[tuple[int | float, ...], Meta(max_length=MAX_NUMBERS)]
+    skipped: Count = 0  # of its minibatches, which other workers have got too
+    is_doubtful: bool = False  # whether it covers minibatches that are void, or of other passes
 
 
 class Whole(NamedTuple):
@@ -33,6 +35,7 @@ class Whole(NamedTuple):
     numbers: tuple[int | float, ...]
     awaited: Sequence[Count]  # workers whose parts may still come
     absent: Sequence[Count]  # workers that were given minibatches of the pass, and have sent no part
+    is_repeated: bool = False  # whether it may cover a minibatch twice
 
 
 class EpochSums:
@@ -66,4 +69,7 @@ class EpochSums:
         covered, absent = sum(each.minibatches for each in ordered), self._takers.get(part.key, set()) - parts.keys()
         is_short = covered < (part.of or math.inf)
         awaited = [w for w in present if w in absent or (is_short and w not in parts)]
-        return Whole(covered, tuple(n if abs(n) < LIMIT else float(n) for n in sums), sorted(awaited), sorted(absent))
+        has_surplus = covered - sum(each.skipped for each in ordered) > (part.of or math.inf)
+        numbers = tuple(n if abs(n) < LIMIT else float(n) for n in sums)
+        is_repeated = has_surplus or any(each.is_doubtful for each in ordered)
+        return Whole(covered, numbers, sorted(awaited), sorted(absent), is_repeated)

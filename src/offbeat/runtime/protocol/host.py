@@ -29,6 +29,7 @@ from . import frames as f
 from .admission import Admission, NumberInUse, OtherKind, Parse, Refusal
 from .calls import Calls
 from .config import RunConfig
+from .course import MAIN_PATIENCE, Course, End
 from .description import ModelDescription
 from .dispatcher import Dispatcher
 from .events import (
@@ -49,7 +50,6 @@ from .events import (
 )
 from .form import Form
 from .leases import Leases
-from .minibatches import COUNTED
 from .model_state import ModelState
 from .needs import Needs
 from .notes import START
@@ -63,6 +63,8 @@ from .values import RunValues, Values, overlaid
 
 OUTLINE_INTERVAL = 30.0
 """Seconds between two outlines for a worker that has to copy its model for each."""
+NOTICEABLE = 10.0
+"""Seconds after which the terminal says that a worker waits for the start."""
 
 
 class NotFiniteRefusal(Refusal):
@@ -89,7 +91,9 @@ class HostMachine(ABC, Generic[S]):
         self._effects: list[Effect] = []
         self.leases = Leases(config.gradients, config.workers)
         self.dispatcher = Dispatcher(self.leases)
-        self.records = Records(config, self.dispatcher, self._emit, lambda: self.seconds)
+        self.course = Course(config, self.leases, now, resumed)
+        self.dispatcher.holds_back = lambda worker: self.course.holds_back(worker, self.now)
+        self.records = Records(self.course, self.dispatcher, self._emit, lambda: self.seconds)
         self.admission = Admission(config, parse, self.kind)
         self.links: dict[Link, S] = {}  # all open connections
         self.sessions: dict[int, S] = {}  # workers that have joined
@@ -108,17 +112,12 @@ class HostMachine(ABC, Generic[S]):
         self.calls = Calls(self.links, self.sessions, self.records, self._emit, refuse, config.timeout)
         self.joins: dict[int, int] = {}  # how many incarnations each worker has had, with the current one
         self._first_steps: dict[int, tuple[str, int]] = {}  # the last process of each worker, and its `first_step`
-        self.finished: set[int] = set()  # workers whose training loops have ended
-        self._last_passes: dict[int, int] = {}  # the last `COUNTED` pass of each of them, if it is known
-        self._lost: set[int] = set()  # workers whose last connection has broken
-        self._stranded = self._launched_with_guests if resumed else set()  # those that the previous host may have had
         self.resumed = resumed
         self.incarnation = epoch  # the last number that was given
         self.other_method: Method | None = None  # the first worker's method, if it needs the other kind of host
         self.needs_successor = False  # whether it needs the other class of server: see `succeed`
         self.last_left: int | None = None  # the worker whose session has ended last
         self.first_model: Tensor | None = None  # of a small model [d], for a rollback before any snapshot is judged
-        self.idle_since = now  # valid while no worker is joined
         self.memory_limit = math.inf
         """Bytes of main memory that the host may use. A driver sets it."""
         self.weights: Callable[[Layout, torch.dtype, ModelDescription], Tensor] | None = None
@@ -149,6 +148,11 @@ class HostMachine(ABC, Generic[S]):
     @abstractmethod
     def staging_bytes(self) -> int:
         """Bytes of large payloads that may be under way at once."""
+
+    @property
+    @abstractmethod
+    def may_pause(self) -> bool:
+        """See `Driver.may_pause`."""
 
     @property
     def holds_payload(self) -> bool:
@@ -218,59 +222,29 @@ class HostMachine(ABC, Generic[S]):
         return sum(self.records.steps.values())
 
     @property
-    def over(self) -> bool:
-        """Whether the run is over: it is `_complete`, and no worker needs its result any longer."""
-        return self._complete and not self._enders()
+    def finished(self) -> set[int]:
+        """The workers whose training loops have ended."""
+        return self.course.finished
 
     @property
-    def _complete(self) -> bool:
-        """Whether no worker is joined, and all minibatches are done or all training loops have ended.
+    def end(self) -> End:
+        end = self.course.end(self.now, self.gradients)
+        return end if self.running or end is End.AWAITS_START else End.TRAINING
 
-        A `trained` run is complete after `RunConfig.linger` seconds without a worker: the others may have crashed. No
-        run is complete while it `is_awaiting` a worker.
-        """
-        if self.sessions or not self.running or self.is_awaiting:
-            return False
-        if self.config.gradients is not None and self.leases.used >= self.config.gradients:
-            return True
-        return len(self.finished) >= self.config.workers or (self.trained and self.idle() >= self.config.linger)
+    @property
+    def over(self) -> bool:
+        """Whether the run is complete, and no worker needs its result any longer."""
+        return self.end is End.COMPLETE and not self._enders()
 
     @property
     def is_done(self) -> bool:
-        """Whether the run's work is done, or scripts have said that it is to end."""
-        leases = self.leases
-        is_used = leases.expected is not None and leases.used >= leases.expected
-        has_ended = len(self.finished) >= self.config.workers or (bool(self.finished) and self.trained)
-        return is_used or leases.stopped or has_ended
-
-    @property
-    def is_awaiting(self) -> bool:
-        """Whether a worker may be on its way back, and the run has not been idle for `RunConfig.linger` seconds."""
-        return bool(self._returning) and self.idle() < self.config.linger
-
-    @property
-    def _returning(self) -> set[int]:
-        """The workers that may be on their way back: those of the previous host, and lost ones if minibatches are left.
-
-        The number of loops that have ended does not show them, because more workers may join than were launched.
-        """
-        is_needed = not (self.leases.is_exhausted or self.leases.stopped or self.leases.left <= 0)
-        return ((self._stranded | self._lost) if is_needed else self._stranded) - self.finished
-
-    @property
-    def _launched_with_guests(self) -> set[int]:
-        """The launched workers of a run with an invitation. They may have joined after the last snapshot."""
-        return set(range(self.config.workers if self.config.has_invitation else 0))
+        """See `Course.is_done`."""
+        return self.course.is_done(self.gradients)
 
     @property
     def trained(self) -> bool:
-        """Whether some training loops have ended, and no minibatch is left."""
-        # without gradients, the run may have begun anew after a crash of its host
-        return bool((self.finished or self.leases.may_return) and self.gradients) and self.leases.is_trained
-
-    def idle(self) -> float:
-        """Seconds since the last worker left; 0 while a worker is joined."""
-        return 0.0 if self.sessions else self.now - self.idle_since
+        """See `Course.is_trained`."""
+        return self.course.is_trained(self.gradients)
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Handle an event, and return its effects in the order in which they are to be carried out."""
@@ -342,6 +316,23 @@ class HostMachine(ABC, Generic[S]):
                 self.records.log_quiet(session)
         self.calls.on_beat(self.now)
         self.transfers.pass_on()
+        self._check_start()
+
+    def _check_start(self) -> None:
+        """Say who waits for the main worker, and let them go on when that has taken too long."""
+        course = self.course
+        present = {s.hello.worker if s.state == State.QUEUED and s.hello else s.worker for s in self.links.values()}
+        course.waiting = {worker: since for worker, since in course.waiting.items() if worker in present}
+        waited = self.now - min(course.waiting.values(), default=self.now)
+        if course.waiting and waited >= course.patience:
+            self.records.announce_once(
+                f"worker 0 has not begun within {course.patience:g} s, so the other workers go on without it. If its "
+                "script continues from a checkpoint that they lack, stop the run and start it again"
+            )
+            course.begin()
+            self._admit_queued()
+        elif waited >= NOTICEABLE:
+            self.records.announce_once("the other workers wait for worker 0, whose script says where the run begins")
 
     def _guarded(self, session: S, act: Callable[[], None]) -> None:
         """Call ``act``. If it finds a fault of the worker, only this session ends.
@@ -421,9 +412,12 @@ class HostMachine(ABC, Generic[S]):
 
     def _on_hello(self, session: S, hello: f.Hello) -> None:
         """Admit a process that asks to join. While the run has no model, processes join one at a time, and the first
-        one sends the model. Raises `Refusal` or `OtherKind`."""
+        one sends the model. In a run of scripts that is worker 0. Raises `Refusal` or `OtherKind`."""
         is_joining = any(other.state == State.JOINING for other in self.links.values())
-        if not self.running and (is_joining or self.needs_successor):
+        self.course.has_main = not (self.admission.problem if self.running else hello.problem)
+        if not self.running and (
+            is_joining or self.needs_successor or self.course.holds_back(hello.worker or 0, self.now)
+        ):
             session.state = State.QUEUED
             return
         first = not self.running
@@ -528,13 +522,15 @@ class HostMachine(ABC, Generic[S]):
             self._end_session(old, False)
         worker = session.worker
         self.sessions[worker] = session
-        self._lost.discard(worker)
-        self._stranded.discard(worker)
+        self.course.lost.discard(worker)
+        self.course.stranded.discard(worker)
+        self.course.waiting.pop(worker, None)
         process, first_step = self._first_steps.get(worker, ("", 0))
         session.first_step = first_step if process == session.process else self.records.steps.get(worker, 0)
         self._first_steps[worker] = session.process, session.first_step
         session.joins = self.joins[worker] = self.joins.get(worker, 0) + 1
         self.dispatcher.join(worker)
+        self.dispatcher.may_wait = self.may_pause
         self._on_join(session)
         self.records.add_worker(session)
         self._admit_queued()
@@ -553,9 +549,9 @@ class HostMachine(ABC, Generic[S]):
         """
         self.now, self._effects = now, []
         self.links.update(old.links)
-        self.resumed, self._stranded, self.records.refused = old.resumed, old._stranded, old.records.refused
-        self.incarnation, self.idle_since = max(self.incarnation, old.incarnation), old.idle_since
-        self._next_beat = old._next_beat
+        self.resumed, self.records.refused, self._next_beat = old.resumed, old.records.refused, old._next_beat
+        self.course.stranded, self.course.has_begun = old.course.stranded, old.course.has_begun
+        self.incarnation = max(self.incarnation, old.incarnation)
         self._admit_queued()
         return self._effects
 
@@ -617,28 +613,12 @@ class HostMachine(ABC, Generic[S]):
         used them after the snapshot, or there was none, and another process must repeat them. Nor does one that may
         return.
         """
+        if session.worker == 0:
+            self.course.begin()
         if session.worker in self.leases.may_return and not self.leases.stopped:
             return
         if not self.resumed or session.moments or (self.gradients and self.leases.is_exhausted):
-            self.finished.add(session.worker)
-            if session.worker == 0:
-                self.leases.release_last()
-            if (number := self.leases.reached.get(session.worker, {}).get(COUNTED)) is not None:
-                self._last_passes[session.worker] = number
-
-    @property
-    def miscounted(self) -> str:
-        """A message if all scripts have ended before they came to a pass that the run had begun; else empty."""
-        leases, last = self.leases, self._last_passes
-        if not last or self.finished - last.keys() or leases.stopped or leases.left <= 0:
-            return ""
-        missed = [number for series, number in leases.passes if series == COUNTED and number > max(last.values())]
-        if not missed or len(self.finished) < self.config.workers:
-            return ""
-        return (
-            f"the run is not complete: its scripts have ended in pass {max(last.values())}, and it had come to pass "
-            f"{min(missed)}. A script that resumes at its own epoch must name it: replica.shard(loader, epoch=epoch)"
-        )
+            self.course.finish(session.worker)
 
     def _enders(self) -> list[S]:
         """The separate connections of workers that have sent `AwaitEnd`."""
@@ -653,11 +633,13 @@ class HostMachine(ABC, Generic[S]):
                 if not session.stage or self.sessions or is_saving:
                     continue
                 if absent := self._absent(session.stage):
-                    if self.idle() < self.config.timeout:
+                    is_guest = self.config.has_invitation and session.ender >= self.config.workers
+                    patience = MAIN_PATIENCE if is_guest and self.end is End.AWAITS_MAIN else self.config.timeout
+                    if self.course.idle(self.now) < patience:
                         continue
                     self.records.warn(
                         f"{session.name} continues without workers {', '.join(map(str, absent))}, which have not come "
-                        f"within {self.config.timeout:g} s: it saves nothing of what they may still do"
+                        f"within {patience:g} s: it saves nothing of what they may still do"
                     )
             session.stage = ""
             self._send(session, f.EndReached(self.config.beat, self.config.timeout, self._values is not None))
@@ -666,9 +648,9 @@ class HostMachine(ABC, Generic[S]):
         """The workers that have not ended their loops, and for which a ``stage`` of the end waits."""
         if stage == "saved":
             return [] if 0 in self.finished else [0]
-        if self.leases.is_exhausted or self.leases.stopped or self._complete:
+        if self.leases.is_exhausted or self.leases.stopped or self.end is End.COMPLETE:
             return []
-        return sorted((set(range(self.config.workers)) - self.finished) | self._returning)
+        return sorted((set(range(self.config.workers)) - self.finished) | self.course.returning)
 
     def _end_session(self, session: S, orderly: bool, host_stops: bool = False) -> None:
         """End a session and close its connection, unless that has happened already.
@@ -686,7 +668,7 @@ class HostMachine(ABC, Generic[S]):
         if self.sessions.get(session.worker) is not session:
             return
         del self.sessions[session.worker]
-        self.idle_since, self.last_left = self.now, session.worker
+        self.course.idle_since, self.last_left = self.now, session.worker
         returned = self.dispatcher.leave(session.worker)
         lost = 0 if orderly else min(returned, session.undelivered)
         has_crashed = not (orderly or host_stops)
@@ -695,10 +677,10 @@ class HostMachine(ABC, Generic[S]):
         if not orderly:
             self.model_state.buffers.pop(session.worker, None)
         if has_crashed:
-            self._lost.add(session.worker)
+            self.course.lost.add(session.worker)
         outcome = "has left" if orderly else "is disconnected because the host stops" if host_stops else "is lost"
         self.records.log(f"worker {session.worker} {outcome}", WARNING if has_crashed else INFO)
-        if orderly and session.worker in self.finished and not self._complete:
+        if orderly and session.worker in self.finished and self.end is not End.COMPLETE:
             self._emit(Save())  # a resumed host must not wait for this worker
 
     def _dismiss(self, session: S, reason: str, code: str) -> None:
@@ -756,6 +738,7 @@ class HostMachine(ABC, Generic[S]):
         self.transfers.model_state, self.resumed, self._first_steps = old.model_state, old.resumed, old._first_steps
         self._begin_run(x)
         self._continue_from(content)
+        self.course.has_begun, self.leases.came = old.course.has_begun, old.leases.came
         records, pilot, change = self.records, old.records.pilot, old.change
         assert pilot is not None
         assert change is not None
@@ -842,9 +825,13 @@ class HostMachine(ABC, Generic[S]):
         self._values = RunValues.restored(content["values"]) if content.get("values") else None
         if restarted:
             self.dispatcher.notes.texts.pop(START, None)
-        self.finished = set() if restarted else set(content["finished"])
+        course = self.course
+        course.finished = set() if restarted else set(content["finished"])
+        course.has_begun = not restarted and bool(self.gradients)
         # guests outlive a launcher
-        self._stranded = self._launched_with_guests.union(joined if self.config.has_invitation or not restarted else ())
+        course.stranded = course.launched_with_guests.union(
+            joined if self.config.has_invitation or not restarted else ()
+        )
         self.records.pilot = self._new_pilot()
         self.records.pilot.restore(content.get("pilot", {}), self.gradients)
         for worker in joined:
@@ -857,4 +844,5 @@ class HostMachine(ABC, Generic[S]):
         self.incarnation, self.records.steps = max(self.incarnation, content["incarnation"]), dict(content["steps"])
         self.joins, self.records.kept = dict(content["joins"]), BestModel(**content.get("kept", {"best": 0}))
         self.dispatcher.load(content["leases"])
+        self.course.has_main = not self.admission.problem
         self.began = self.now - content["seconds"]

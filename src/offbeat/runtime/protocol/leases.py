@@ -23,6 +23,9 @@ A worker that requests minibatches of a pass receives the first of these that ex
 A reserve for a whole round is spread among those of the other workers, so that all move through a pass side by side.
 A worker's place in the order is then close to the number of steps that the run has taken.
 
+No worker moves the run on by beginning at a later pass, as after the host has gone back to a snapshot. It is *ahead*, and
+waits for the others. If there are none, the passes in between are *owed*, and it gets their minibatches by rule 2.
+
 If a script asks for it, the very last minibatch of a pass is kept for worker 0, so that its loop reaches the end.
 
 In a run with an invitation, the items of a *stream* are leased by their numbers. In other runs each worker has a
@@ -46,7 +49,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from .done import Done, Rest
-from .minibatches import COUNTED, TASK, Key, Lease, Opening
+from .minibatches import COUNTED, TASK, UNOPENED, Key, Lease, Opening
 from .requests import Grant, Handback, LeaseRequest, PassPlace
 
 MAX_GRANT = 10_000
@@ -138,6 +141,11 @@ class Pass(SavedPass):
         return max(0, min(self.end, self.limit) - self.next)
 
     @property
+    def waiting(self) -> float:
+        """How many minibatches can be leased, except offers."""
+        return self.new + len(self.returned) + len(self.retries)
+
+    @property
     def offered(self) -> int:
         """How many skipped minibatches wait for another worker."""
         return sum(map(len, self.offers.values()))
@@ -145,7 +153,7 @@ class Pass(SavedPass):
     @property
     def is_exhausted(self) -> bool:
         """Whether no minibatch before the `limit` is left, except offers, and none is leased."""
-        return not (self.new or self.returned or self.retries or self.leased)
+        return not (self.waiting or self.leased)
 
     @property
     def over(self) -> bool:
@@ -226,6 +234,9 @@ class Leases:
         self.reached: dict[int, dict[int, int]] = {}  # by worker and series: the last pass that it has opened
         self.paces: dict[int, float] = {}  # the last `LeaseRequest.pace` of each worker
         self.standing_by: set[int] = set()  # workers that take no share of the minibatches at present
+        self.ahead: set[int] = set()  # workers that wait until the run has come to their passes
+        self.came: dict[tuple[int, int], int] = {}  # as `reached`, but it outlasts an incarnation
+        self.unopened: list[Key] = []  # passes that are owed, and that no loop over another pass can make up for
         self.may_return: set[int] = set()  # workers that have left with epochs left: see `Progress.may_return`
         self.starved: set[int] = set()  # workers that got nothing for their present loop
         self.training: set[tuple[int, int | None]] = set()  # series and length of the passes with a step
@@ -249,8 +260,8 @@ class Leases:
         self.give_back(worker, leases)
         for known in (self.held, self.reached, self.current, self.paces):
             known.pop(worker, None)
-        self.starved.discard(worker)
-        self.standing_by.discard(worker)
+        for workers in self.starved, self.standing_by, self.ahead:
+            workers.discard(worker)
         for pass_ in self.passes.values():
             pass_.served.discard(worker)
         return len(leases)
@@ -258,6 +269,7 @@ class Leases:
     def open(self, worker: int, opening: Opening) -> str:
         """Let a worker take minibatches from a pass from now on. Returns a warning, or an empty text. Raises
         ``ValueError`` if other workers have the pass with another length or order."""
+        self._lead_to(worker, opening)
         warning = self._register(opening)
         self._compare_length(opening)
         self.current[worker] = opening
@@ -266,7 +278,60 @@ class Leases:
             stream.advance_partition(worker, 0)
         reached = self.reached.setdefault(worker, {})
         reached[opening.series] = max(opening.number, reached.get(opening.series, opening.number))
+        self.came[worker, opening.series] = reached[opening.series]
         return warning
+
+    def _newest_of(self, series: int) -> int:
+        """The number of the newest pass of a series; -1 if it has none."""
+        unfinished = (number for other, number in self.passes if other == series)
+        return max(self.first.get(series, 0) - 1, *self.over.get(series, ()), *unfinished, -1)
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self.used or self.leased) or any(any(pass_.streamed.values()) for pass_ in self.passes.values())
+
+    def is_ahead(self, worker: int, key: Key) -> bool:
+        """Whether the run has yet to come to a pass, and the script of ``worker`` has not gone through the newest one."""
+        series, number = min(key[0], 0), key[1]
+        newest = self._newest_of(series)
+        if number <= newest or self.stopped or self.left <= 0 or (newest < 0 and not self.has_begun):
+            return False
+        if key[0] > 0:  # a later pass of an epoch that the run has not begun
+            return True
+        pass_ = self.passes.get((series, newest))
+        if self.came.get((worker, series), -2) >= newest or (pass_ is not None and pass_.partitions):
+            return False
+        return number > newest + 1 or not (pass_ is None or pass_.drained)
+
+    def _lead_to(self, worker: int, opening: Opening) -> None:
+        """Prepare for a pass that may be newer than all others. If the worker `is_ahead`, those before it are owed."""
+        (series, number), newest = opening.key, self._newest_of(opening.series)
+        if series == 0 and newest < 0 and not self.has_begun:  # the run begins in this epoch
+            self.first[0] = max(0, number)
+        if series > 0 or not self.is_ahead(worker, opening.key):
+            return
+        if (series, newest) in self.passes:
+            self.passes[series, newest].drained = True
+        earlier = ((series, k) for k in range(self.first.get(series, 0), newest))
+        if not all(key in self.passes or self.is_over(key) for key in earlier):  # the script leaves out numbers
+            return
+        for k in range(newest + 1, min(number, newest + MAX_GRANT)):
+            if series == 0 and opening.length:
+                owed = Pass(opening.length, UNOPENED, drained=True, first=k * opening.length, is_training=True)
+                self.passes[0, k] = owed
+            else:
+                self.unopened.append((series, k))
+
+    def repeat(self, worker: int, finished: Iterable[Opening]) -> None:
+        """Let any worker have what is left of passes that one has ``finished``. Raises ``ValueError`` as `open`."""
+        for opening in finished:
+            if opening.series == COUNTED:  # those in between were evaluations
+                self.came[worker, COUNTED] = opening.number
+            self._lead_to(worker, opening)
+            self._register(opening)
+            if (pass_ := self.passes.get(opening.key)) is not None:
+                pass_.drained = True
+                pass_.served.add(worker)
 
     def _compare_length(self, opening: Opening) -> None:
         """Raise ``ValueError`` if the newest pass of a series is over, and had another length than ``opening``."""
@@ -291,6 +356,8 @@ class Leases:
             raise ValueError(f"shard: a pass {str(opening)[:100]} is invalid: number and length must be at least 0")
         if not self.is_over(key) and (key in self.passes or self.left > 0):
             pass_ = self.passes.get(key)
+            if pass_ is not None and pass_.order == UNOPENED:
+                pass_.order = opening.order
             is_first = pass_ is None or (pass_.is_restored and pass_.length == opening.length)
             if is_first and opening.length is not None and series >= 0:
                 self.lengths[series] = opening.length
@@ -365,6 +432,9 @@ class Leases:
         grant = self.take(worker, count, request.served, request.this_pass_only, stride)
         if current is None or grant.order == current.order:
             grant.order = ""
+        if request.is_last and current is not None and not (grant.leases or self.stopped):
+            others = (lease for other, leases in self.held.items() if other != worker for lease in leases)
+            grant.wait = any(lease.series == current.series for lease in others)
         return grant
 
     def _share(self, worker: int, pace: float) -> float:
@@ -377,7 +447,7 @@ class Leases:
 
     def _taking_part(self, worker: int) -> tuple[int, int]:
         """How many workers share the minibatches, with ``worker``: now, and when all that were launched have joined."""
-        idle = len(self.standing_by - {worker})
+        idle = len((self.standing_by | self.ahead) - {worker})
         return len(self.held) - idle, max(len(self.held), self.workers) - idle
 
     def take(
@@ -410,7 +480,7 @@ class Leases:
             return Grant([])
         self.starved.add(worker)
         series, number = opening.key
-        active = (w for w in self.held if w != worker and w not in self.starved)
+        active = (w for w in self.held if w != worker and w not in self.starved | self.ahead)
         return Grant([], wait=any(self.reached[w].get(series, -1) >= number for w in active))
 
     def use(self, worker: int, leases: Sequence[Lease]) -> None:
@@ -423,14 +493,9 @@ class Leases:
             self._close(key)
 
     def take_back(self, worker: int, handback: Handback) -> None:
-        """Record all of a ``handback`` but its failures: see `fail`. Raises ``ValueError`` as `open`."""
+        """Record the minibatches of a ``handback``, except its failures: see `fail`."""
         self.give_back(worker, handback.returned)
         self.offer(worker, handback.skipped, handback.trained)
-        for opening in handback.finished:
-            self._register(opening)
-            if (pass_ := self.passes.get(opening.key)) is not None:
-                pass_.drained = True
-                pass_.served.add(worker)
 
     def give_back(self, worker: int, leases: Iterable[Lease]) -> None:
         """Return minibatches that a worker will not use."""
@@ -512,7 +577,7 @@ class Leases:
         for worker, leases in self.held.items():
             numbers = (number for series, number in self.reached[worker].items() if (series < 0) == (key[0] < 0))
             has_nothing = worker in self.starved and self.current[worker].key == key
-            is_beyond = has_nothing or max(numbers, default=-1) > key[1]
+            is_beyond = has_nothing or worker in self.ahead or max(numbers, default=-1) > key[1]
             if not is_beyond or any(lease.key == key for lease in leases):
                 yield worker
 
@@ -521,7 +586,7 @@ class Leases:
         key = self.current[worker].key if worker in self.current else None
         if key is None or (pass_ := self.passes.get(key)) is None or self.stopped:
             return False
-        has_more = self.left > 0 and (pass_.new or pass_.returned or pass_.retries)
+        has_more = self.left > 0 and pass_.waiting
         coming = set(self.not_beyond(key)) if has_more else ()
         return any(other in coming or any(lease.key == key for lease in self.held[other]) for other in others)
 
@@ -538,10 +603,21 @@ class Leases:
             return max(
                 (number for number, pass_ in streams.items() if pass_.has_partition_of(worker)), default=min(streams)
             )
-        unfinished = {number for series, number in self.passes if series >= 0}
-        over = {max([first - 1, *self.over.get(series, ())]) for series, first in self.first.items() if series >= 0}
-        last = max(unfinished | over, default=-1)
-        return last if last in unfinished else last + 1
+        newest, epochs = self._newest_of(0), [(key, pass_) for key, pass_ in self.passes.items() if key[0] >= 0]
+        is_owed = any(not key[0] and pass_.drained and pass_.waiting for key, pass_ in epochs)
+        return newest if is_owed or any(key[1] == newest for key, _ in epochs) else newest + 1
+
+    def front(self, worker: int) -> Lease | None:
+        """See `Bulletin.front`."""
+        if (opening := self.current.get(worker)) is None or opening.partitions:
+            return None
+        series, number = opening.key
+        if opening.length is not None:
+            alike = [key[1] for key, pass_ in self.passes.items() if (key[0], pass_.length) == (series, opening.length)]
+            number = self._newest_of(0) if series == 0 else max([number, *alike])
+        if (pass_ := self.passes.get((series, number))) is None:
+            return Lease(series, number, (opening.length or 0) - 1) if self.is_over((series, number)) else None
+        return Lease(series, number, pass_.next - len(pass_.returned) - len(pass_.retries) - pass_.leased - 1)
 
     @property
     def dealt(self) -> int:
@@ -562,7 +638,7 @@ class Leases:
         if TASK.key in self.passes and self.total is not None:
             return max(0, int(self.left))
         completed = [pass_ for pass_ in self.passes.values() if pass_.drained and pass_.end < math.inf]
-        return max(0, int(min(self.left, sum(p.new + len(p.returned) + len(p.retries) for p in completed))))
+        return max(0, int(min(self.left, sum(pass_.waiting for pass_ in completed))))
 
     @property
     def is_exhausted(self) -> bool:
@@ -615,12 +691,11 @@ class Leases:
             left = sorted(state["returned"] + state["retries"])
             streamed = [(*partition, items) for partition, items in pass_.streamed.items()]
             rests.append(Rest(key[1], pass_.length, pass_.order, pass_.first, pass_.next, left, streamed))
-        numbers = self.first.get(series, 0) - 1, *self.over.get(series, ()), *(rest.number for rest in rests)
-        return Done(series, max(numbers) + 1, self.lengths.get(series, 0), rests)
+        return Done(series, self._newest_of(series) + 1, self.lengths.get(series, 0), rests)
 
     def continue_from(self, done: Done) -> None:
         """Mark minibatches as used before the run, unless it has begun."""
-        if self.used or self.leased or self.skipped or self.first.get(done.series, 0):
+        if self.has_begun or self.skipped or self.first.get(done.series, 0):
             return
         self.first[done.series], self.skipped = done.passes, done.passes * done.length
         self.passes = {key: p for key, p in self.passes.items() if key[0] != done.series or key[1] >= done.passes}
@@ -670,7 +745,7 @@ class Leases:
         last = {w: reached.get(series, math.inf if series > 0 else -1) for w, reached in self.reached.items()}
         # one that has found nothing in this pass may have ended its loop, and would not come for a returned minibatch
         may_come = (w for w in self.held if last[w] < number or (last[w] == number and w not in self.starved))
-        reserved = sum(w not in pass_.served for w in may_come if w != worker)
+        reserved = sum(w not in pass_.served for w in may_come if w != worker and w not in self.ahead)
         indices = pass_.draw(worker, count, 0 if two_ahead else reserved, stride)
         leases = [Lease(series, number, index) for index in indices]
         self.held[worker].update(dict.fromkeys(leases))
@@ -713,12 +788,13 @@ class Leases:
 
     def _close_old(self, series: int, newest: int) -> None:
         """Close unfinished passes that are more than `KEPT` passes behind the ``newest`` and that no worker is at.
-        Offers stay for the workers that have yet to come to them."""
+        Offers stay for the workers that have yet to come to them, and so does what is owed."""
         current = {opening.key for opening in self.current.values()}
         slowest = min((reached.get(series, -1) for reached in self.reached.values()), default=newest)
         for key, pass_ in list(self.passes.items()):
             is_needed = key in current or pass_.leased or (pass_.offers and key[1] >= slowest)
-            if key[0] == series and key[1] < newest - KEPT and not is_needed:
+            is_owed = pass_.is_training and pass_.drained and 0 < pass_.waiting < math.inf
+            if key[0] == series and key[1] < newest - KEPT and not (is_needed or is_owed):
                 self._remove(key)
                 self.over.setdefault(series, set()).add(key[1])
         if len(self.over.get(series, ())) > KEPT:
@@ -742,9 +818,9 @@ def _mismatch(opening: Opening, pass_: Pass) -> str:
         return (
             f"shard: {name} has {opening.length} minibatches at this worker and {pass_.length} at others: all workers "
             "need the same data set, the same batch_size (a slower worker gets fewer minibatches anyway) and the same "
-            "passes in the same order. With less memory, divide batch_size by a whole number n, and loop over "
-            "shard(loader, accumulate=n), without drop_last. In a run with --invite, a plain DataLoader may have any "
-            "batch_size"
+            "passes in the same order. With less memory, divide batch_size by a whole number n, without drop_last, and "
+            "loop over shard(loader, accumulate=n), or in a Trainer multiply gradient_accumulation_steps by n and join "
+            "with --may-differ. In a run with --invite, a plain DataLoader may have any batch_size"
         )
     own_data = "If each worker has its own data, iterate over them without shard"
     if kind in ("sequence", "stream"):

@@ -11,6 +11,8 @@ Key = tuple[int, int]
 """The series and the number of a pass. Series 0, 1, ... are the passes within an epoch, and the number is the epoch."""
 COUNTED = -1
 """The series of passes outside of epochs. A worker numbers them in the order in which it opens them."""
+UNOPENED = "unopened"
+"""The `Opening.order` of a pass that is owed, and that no worker has opened."""
 
 
 class Opening(NamedTuple):

@@ -17,12 +17,12 @@ from ...trace import Event as Gradient
 from ...trace import Incident, Load, Note, Notice, Traffic
 from . import frames as f
 from .checks import Checks
-from .config import RunConfig
+from .course import Course
 from .dispatcher import Dispatcher, opened_by
 from .done import Tally
 from .events import INFO, WARNING, Effect, Log, Record
 from .minibatches import Lease, remedy
-from .requests import A, CompareData, HostRequest
+from .requests import A, CompareData, HostRequest, LeaseRequest
 from .sessions import Session, State
 
 IN_A_ROW = 5
@@ -35,15 +35,19 @@ MAX_NOTICES = 200
 """How many notices are kept, and how many different warnings about workers are announced."""
 QUIET = 20
 """How many times as long as usual a gradient takes when the log reports it."""
+AHEAD = (
+    "its script is at pass {}, and waits until the run has come there. If the run has not just gone back to a "
+    "checkpoint, the script has read a file of another training: delete that, and start it again"
+)
 
 
 class Records:
     """The counts, the trace and the log of a run. ``emit`` takes effects, and ``clock`` returns the run's seconds."""
 
     def __init__(
-        self, config: RunConfig, dispatcher: Dispatcher, emit: Callable[[Effect], None], clock: Callable[[], float]
+        self, course: Course, dispatcher: Dispatcher, emit: Callable[[Effect], None], clock: Callable[[], float]
     ) -> None:
-        self.config, self._emit, self._clock = config, emit, clock
+        self.course, self.config, self._emit, self._clock = course, course.config, emit, clock
         self.dispatcher, self.leases = dispatcher, dispatcher.leases
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
         self.devices: dict[int, str] = {}  # the last `Hello.device` of each worker that has joined this process
@@ -53,7 +57,7 @@ class Records:
         self.pilot: Pilot | None = None  # once the run has begun
         self.kept = BestModel(0)  # by the number of its snapshot; 0: none
         self.told: set[str] = set()  # see `tell`
-        self.checks = Checks(self.leases)
+        self.checks = Checks(course)
         self.stopped: set[int] = set()  # workers that have left because they were asked to, and have not come back
         self.sent_away: set[int] = set()  # likewise for too many bad updates
         self.is_suspect: Callable[[int], bool] = lambda worker: False  # see `Screen.is_suspect`
@@ -82,13 +86,19 @@ class Records:
             return request.answer_kind()
         self.add_failures(session, request.handback.failed)
         answer = self.dispatcher.answer(session.worker, request)
-        bulletin = answer.bulletin
+        bulletin, opening = answer.bulletin, opened_by(request)
+        if session.worker == 0 and opening and (isinstance(request, LeaseRequest) or opening.partitions):
+            self.course.begin()
+        if session.worker in self.leases.ahead and opening:
+            session.last_active = self._clock()
+            if any(other not in self.leases.ahead and reached for other, reached in self.leases.reached.items()):
+                self.tell(session, AHEAD.format(opening.number))
         if bulletin.refused:
             self.refused += 1
             self.tell(session, f"it is refused: {bulletin.refused}")
         elif bulletin.warning and isinstance(request, CompareData):
             self.tell(session, bulletin.warning)
-        elif session.warning and opened_by(request) is not None and not bulletin.warning:
+        elif session.warning and opening and not bulletin.waits and not bulletin.warning:
             bulletin.warning, session.warning = session.warning, ""
         return answer
 
@@ -144,6 +154,8 @@ class Records:
         ``extra`` are the method's own figures, and ``first`` is the first tensor of the message, if there is one.
         """
         now = self.last_gradient_at = self._clock()
+        if session.worker == 0:
+            self.course.begin()
         losses, compute, waited, rates = (
             _padded(values, count) for values in (report.losses, report.compute, report.waited, report.rates)
         )
@@ -181,7 +193,10 @@ class Records:
 
     def tell(self, session: Session, text: str) -> None:
         """`announce` a warning about a worker, once, because its own log may be on another machine."""
-        if (text := f"worker {session.worker}: {text}") not in self.told and len(self.told) < MAX_NOTICES:
+        self.announce_once(f"worker {session.worker}: {text}")
+
+    def announce_once(self, text: str) -> None:
+        if text not in self.told and len(self.told) < MAX_NOTICES:
             self.told.add(text)
             self.announce(Notice(self._clock(), sum(self.steps.values()), "warning", text))
 

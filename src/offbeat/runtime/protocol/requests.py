@@ -50,6 +50,10 @@ class Bulletin(msgspec.Struct, array_like=True):
     """Whether the worker is to send `CompareData` for its present data, to decide about a newcomer's."""
     is_doubted: bool = False
     """Whether such a comparison is pending for this worker's data."""
+    waits: bool = False
+    """Whether the worker is to ask again, since the run has no use for it yet. The answer then has no content."""
+    front: Lease | None = None
+    """The last minibatch that the run would have committed, if it had taken those of the worker's data in order."""
 
     def __post_init__(self) -> None:
         self.refused = self.refused and printable(self.refused)  # it becomes the text of an exception
@@ -115,16 +119,12 @@ class LeaseRequest(HostRequest[Grant]):
     """Whether the minibatches are a reserve. The worker then gets at most its share of what is left of its pass."""
     pace: float = 0.0
     """Its share of the run's steps, up to a factor that all workers have in common; 0: the shares are equal."""
+    is_last: bool = False
+    """Whether the worker would wait for the minibatches that others hold, because no later pass could make up for them."""
 
 
-class StandbyReason(Response):
-    """Why the worker is to stand by; empty if it is to go on."""
-
-    text: str = ""
-
-
-class AskStandby(HostRequest[StandbyReason]):
-    """Asks whether the worker is to stand by, or to go on doing so. Only a `ClockedServerMachine` gives a reason."""
+class AskStandby(HostRequest[Noted]):
+    """Asks whether the worker is to stand by, or to go on doing so. Only a `ClockedServerMachine` says so."""
 
 
 # passes
@@ -158,9 +158,11 @@ class EndPass(PassRequest[Noted]):
 
 
 class SkipFirst(PassRequest[Noted]):
-    """Reports that the first ``minibatches`` of the pass were used before the run."""
+    """Reports that the script leaves out the first ``minibatches`` of the pass."""
 
     minibatches: int
+    is_start: bool = False
+    """Whether they were used before the run, according to a checkpoint. A run that has begun ignores that."""
 
 
 class KeepLast(PassRequest[Noted]):
@@ -209,7 +211,7 @@ class AskDone(HostRequest[DoneSoFar]):
     series: int
 
 
-class ContinueFrom(HostRequest[Noted]):
+class ContinueFrom(HostRequest[DoneSoFar]):
     """Reports what was ``done`` before the run, according to a script's checkpoint. A run that has begun ignores it."""
 
     done: Done
@@ -276,4 +278,4 @@ AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby
 )  # fmt: skip
-AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | StandbyReason
+AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally

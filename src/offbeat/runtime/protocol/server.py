@@ -195,6 +195,10 @@ class ServerMachine(HostMachine[WorkerSession]):
         return self.server is not None
 
     @property
+    def may_pause(self) -> bool:
+        return not self.started.method.gated
+
+    @property
     def started(self) -> ParameterServer:
         """The `server` of a run that has begun."""
         assert self.server is not None
@@ -326,11 +330,12 @@ class ServerMachine(HostMachine[WorkerSession]):
     def _on_loaded_weights(self, session: WorkerSession, x: Tensor) -> None:
         """Handle weights ``x`` [d] that a worker's script has loaded before its first step.
 
-        If the run has no gradient yet, it begins again with these weights, and all other workers must join again.
-        Otherwise the weights are ignored. In both cases the worker gets a new first reply.
+        If that is worker 0, and the run has no gradient yet, it begins again with these weights, and all other workers
+        must join again. Otherwise the weights are ignored. In both cases the worker gets a new first reply.
         """
         server, worker = self.started, session.worker
-        if self.records.steps.get(worker, 0) == server.version == 0 and not torch.equal(x, server.x()):
+        is_first = worker == 0 or 0 not in self.joins
+        if is_first and self.records.steps.get(worker, 0) == server.version == 0 and not torch.equal(x, server.x()):
             if not finite(x):
                 raise Refusal("the weights that the worker's script has set are not finite: check what it loads")
             self.records.log(

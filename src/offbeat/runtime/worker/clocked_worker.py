@@ -14,14 +14,13 @@ from ...core.tree import leaves
 from ...errors import Diverged, LinkLost
 from ..protocol.frames import Progress
 from ..protocol.minibatches import Opening
-from ..protocol.requests import AskStandby, Grant, LeaseRequest
+from ..protocol.requests import AskStandby, Grant, LeaseRequest, Noted
+from .lease_book import Stage
 from .standalone import StandaloneServer
 from .worker import Worker
 
 LONG = 1_000_000
 """Bytes of a last message from which the log announces it."""
-FIRST_PAUSE, LONGEST_PAUSE = 0.02, 0.2
-"""Seconds between two questions of a worker that stands by."""
 
 
 class ClockedWorker(Worker):
@@ -63,9 +62,8 @@ class ClockedWorker(Worker):
         """Let the server decide on a divergence. Returns whether the worker has joined again."""
         try:
             self._await_reply()
-            failed, self.book.failed = self.book.failed, []
             problem = f"{self.nonfinite} gradients in a row were not finite"
-            self.exchange.report_divergence(problem, diverged.step, Progress(failed=failed))
+            self.exchange.report_divergence(problem, diverged.step, Progress(failed=self.book.take(Stage.FAILED)))
             return False
         except LinkLost as lost:
             self._rejoin(lost)
@@ -86,27 +84,21 @@ class ClockedWorker(Worker):
         return has_own_data or self.terms.worker == 0 or not self.conduct.may_stand_by
 
     def _stand_by(self) -> None:
-        """Send all that the run lacks, wait until the host has a use for this worker, and fetch the model."""
+        """Send all that the run lacks, and give up all other minibatches, as a worker that leaves does. Then wait until
+        the host has a use for this worker, and fetch the model."""
         try:
             self._await_reply()
-            if not self._ask_now(AskStandby()).text:
+            if not self._ask_now(AskStandby()).bulletin.waits:
                 return
             self._hand_in()
-            self.book.return_queued()
-            pause = FIRST_PAUSE
-            while not self.conduct.is_stopped() and self._is_still_spare():
-                self.sleep(pause)
-                pause = min(2 * pause, LONGEST_PAUSE)
+            self.book.advance(Stage.SENT, Stage.COMMITTED)
+            self.book.void()
+            self.patiently(lambda: Noted() if self.conduct.is_stopped() else self._ask_now(AskStandby()))
         except LinkLost as lost:
             self._rejoin(lost)
         else:
             self.report.is_back = True
             self._switch_to(returning_loop(self.method, self.node))
-
-    def _is_still_spare(self) -> bool:
-        answer = self._ask_now(AskStandby())
-        self.learn(answer.bulletin)
-        return bool(answer.text)
 
     # the script's optimizer and model
 
@@ -153,13 +145,13 @@ class ClockedWorker(Worker):
         """
         if self.book.current_pass is None:
             return super()._next_leases()
-        ahead, queue = self.method.ahead(self.node.state), self.book.open_pass(self.book.current_pass)
+        ahead, book = self.method.ahead(self.node.state), self.book
         exchange = math.ceil(self._minibatches(ahead.exchange))
-        if 3 * len(queue) < 2 * exchange:
-            self._add_grant(self.exchange.ask(self._reserve(exchange - len(queue))))
-        while len(queue) > exchange:  # after a short round they would go stale, and keep it behind the others' place
-            self.book.unused.append(queue.pop())
-        return self._reserve(math.ceil(self._minibatches(ahead.round)) + exchange - len(queue))
+        if 3 * book.undrawn < 2 * exchange:
+            self._add_grant(self.exchange.ask(self._reserve(exchange - book.undrawn)))
+        # after a short round the others would go stale, and keep it behind the run's place
+        book.move(book.at(Stage.QUEUED)[exchange:], Stage.VOID)
+        return self._reserve(math.ceil(self._minibatches(ahead.round)) + exchange - book.undrawn)
 
     def _minibatches(self, steps: int) -> float:
         """How many of the run's minibatches this worker uses in so many ``steps``."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -37,6 +38,7 @@ class CopyWriter:
         self.copy, self.folder, self.stopped = copy, folder / SNAPSHOTS, stopped
         self.reporter = WriteReporter("this machine's copy of the run", folder, log)
         self._written = self._retry_at = -math.inf  # the `Moment.time` of the copy on the disk
+        self._was_cut_off = False  # then. The run may have rolled back since, so the next moment replaces that copy.
         self._system, self._closing = system, system.event()
 
     def start(self) -> None:
@@ -55,7 +57,8 @@ class CopyWriter:
 
     def write_if_due(self, now: float) -> None:
         moment = self.copy.moment
-        is_due = self.copy.is_cut_off or self.stopped() or now >= self._written + MAX_AGE
+        is_cut_off = self.copy.is_cut_off
+        is_due = is_cut_off or self._was_cut_off or self.stopped() or now >= self._written + MAX_AGE
         if moment is not None and moment.time > self._written and is_due and now >= self._retry_at:
             try:
                 self._write(moment)
@@ -64,7 +67,7 @@ class CopyWriter:
                 self._retry_at = now + RETRY_PAUSE
                 return
             self.reporter.succeeded()
-            self._written = moment.time
+            self._written, self._was_cut_off = moment.time, is_cut_off
 
     def _write(self, moment: Moment) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -72,7 +75,9 @@ class CopyWriter:
             snapshot.write_whole(self.folder / STATE, self.copy.state)
             self.copy.state = None
         number = max((int(path.stem) for path in snapshot.list_snapshots(self.folder)), default=0)
-        snapshot.write(self.folder, number + 1, moment.content | {"x": _computed(moment.content["x"])}, keep=2)
+        path = snapshot.write(self.folder, number + 1, moment.content | {"x": _computed(moment.content["x"])}, keep=2)
+        made = self._system.time_of_day() - (self._system.now() - moment.time)
+        os.utime(path, (made, made))  # terminals show this as the age of the copy
 
 
 def _computed(x: Tensor) -> Tensor:

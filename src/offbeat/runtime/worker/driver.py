@@ -7,7 +7,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, NamedTuple, SupportsFloat, TypeVar
+from typing import NamedTuple, SupportsFloat, TypeVar
 
 import torch
 from torch import Tensor
@@ -28,7 +28,7 @@ from ..protocol.requests import A, Bulletin, CheckIn, Grant, HostRequest, LeaseR
 from ..protocol.shared_rates import SharedRates, newer
 from ..protocol.values import Values
 from .host_link import HostLink
-from .lease_book import LeaseBook
+from .lease_book import LeaseBook, Stage, Ticket
 
 T = TypeVar("T")
 
@@ -59,6 +59,8 @@ MAX_FAILURES = 8
 """The worker gives up after this number of incarnations in a row that ended before a message was accepted."""
 MAX_NONFINITE = 8
 """How many gradients in a row a `Replica` skips because they are not finite. One more raises `Diverged`."""
+FIRST_PAUSE, LONGEST_PAUSE = 0.02, 0.2
+"""Seconds between two questions of a worker that its host has told to wait."""
 
 
 class Conduct(NamedTuple):
@@ -123,6 +125,7 @@ class Driver(ABC):
         self.sending = ""  # what a worker that leaves is sending now
         self.wants_sample, self.refusal = False, ""  # of the last answers: see `Bulletin`
         self.others = Tally()  # the last `Bulletin.others`
+        self.front: Lease | None = None  # the last `Bulletin.front`
         self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
         self.nonfinite = 0  # how many gradients in a row were not finite
         self.joins = 0  # how often the worker has joined, each time as a new incarnation
@@ -187,37 +190,50 @@ class Driver(ABC):
         """Whether the last step may turn out to be this worker's last one of its pass."""
         return self.book.current_pass is not None and not self.book.undrawn
 
-    def draw(self, opening: Opening = TASK, served: bool = True, this_pass_only: bool = False) -> Lease | None:
+    def draw(
+        self, opening: Opening = TASK, served: bool = True, this_pass_only: bool = False, is_last: bool = False
+    ) -> Ticket | None:
         """Lease a minibatch of the pass ``opening``; None if there is none, or if the worker has left.
 
-        The lease may belong to another pass, unless ``this_pass_only``. ``served`` says whether this worker has already
-        had a minibatch of this pass. `Leases.take` describes the rules.
-
+        The lease may belong to another pass. The flags are those of `LeaseRequest`, and `Leases.take` has the rules.
         Afterwards `LeaseBook.drawn_order` is the order of the pass to which the lease belongs. If there was no lease,
         `LeaseBook.may_get_more` says whether there may be one later.
 
         Raises ``ValueError`` if other workers have opened this pass with another length or order.
         """
         with self.lock:
-            queue = self.book.open_pass(opening)
-            self.book.drawn_order, self.book.may_get_more = opening.order, False
+            (book := self.book).open_pass(opening)
+            book.drawn_order, book.may_get_more = opening.order, False
             raise_refusal(self.refusal)
-            if queue and self.book.skipped and not self.left:  # at once, before the other workers end their loops
+            if book.undrawn and book.at(Stage.SKIPPED) and not self.left:  # at once, before others end their loops
                 self.ask(CheckIn())
-            if not queue and not self.left:
-                grant = self._lease(LeaseRequest(opening, 1, served, this_pass_only))
+            if not book.undrawn and not self.left:
+                request = LeaseRequest(opening, 1, served, this_pass_only, is_last=is_last)
+                grant = self.patiently(lambda: self._lease(request))
                 raise_refusal(grant.bulletin.refused)
                 if grant.bulletin.warning:
                     self.log.warning(grant.bulletin.warning)
-                queue.extend(grant.leases)
-                self.learn(grant.bulletin)
-                self.book.drawn_order, self.book.may_get_more = grant.order or opening.order, grant.wait
-            self.book.history.empty = None if served or queue else opening
-            return queue.popleft() if queue and not self.left else None
+                book.add(grant.leases, is_of_any_pass=True)
+                book.drawn_order, book.may_get_more = grant.order or opening.order, grant.wait
+            book.empty = None if served or book.undrawn else opening
+            return None if self.left else book.draw()
 
-    def use(self, lease: Lease, examples: list[Any] | None = None) -> None:
-        """Let the next step use a minibatch that was drawn: see `LeaseBook.begin`."""
-        self.book.begin(lease, examples)
+    def use(self, ticket: Ticket) -> None:
+        """Let the next step use a minibatch that was drawn."""
+        self.book.begin(ticket)
+
+    def patiently(self, ask: Callable[[], A]) -> A:
+        """The first answer of ``ask`` that does not say `Bulletin.waits`. Raises `LinkLost` if the worker is asked to
+        stop before."""
+        pause = FIRST_PAUSE
+        while (answer := ask()).bulletin.waits:
+            if self.conduct.is_stopped():
+                raise LinkLost(f"worker {self.terms.worker} is asked to stop while it waits for other workers")
+            with self.waiting():
+                self.sleep(pause)
+            pause = min(2 * pause, LONGEST_PAUSE)
+        self.learn(answer.bulletin)
+        return answer
 
     def learn_rates(self, rates: SharedRates | None) -> None:
         """Keep learning rates that a script has set, here or at another worker, unless newer ones are known."""
@@ -233,13 +249,14 @@ class Driver(ABC):
         """Keep what an answer says about the run."""
         self.learn_rates(bulletin.shared_rates)
         self.wants_sample |= bulletin.wants_sample
+        self.front = bulletin.front or self.front
         if bulletin.others.steps:  # not each answer comes from the first host
             self.others = bulletin.others
 
     def _begin_anew(self) -> None:
         """Forget the leases and the report of the previous incarnation."""
         self.book.rejoin()
-        self.report = Progress()
+        self.report, self.front = Progress(), None
 
     def _skip_gradient(self, problem: str, step: int) -> None:
         """Log that a gradient is skipped, because it is not finite. Raises `Diverged` after too many in a row."""
@@ -252,17 +269,29 @@ class Driver(ABC):
 
     def _finite_or_zero(self, g: Tensor, is_finite: bool) -> Tensor:
         """``g`` [d] if it ``is_finite``, else 0. The step is taken anyway, because others may wait for its exchange."""
-        self._record_leases(self.book.stepped, is_finite)
         if is_finite:
             self.nonfinite = 0
             return g
-        problem = f"worker {self.terms.worker}, step {self.node.gradient}: its gradient is not finite; {remedy(self.book.stepped)}"
+        self.book.move(self.book.stepped, Stage.FAILED)
+        advice = remedy(ticket.lease for ticket in self.book.stepped)
+        problem = f"worker {self.terms.worker}, step {self.node.gradient}: its gradient is not finite; {advice}"
         self._skip_gradient(problem, self.node.gradient)
         return torch.zeros_like(g)
 
-    def _record_leases(self, leases: list[Lease], is_finite: bool) -> None:
-        """Report minibatches as used, or as failed if their gradient was not finite."""
-        (self.report.used if is_finite else self.book.failed).extend(leases)
+    def _take_report(self) -> Progress:
+        """The report for a message, with the minibatches of its steps."""
+        report, self.report = self.report, Progress()
+        report.used = self.book.advance(Stage.STEPPED, Stage.SENT)
+        return report
+
+    def _add_rest(self, report: Progress, farewell: Farewell) -> Progress:
+        """The last ``report`` of a worker. Unless it is done, other workers get the minibatches that it has begun."""
+        book = self.book
+        if farewell.done and farewell.sends:
+            report.used += book.advance(Stage.BEGUN, Stage.SENT)
+        report.skipped, report.failed = book.take(Stage.SKIPPED), book.take(Stage.FAILED)
+        report.trained, report.may_return = book.trained, farewell.may_return
+        return report
 
     def _prepare_rejoin(self, lost: LinkLost, action: str) -> None:
         """Log why an incarnation has ended, and which ``action`` follows.
@@ -321,7 +350,6 @@ class Driver(ABC):
         was checked."""
         loss, now = float(loss), self.now()
         self.meter.begin_exchange()
-        self.book.history.stepped = self.book.current_pass
         report = self.report
         report.losses.append(loss)
         report.compute.append(now - self._phase_start)

@@ -64,7 +64,7 @@ class Applicant:
         """See the function of this name. Only one host of a run compares the frozen parameters and buffers."""
         if self.copy is not None:
             self.copy.follow(host)
-        welcome = agree_on_terms(host, hello, self.parse, self.frozen if with_frozen else None)
+        welcome = agree_on_terms(host, hello, self.parse, self.frozen if with_frozen else None, self.stopped)
         if self.copy is not None and self.frozen is not None:
             self.copy.keep_frozen(self.frozen)
         return welcome
@@ -150,7 +150,9 @@ class Applicant:
                     raise
 
 
-def agree_on_terms(host: HostLink, hello: f.Hello, parse: Parse, frozen: FrozenState | None) -> f.Welcome:
+def agree_on_terms(
+    host: HostLink, hello: f.Hello, parse: Parse, frozen: FrozenState | None, stopped: Callable[[], bool] = bool
+) -> f.Welcome:
     """Send ``hello`` to a host, and exchange frozen parameters and buffers. Returns the terms of the run.
 
     ``parse`` reads the ``repr`` of a method. Raises the exceptions of `HostLink.receive`, and `OtherKind` if the run's
@@ -161,7 +163,9 @@ def agree_on_terms(host: HostLink, hello: f.Hello, parse: Parse, frozen: FrozenS
             hello.state = frozen.account()
         host.frozen, host.entry_sizes = frozen, [entry.bytes for entry in frozen.entries]
     host.send(hello)
-    host.network.wait(lambda: bool(host.frames) or host.lost is not None)
+    while not host.network.wait(host.readable, host.network.now() + 1.0):  # the host may be waiting for worker 0
+        if stopped():
+            raise LinkLost(f"{host.name} has not admitted this worker yet")
     if host.frames and isinstance(frame := host.frames[0][0], f.Refused) and frame.code == "kind":
         raise OtherKind(parse(frame.reason))
     welcome, _ = host.receive(f.Welcome, "its welcome")

@@ -25,11 +25,12 @@ from ..protocol.form import Form
 from ..protocol.minibatches import remedy
 from ..protocol.parcel import block_digests
 from ..protocol.peer import PeerMachine, PeerState, spent
-from ..protocol.requests import A, Bulletin, Grant, HostRequest, LeaseRequest
+from ..protocol.requests import A, Bulletin, Grant, Handback, HostRequest, LeaseRequest
 from ..rendezvous import resolve
 from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
 from .host_link import HostLink, checked_answer, exclusive
 from .joining import Applicant
+from .lease_book import Stage
 from .ranks import RankGroup
 from .routes import Router
 
@@ -226,8 +227,8 @@ class Peer(Driver):
         self._end_gradient(loss, remarks)
         if self.machine.method.has_one_model and not self.node.step % MARK_EVERY:
             self.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
-        self.span_minibatches += len(self.book.begun)
         self.book.step()
+        self.span_minibatches += len(self.book.stepped)
         g = self._finite_or_zero(g, is_finite)
         machine, self.request = self.machine, spent(self.request)
         try:
@@ -252,9 +253,10 @@ class Peer(Driver):
         self._perform(machine.send_requested_model)
         self._wait(lambda: not machine.link.pending)
 
-    def _submit_report(self) -> None:
+    def _submit_report(self, farewell: Farewell | None = None) -> None:
         """Give the machine the next report, and a request for as many leases as this span of rounds has used."""
-        report, self.report = self.report, f.Progress()
+        self.book.advance(Stage.SENT, Stage.COMMITTED)  # no reply says so
+        report = self._take_report() if farewell is None else self._add_rest(self._take_report(), farewell)
         report.load = self.meter.read(self.node.gradient)
         if self.ranks.rank:
             report.used, report.failed = [], []  # the first rank reports the worker's minibatches
@@ -262,7 +264,9 @@ class Peer(Driver):
         if self.book.current_pass is not None and not self.ranks.rank:
             count = max(0, self.span_minibatches - self.book.undrawn)
         with self.network.lock:
-            request = LeaseRequest(minibatches=count, this_pass_only=True, handback=self.book.take_unused())
+            request = LeaseRequest(
+                minibatches=count, this_pass_only=True, handback=Handback(self.book.take(Stage.VOID))
+            )
             self.machine.set_report(report, request)
 
     def _share_leases(self) -> None:
@@ -293,7 +297,7 @@ class Peer(Driver):
 
     def _skip_gradient(self, problem: str, step: int) -> None:
         if self.nonfinite >= self.conduct.max_nonfinite:
-            self.report.failed = self.book.failed
+            self.report.failed = self.book.take(Stage.FAILED)
             self._submit_report()  # with the minibatches of this gradient
             self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
             self._raise_diverged("its gradient is not finite")
@@ -358,19 +362,13 @@ class Peer(Driver):
 
     def _submit_last_report(self, farewell: Farewell) -> None:
         """Give the machine the last report, and send the tensors that the script has changed."""
-        done, report, book = farewell.done, self.report, self.book
-        if done:  # else other workers get the minibatches that this one has begun
-            report.used += book.begun
-        report.skipped, report.trained, report.failed = book.skipped, book.trained, book.failed
-        book.begun, book.skipped, book.failed, book.trained = [], [], [], []
-        report.may_return = farewell.may_return
-        report.is_stopped = self.applicant.stopped()
+        done, self.report.is_stopped = farewell.done, self.applicant.stopped()
         with self.network.locked():
             for entry, data in self.applicant.changes(done):
                 self.machine.link.send(entry, data)
             if done and (values := farewell.values) is not None:
                 self.machine.link.send(f.SetValues(values.is_load), Form.of(values.x).pack(values.x))
-        self._submit_report()
+        self._submit_report(farewell)
 
     def _rejoin(self, lost: LinkLost) -> None:
         self._disconnect()

@@ -21,12 +21,13 @@ from ...kernels.visits import transaction
 from ..protocol.dispatcher import Dispatcher
 from ..protocol.frames import Progress
 from ..protocol.leases import Leases
-from ..protocol.minibatches import Lease, remedy
+from ..protocol.minibatches import remedy
 from ..protocol.requests import A, Grant, HostRequest, LeaseRequest
 from ..protocol.server import set_numbers
 from ..protocol.values import Values
 from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
 from .exchange import Exchange
+from .lease_book import Stage
 
 
 class StandaloneServer(Exchange):
@@ -115,16 +116,13 @@ class StandalonePeer(Driver):
 
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
         self.book.step()
-        g = self._finite_or_zero(g, finite(g))
+        g, leases = self._finite_or_zero(g, finite(g)), self.dispatcher.leases
+        leases.use(0, self.book.advance(Stage.STEPPED, Stage.COMMITTED))
+        if aside := leases.fail(0, self.book.take(Stage.FAILED)):
+            self.log.warning(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
         if isinstance(self.request, Begin):
             self._run_to_gradient(self.loop.send(None))
         self._run_to_gradient(self.loop.send(g))
-
-    def _record_leases(self, leases: list[Lease], is_finite: bool) -> None:
-        if is_finite:
-            self.dispatcher.leases.use(0, leases)
-        elif aside := self.dispatcher.leases.fail(0, leases):
-            self.log.warning(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
 
     def _run_to_gradient(self, request: Request) -> None:
         """Answer ``request`` and the following ones, without any other worker, until the loop needs a gradient."""

@@ -16,10 +16,11 @@ from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...core.tree import finite
 from ...errors import LinkLost, UpdateRefused
 from ..protocol.frames import Progress
-from ..protocol.requests import A, Grant, HostRequest, LeaseRequest, NoteText, WriteNote
+from ..protocol.requests import A, Grant, Handback, HostRequest, LeaseRequest, NoteText, WriteNote
 from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
 from .exchange import Exchange
 from .host_link import HostLink
+from .lease_book import Stage
 from .standalone import StandaloneServer
 
 
@@ -135,6 +136,7 @@ class Worker(Driver):
         """The reply to the last message. Its leases are stored."""
         reply, grant = self.exchange.reply()
         self._unanswered, self.failures = None, 0
+        self.book.advance(Stage.SENT, Stage.COMMITTED)
         if isinstance(self.method, GradientServer):
             self.nonfinite = 0
         self._add_grant(grant)
@@ -150,9 +152,7 @@ class Worker(Driver):
 
     def _use_gradient(self, g: Tensor, is_finite: bool) -> None:
         """Give the loop the gradient ``g`` [d], and run it up to the next one."""
-        if isinstance(self.method, GradientServer):  # the message is the gradient itself, which the server checks
-            self._record_leases(self.book.stepped, True)
-        else:
+        if not isinstance(self.method, GradientServer):  # else the server checks the gradient
             g = self._finite_or_zero(g, is_finite)
         self._run_to_gradient(self._send(g))
 
@@ -191,10 +191,10 @@ class Worker(Driver):
 
     def _push(self, msg: Message, request: LeaseRequest) -> None:
         """Send a message, with the report on its gradients and a ``request`` for the next leases."""
-        report, self.report = self.report, Progress()
+        report = self._take_report()
         report.load = self.meter.read(self.node.step)
         self._unanswered = len(report.losses)
-        self.exchange.push(msg, report, request.carrying(self.book.take_unused()))
+        self.exchange.push(msg, report, request.carrying(Handback(self.book.take(Stage.VOID))))
 
     def _next_leases(self) -> LeaseRequest:
         """The request that goes with the next message."""
@@ -209,7 +209,7 @@ class Worker(Driver):
         Leases arrive with replies, so those for one exchange come with the reply before. They are requested at once
         if most are missing, as in the first exchange of a pass, in which the worker would otherwise wait.
         """
-        method, used, steps = self.method, max(1, len(self.report.used)), len(self.report.losses)
+        method, used, steps = self.method, max(1, len(self.book.at(Stage.STEPPED))), len(self.report.losses)
         if not method.late:
             return used
         reserve = math.ceil(used / steps) * (min(method.late, steps) + method.overtime)
@@ -243,13 +243,9 @@ class Worker(Driver):
                 allowed = 0 if isinstance(self.method, GradientServer) else self.conduct.max_nonfinite
                 if sends and self.nonfinite <= allowed:
                     self._hand_in()
-                # unless it is done, other workers get the minibatches that it has begun
-                used = self.report.used + self.book.begun if done and sends else []
-                last = Progress(
-                    used=used, failed=self.book.failed, skipped=self.book.skipped, trained=self.book.trained
-                )
-                last.may_return, last.warnings = farewell.may_return, self.report.warnings
-                self.exchange.leave(done, last, farewell.values)
+                last = Progress(warnings=self.report.warnings)
+                last.used = self._take_report().used if done and sends else []
+                self.exchange.leave(done, self._add_rest(last, farewell._replace(done=done)), farewell.values)
                 return
             except LinkLost as lost:
                 # a `MessageRejected` would be counted as a failed step
@@ -274,7 +270,7 @@ class Worker(Driver):
         else:
             messages = () if self.free else (method.push(node.state),)
         for msg in messages:
-            report, self.report = self.report, Progress()
+            report = self._take_report()
             report.handed_in = hands_in
             self.sending = "its last steps" if report.losses else "the rest of its updates"
             self._push_last(msg, report)
