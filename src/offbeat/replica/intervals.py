@@ -54,8 +54,6 @@ class Intervals:
                 self._reached[interval] = step
                 self.kept.hurry()
             if missed := [due for due in steps if not (passes.alone or is_near(step, due, interval))]:
-                named = f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}"
-                text = f"it has missed what its script does every {interval} steps at {named}: the run is at {step}"
-                passes.warn_host(text, text)
+                passes.report_missed(f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}")
             self._answers[interval] = now, steps[len(missed) :]
         return [] if passes.ranks.rank else list(self._answers[interval][1])

@@ -104,7 +104,7 @@ class ModelSync:
         then repeats the step's minibatches, and the model gets the worker's parameters."""
         if self.recover():
             return True
-        if not self._has_rejoined:
+        if not (self._has_rejoined or (self._is_latecomer and self.flat.touched())):
             return False
         with self.exchanging():
             self.worker.book.void()
@@ -114,6 +114,11 @@ class ModelSync:
     @property
     def _has_rejoined(self) -> bool:
         return self._joins != self.worker.joins
+
+    @property
+    def _is_latecomer(self) -> bool:
+        """Whether the worker has had a pass without a step, in a run that has begun. Its edits cannot count."""
+        return self.shipped and not self.stepped and bool(self.worker.others.steps or self.worker.terms.step)
 
     def load(self, keep_gradients: bool = False) -> None:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
@@ -220,9 +225,8 @@ class ModelSync:
         A worker with timed rounds would send it at once. Its own parameters are also the shipped ones, so it has nothing
         to write until a step follows. Nor is it urgent to write those of a worker that has joined again.
         """
-        return (
-            self.stepped and (self.worker.is_clocked or self._has_rejoined) and self.custody.contents is Contents.SCRIPT
-        )
+        may_wait = self._is_latecomer or (self.stepped and (self.worker.is_clocked or self._has_rejoined))
+        return may_wait and self.custody.contents is Contents.SCRIPT
 
     def vouch(self) -> None:
         """Make sure that `custody` has no doubt about the model as it is now, at the end of a step."""
@@ -382,7 +386,7 @@ class ModelSync:
     def offer_initial(self) -> None:
         """Let the run begin at weights that the script has loaded before the worker's first step, if no gradient was
         taken in it."""
-        if self.stepped or not self.flat.touched():
+        if self.stepped or self._is_latecomer or not self.flat.touched():
             return
         self.await_start()
         with self.guard.driving():

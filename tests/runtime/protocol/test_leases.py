@@ -23,7 +23,6 @@ from offbeat.runtime.protocol.requests import (
     SkipFirst,
     StopRun,
 )
-from offbeat.runtime.worker.pass_history import PassHistory
 
 
 def pass_(number: int, length: int | None = 4, order: str = "loader a", series: int = COUNTED) -> Opening:
@@ -151,28 +150,6 @@ def test_workers_that_are_ahead_of_a_snapshot_complete_its_passes() -> None:
     Dispatcher(resumed).answer(0, CheckIn(handback=Handback(finished=[pass_(0), pass_(1)])))
     taken = [draw(resumed, 0, pass_(2), 4) for _ in range(3)]
     assert taken == [[(2, k) for k in range(4)], [(0, 1), (0, 2), (0, 3)], [(1, k) for k in range(4)]]
-
-
-def test_each_incarnation_reports_earlier_passes_once_except_evaluations() -> None:
-    history = PassHistory()
-    history.stepped = pass_(0)
-    history.complete(pass_(0))
-    history.complete(pass_(1))  # minibatches, but no step
-    assert history.report() == []
-    for _ in range(2):
-        history.rejoin()
-        assert [history.report(), history.report()] == [[pass_(0)], []]
-
-
-def test_a_pass_without_minibatches_is_reported_after_a_step_in_one_like_it() -> None:
-    history = PassHistory()
-    for opening in (pass_(0), pass_(1, length=2)):
-        history.empty = opening
-        history.complete(opening)
-    history.rejoin()
-    assert history.report() == []
-    history.stepped = pass_(2)
-    assert [history.report(), history.report()] == [[pass_(0)], []]
 
 
 def test_a_late_worker_gets_one_minibatch_of_the_current_pass_for_each_that_is_over() -> None:

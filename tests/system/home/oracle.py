@@ -19,7 +19,8 @@ from .pcs import Home
 from .script import LAST_RATE, Diary, Machine, Script, Traits, marks_of
 
 ABOUT = 30
-"""Steps, of 120, by which a learning rate or a file may be off: the other workers are in the middle of their rounds."""
+"""Steps, of 120, by which a learning rate or a file may be off: the other workers are in the middle of their rounds.
+It may be twice as far ahead of the run, since a worker's place in the data is as far ahead as its reserve reaches."""
 RESUME = re.compile("[Rr]esume the run")
 
 
@@ -42,7 +43,7 @@ def differences(home: Home, is_disturbed: bool, resumes: int) -> list[str]:
     if not (home.launcher.pc.folder / "run/model.pt").exists():
         return [f"there is no model: {home.launcher.supervisor.why}", *_errors(home)]
     model = marks_of(torch.load(home.launcher.pc.folder / "run/model.pt")["w"])
-    right = alone(replace(home.traits, read_ahead=0, dtype=torch.float32))
+    right = alone(replace(home.traits, read_ahead=0, scaler=False, ema=False, reduce=True, dtype=torch.float32))
     found = [
         *_errors(home),
         *_rates(home, right, model),
@@ -90,7 +91,7 @@ def _rates(home: Home, right: Diary, marks: frozenset[int]):
     """A step has about the rate of the run's progress. After the run has gone back, it may have a later one."""
     steps, furthest = home.traits.steps, 0
     for mark, gradient in enumerate(home.diary.gradients):
-        furthest = max(furthest, gradient.progress)
+        furthest = max(furthest, gradient.progress + home.diary.failures)
         if mark in marks and gradient.progress >= 0:
             highest = right.gradients[max(0, min(gradient.progress - ABOUT, steps - 1))].rate
             lowest = right.gradients[furthest + 2 * ABOUT].rate if furthest + 2 * ABOUT < steps else LAST_RATE
@@ -110,7 +111,11 @@ def _files(home: Home, right: Diary, is_disturbed: bool):
     """Each file has the model that its name says, and the terminal names those that are missing."""
     files = home.diary.files
     for file in files:
-        if abs(len(file.marks | home.given_up) - file.step) > ABOUT and abs(len(file.marks) - file.step) > ABOUT:
+        if (
+            not len(file.marks) - ABOUT
+            <= file.step
+            <= len(file.marks | home.given_up) + 2 * ABOUT + home.diary.failures
+        ):
             yield f"the file of {file.name} has the model of step {len(file.marks)}"
     finals = [file for file in files if file.name == "final" and file.pc == home.launcher.pc.name]
     yield from _minibatches(home, right, "the final file", finals[-1].marks) if finals else ["there is no final file"]

@@ -175,7 +175,7 @@ class Play:
         pc.machine.fault = pc.machine.fault or "garbage"
 
     def _bad_card(self, pc: PC) -> None:
-        if pc.number and pc in self.home.guests:
+        if pc in self.home.guests and not any(other.machine.fault == "nan" for other in self.home.pcs):
             pc.machine.fault = "nan"
 
     def _stand_by(self, pc: PC) -> None:

@@ -77,6 +77,7 @@ class Diary:
     sums: list[tuple[int, int, int]] = field(default_factory=list)  # the worker, the epoch, and the result of `reduce`
     files: list[File] = field(default_factory=list)  # in the order in which they were written
     wrong_weights: int = 0  # minibatches of a validation that have seen other weights than the script had loaded
+    failures: int = 0  # gradients that were not finite
     progress: Callable[[], int] = lambda: 0
 
 
@@ -171,6 +172,7 @@ class Script:
         self.diary.gradients.append(Gradient(epoch, examples, rate, self.diary.progress()))
         machine.compute()
         fault, machine.fault = machine.fault, "nan" if machine.fault == "nan" else ""
+        self.diary.failures += fault == "nan"
         if fault == "error":
             raise RuntimeError("the script fails")
         self.optimizer.is_full, factor = fault == "memory", {"garbage": 1e30, "nan": torch.nan}.get(fault, 1.0)

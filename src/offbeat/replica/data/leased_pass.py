@@ -108,6 +108,7 @@ class LeasedPass:
                     if worker.wants_sample and not self._has_answered and passes.running == 1:
                         self._has_answered = True
                         self._send_sample()
+                    passes.remind_host()
                     passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
                     if self._begin():
                         yield minibatch

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ...runtime.protocol.done import Done
 from ...runtime.protocol.minibatches import COUNTED, Key, Lease, Opening
-from ...runtime.protocol.requests import A, AskEpoch, HostRequest, KeepLast, note_request
+from ...runtime.protocol.requests import A, AskEpoch, HostRequest, KeepLast, Tell, note_request
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
@@ -120,7 +120,9 @@ class Passes:
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
         self._main_epoch: int | None = None  # see `reach_epoch`
-        self._announced: object = None  # see `keep_last`
+        self._announced: Opening | None = None  # see `keep_last`
+        self._notes: dict[str, str] = {}  # that this process has written
+        self._joins = worker.joins  # see `remind_host`
         self._first_epoch: int | None = None  # that the script has named
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
         self._logged = set[str]()
@@ -165,8 +167,7 @@ class Passes:
         first = int(self.note(MAIN_EPOCH) or epoch) if last is None else last + 1
         if first < epoch and (last is None or self.has_plain_epochs):  # a plain loop may leave out numbers
             missed = f"epoch {first}" if first + 1 == epoch else f"epochs {first} to {epoch - 1}"
-            text = f"it has missed the end of {missed}, and with it what its script does there, such as saving"
-            self.warn_host(text, text)
+            self.report_missed(f"the end of {missed}")
         self.note(MAIN_EPOCH, str(epoch))
 
     def resume(self, done: Done, first: int, step: int, start: int) -> None:
@@ -212,8 +213,8 @@ class Passes:
         """If the script `keeps_last`, and ``opening`` is the run's last pass, tell the host so, once."""
         if not self.keeps_last or self.alone or self.worker.left or self.running != 1 or self.end is None:
             return
-        if opening is not None and self._announced != (opening, self.worker.joins):
-            self._announced = opening, self.worker.joins
+        if opening is not None and self._announced != opening:
+            self._announced = opening
             self.request(KeepLast(opening))
 
     @property
@@ -288,6 +289,13 @@ class Passes:
         self.minibatches += 1
         self.position = max(self.position, position)
 
+    def remind_host(self) -> None:
+        """After the worker has joined again, repeat what a host that has gone back to a snapshot may not know."""
+        if self._joins != self.worker.joins:
+            self._joins, self._announced = self.worker.joins, None
+            for name, text in self._notes.items():
+                self.request(note_request(name, text, keeps_earlier=True))
+
     def note_step(self) -> None:
         """Record that the worker has taken a step."""
         self.guard.stepped()
@@ -295,11 +303,15 @@ class Passes:
 
     def note(self, name: str, text: str | None = None) -> str:
         """The run's note of this ``name``, after it was set to ``text`` if there is one: see `protocol.notes`."""
+        if text is not None:
+            self._notes[name] = text
         return self.request(note_request(name, text)).text
 
     def first_note(self, name: str, text: str | None) -> str:
         """As `note`, but a text that the run has already stays."""
-        return self.request(note_request(name, text, keeps_earlier=True)).text
+        if text := self.request(note_request(name, text, keeps_earlier=True)).text:
+            self._notes[name] = text
+        return text
 
     def request(self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""
@@ -315,6 +327,13 @@ class Passes:
         if kind not in self._logged and not self.alone:
             self.worker.report.warnings.append(text[:2000])
         self.warn_once(kind, f"worker {self.worker.terms.worker}: {text}")
+
+    def report_missed(self, what: str) -> None:
+        """Tell the terminals that the main worker has not been there for ``what``."""
+        text = f"it has missed {what}, and with it what its script does there, such as saving"
+        self.warn_once(text, f"worker 0: {text}")
+        if not self.worker.left:
+            self.request(Tell(text))
 
     def report_refusal(self, reason: str) -> None:
         """Tell the host's terminal why this worker, which ``reason`` calls "it", is about to raise an error."""

@@ -58,6 +58,7 @@ class StreamedPass:
         while self.has_more():
             index, item = self._ahead.popleft()
             lease, self.done = Lease(*self.key, index), index + 1
+            passes.remind_host()
             passes.model.show_own()
             passes.worker.book.begin(Ticket(lease), share)
             passes.count(lease, self.first + index + self._is_step(item))

@@ -128,7 +128,7 @@ class Dispatcher:
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
             case r.AskTally():
                 return r.OwnTally(self.tallies.of(worker))
-            case r.CheckIn() | r.AskStandby():
+            case r.CheckIn() | r.AskStandby() | r.Tell():
                 pass
             case _:
                 assert_never(request)

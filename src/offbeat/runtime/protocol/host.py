@@ -248,7 +248,7 @@ class HostMachine(ABC, Generic[S]):
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Handle an event, and return its effects in the order in which they are to be carried out."""
-        self.now, self._effects = now, []
+        self.now, self._effects, had_begun = now, [], self.course.has_begun or self.gradients
         match event:
             case Opened(link, _, is_local):
                 self.links[link] = self._new_session(link, is_local)
@@ -270,6 +270,10 @@ class HostMachine(ABC, Generic[S]):
             case DeadlinePassed() if now >= self._next_beat:
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()
+        if self.course.has_begun and self.course.has_main and not had_begun:
+            self._emit(
+                Save()
+            )  # workers keep no copy of the start, so a restarted host would begin with trained weights
         self._after_event()
         self._drop_old_values()
         self._answer_enders()
@@ -561,7 +565,7 @@ class HostMachine(ABC, Generic[S]):
             raise Refusal("the worker's model is not finite: check how it is initialised or loaded")
         self._begin_run(x)
         self.began, self.records.pilot = self.now, self._new_pilot()
-        if self.model_form.is_large:  # workers keep no copy of it, so a restarted host would begin with trained weights
+        if self.model_form.is_large and not self.course.has_main:  # see `handle`
             self._emit(Save())
 
     def _new_pilot(self) -> Pilot:

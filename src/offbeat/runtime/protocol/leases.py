@@ -188,9 +188,10 @@ class Pass(SavedPass):
         self.next += 1
         return self.next - 1
 
-    def draw(self, worker: int, count: int, reserved: int, stride: float = 1.0) -> Iterator[int]:
+    def draw(self, worker: int, count: int, reserved: int, stride: float = 1.0, retries: bool = True) -> Iterator[int]:
         """Yield up to ``count`` minibatches, about ``stride`` apart. The worker's first one may be reserved for another
-        worker. After it, the last ``reserved`` ones are left, not counting those that failed."""
+        worker. After it, the last ``reserved`` ones are left, not counting those that failed. It gets
+        those only if it ``retries``."""
         passed, target = list[int](), -math.inf
         for wanted in range(count, 0, -1):
             if self.is_training and (skippers := next((s for s in self.offers if worker not in s), None)):
@@ -204,7 +205,7 @@ class Pass(SavedPass):
                 while index + max(1, stride - 1) <= target and len(self.returned) + self.new > reserved + wanted:
                     passed.append(index)
                     index = self._pop()
-            elif self.retries:  # last, so that other workers may retry them, at other parameters
+            elif self.retries and retries:  # last, so that other workers may retry them, at other parameters
                 index = self.retries.pop(0)
             else:
                 break
@@ -244,6 +245,7 @@ class Leases:
         self.other_lengths: list[str] = []  # what `_compare_length` has found
         self._newest: dict[int, tuple[int, int]] = {}  # by series: the number and length of the newest pass
         self.limit: int | None = None  # the position at which the scripts end the training, if that is known
+        self._sound: dict[int, bool] = {}  # see `_is_sound`
         self._stepless = 0  # in passes that are over
 
     # workers
@@ -490,6 +492,7 @@ class Leases:
                 stream.advance_partition(worker, lease.minibatch + 1)
         for _, _, key in self._end_leases(worker, leases):
             self.used += 1
+            self._sound[worker] = True
             self._close(key)
 
     def take_back(self, worker: int, handback: Handback) -> None:
@@ -516,14 +519,21 @@ class Leases:
                 continue
             if key == TASK.key:
                 heapq.heappush(pass_.returned, index)
-            elif index in pass_.failed:
+            elif index in pass_.failed and self._is_sound(worker, False):
                 pass_.failed.discard(index)
                 aside.append(Lease(*key, index))
                 self._close(key)
             else:
                 pass_.failed.add(index)
                 pass_.retries.append(index)
+                self._sound[worker] = False
         return aside
+
+    def _is_sound(self, worker: int, default: bool) -> bool:
+        """Whether a worker has used a minibatch since one last failed there. If not, its card may be to blame, so second
+        attempts are left to other workers, if the run has any."""
+        is_alone = self.workers == 1 and not worker and all(other == worker for other, _ in self.came)
+        return is_alone or self._sound.get(worker, default)
 
     def offer(self, worker: int, leases: Sequence[Lease], trained: Iterable[Opening] = ()) -> None:
         """Record that a worker's script has skipped minibatches or items of a stream, and has ``trained`` in passes."""
@@ -746,7 +756,7 @@ class Leases:
         # one that has found nothing in this pass may have ended its loop, and would not come for a returned minibatch
         may_come = (w for w in self.held if last[w] < number or (last[w] == number and w not in self.starved))
         reserved = sum(w not in pass_.served for w in may_come if w != worker and w not in self.ahead)
-        indices = pass_.draw(worker, count, 0 if two_ahead else reserved, stride)
+        indices = pass_.draw(worker, count, 0 if two_ahead else reserved, stride, self._is_sound(worker, True))
         leases = [Lease(series, number, index) for index in indices]
         self.held[worker].update(dict.fromkeys(leases))
         self.leased += len(leases)

@@ -22,7 +22,7 @@ from .dispatcher import Dispatcher, opened_by
 from .done import Tally
 from .events import INFO, WARNING, Effect, Log, Record
 from .minibatches import Lease, remedy
-from .requests import A, CompareData, HostRequest, LeaseRequest
+from .requests import A, CompareData, HostRequest, LeaseRequest, Tell
 from .sessions import Session, State
 
 IN_A_ROW = 5
@@ -96,6 +96,8 @@ class Records:
         if bulletin.refused:
             self.refused += 1
             self.tell(session, f"it is refused: {bulletin.refused}")
+        elif isinstance(request, Tell):
+            self.tell(session, request.text)
         elif bulletin.warning and isinstance(request, CompareData):
             self.tell(session, bulletin.warning)
         elif session.warning and opening and not bulletin.waits and not bulletin.warning:

@@ -8,7 +8,7 @@ travel with a message and its reply. Whatever their job, each request takes a `H
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Generic, NamedTuple, Self, TypeVar, get_args
+from typing import Annotated, Generic, NamedTuple, Self, TypeVar, get_args
 
 import msgspec
 
@@ -246,6 +246,12 @@ def note_request(name: str, text: str | None, keeps_earlier: bool = False) -> Ho
     return ReadNote(name) if text is None else WriteNote(name, text, keeps_earlier)
 
 
+class Tell(HostRequest[Noted]):
+    """Sends a warning for the terminals at once. One in a report would be lost with its round."""
+
+    text: Annotated[str, msgspec.Meta(max_length=2000)]
+
+
 class ShareRates(HostRequest[Noted]):
     """Reports learning ``rates`` that the worker's script has set, for all workers."""
 
@@ -276,6 +282,6 @@ class AskTally(HostRequest[OwnTally]):
 
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
-    | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby
+    | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell
 )  # fmt: skip
 AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally

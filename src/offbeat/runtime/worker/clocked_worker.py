@@ -28,6 +28,7 @@ class ClockedWorker(Worker):
 
     method: ClockedMethod
     _per_step = 1  # minibatches in the last step
+    _answered = 0  # the last incarnation that has had a reply to a message, by its `joins`
 
     # steps
 
@@ -73,6 +74,10 @@ class ClockedWorker(Worker):
     def _push(self, msg: Message, request: LeaseRequest) -> None:
         self.exchange.unpack_next(self.method.reply_unpacker(self.node.state, msg))
         super()._push(msg, request)
+
+    def _take_reply(self) -> Message:
+        self._answered = self.joins
+        return super()._take_reply()
 
     # standing by
 
@@ -159,7 +164,8 @@ class ClockedWorker(Worker):
 
     def _reserve(self, minibatches: int, opening: Opening | None = None) -> LeaseRequest:
         """A request for so many ``minibatches`` in advance, within this worker's share of its pass."""
-        pace = self.method.ahead(self.node.state).pace * (self.book.per_step or 1)
+        is_planned = self._answered == self.joins  # else its pace seems tiny, and its reserve would lie far ahead
+        pace = self.method.ahead(self.node.state).pace * (self.book.per_step or 1) if is_planned else 0.0
         return LeaseRequest(opening, minibatches, this_pass_only=True, ahead=True, pace=pace)
 
     # leaving
