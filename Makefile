@@ -48,7 +48,7 @@ test-system: install
 OLDEST := transformers==5.8.0 huggingface_hub==1.33.0 tokenizers==0.22.2 accelerate==1.10.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0
 test-all: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[trainers]'
-	$(BIN)/python -m pytest $(PARALLEL)
+	$(BIN)/python -m pytest $(PARALLEL) --hypothesis-profile fresh
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target build/oldest $(OLDEST)
 	PYTHONPATH=build/oldest $(BIN)/python -m pytest $(PARALLEL) -W ignore::DeprecationWarning \
 		tests/integrations/test_huggingface.py tests/integrations/test_lightning.py tests/integrations/test_accelerate.py \

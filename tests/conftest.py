@@ -6,16 +6,19 @@ import gc
 import gzip
 import math
 import os
+import random
 import signal
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
+from hypothesis import settings
 
 import offbeat as ob
-from offbeat.replica.exit import _process
+from offbeat.replica.exit import ExitGuard, _process
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.worker.host_link import HostLink
 from tests.support.cases import COLLECTED
@@ -30,9 +33,14 @@ from tests.support.runs import (
 )
 from tests.support.sweeps import SLOW, further
 from tests.support.virtual_runs import Clock
+from tests.support.world import Process
 
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, stopped workers would have another exit status
 os.environ["OFFBEAT_ALLOW_CPU"] = "1"  # on a machine with a GPU, each run would have a warning
+
+settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
+settings.register_profile("fresh", derandomize=False, deadline=None)  # `make test-all` has --hypothesis-profile fresh
+settings.load_profile("seeded")
 
 SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "test_disaster.py"}
 """Files that run first, so that no pytest process is still busy with one of them when all others have finished."""
@@ -141,9 +149,20 @@ def serve(tmp_path: Path) -> Iterator[Callable[..., ServerThread]]:
 
 
 @pytest.fixture
-def clock(tmp_path: Path) -> Iterator[Clock]:
-    """A world with a virtual clock, in which `Clock.serve` starts hosts. Its processes end with the test."""
-    clock = Clock(tmp_path)
+def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
+    """A world with a virtual clock, in which `Clock.serve` starts hosts. Its processes end with the test.
+
+    The random generators have a fixed seed. Its replicas live as long as the test, because one that is collected would
+    leave its run from a real thread.
+    """
+    clock, replicas, joined = Clock(tmp_path), list[object](), ExitGuard.joined
+
+    def keep(guard: ExitGuard, driver: Any, owner: Any = None, *args: Any) -> None:
+        replicas.extend([owner] if isinstance(guard._system, Process) else [])
+        joined(guard, driver, owner, *args)
+
+    monkeypatch.setattr(ExitGuard, "joined", keep)
+    torch.manual_seed(0), random.seed(0), np.random.seed(0)
     with time_limit():
         yield clock
     clock.close()

@@ -1,10 +1,8 @@
-"""Real runs in which one worker computes garbage, or all diverge. Each worker is a thread."""
+"""Runs in which one worker computes garbage, or all diverge, on a virtual clock."""
 
 from __future__ import annotations
 
 import math
-import threading
-import time
 from collections import Counter
 
 import pytest
@@ -15,7 +13,7 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.host import HostMachine
 from offbeat.runtime.protocol.screen import KNOWN, STRIKES
 from tests.support.census import use_small_blocks
-from tests.support.runs import wait_until
+from tests.support.virtual_runs import compute
 
 from .test_real_runs import DATA, error, make, together
 
@@ -40,7 +38,7 @@ def train_until(replica: ob.Replica, is_over, before_step=lambda replica: None) 
             loss.backward()
             before_step(replica)
             replica.step(loss)
-            time.sleep(0.001)  # rounds go by the clock
+            compute(replica, 0.001)  # rounds go by the clock
         if epoch and is_over():
             replica.stop()
     replica.leave()
@@ -67,11 +65,11 @@ def is_known(run, worker: int) -> bool:
     ],
     ids=["garbage", "a bit", "a bit in blocks", "alone", "a long round", "gradients", "outer steps"],
 )
-def test_one_fault_reaches_no_model_and_loses_no_minibatch(serve, monkeypatch, fault, method, workers, is_large):
+def test_one_fault_reaches_no_model_and_loses_no_minibatch(clock, monkeypatch, fault, method, workers, is_large):
     if is_large:
         use_small_blocks(monkeypatch, 1)
     method = method or (ob.AddedMoves(seconds=0.02) if workers == 1 else None)  # else its rounds grow without end
-    run, pending = serve(RunConfig(method, workers=workers, beat=0.05)), [fault]
+    run, pending = clock.serve(RunConfig(method, workers=workers, beat=0.05)), [fault]
 
     def before_step(replica):
         if replica.id == workers - 1 and pending and is_known(run, replica.id):
@@ -91,23 +89,23 @@ def test_one_fault_reaches_no_model_and_loses_no_minibatch(serve, monkeypatch, f
 
 
 @pytest.mark.parametrize("fault", [garbage, not_a_number])
-def test_a_worker_that_keeps_going_wrong_is_sent_away_and_the_rate_stays(serve, fault):
-    run, is_broken, is_gone = serve(RunConfig(workers=2, beat=0.05, linger=0.1)), threading.Event(), threading.Event()
+def test_a_worker_that_keeps_going_wrong_is_sent_away_and_the_rate_stays(clock, fault):
+    run, is_broken, is_gone = clock.serve(RunConfig(workers=2, beat=0.05, linger=0.1)), [], []
 
     def before_step(replica):
         if is_known(run, 1):
-            is_broken.set()
-        if is_broken.is_set():
+            is_broken.append(True)
+        if is_broken:
             fault(replica)
 
     def work(worker):
         replica = make(run, worker)
         if not worker:
-            return train_until(replica, is_gone.is_set)
+            return train_until(replica, lambda: is_gone)
         with pytest.raises(ValueError, match="It is sent away"):
             train_until(replica, lambda: False, before_step)
         replica.leave(done=False)
-        return is_gone.set()
+        return is_gone.append(True)
 
     together(run, work)
     warnings = texts(run, "warning")
@@ -118,9 +116,9 @@ def test_a_worker_that_keeps_going_wrong_is_sent_away_and_the_rate_stays(serve, 
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_run_rolls_back_at_once_if_all_workers_diverge(serve, monkeypatch, workers):
+def test_a_run_rolls_back_at_once_if_all_workers_diverge(clock, monkeypatch, workers):
     """No snapshot is written, no script fails, and the host never has a machine without the run."""
-    run = serve(RunConfig(workers=workers, beat=0.05, every=1000.0))
+    run = clock.serve(RunConfig(workers=workers, beat=0.05, every=1000.0))
     kept_old = []
 
     def take_over(machine, old, x, usual=HostMachine.take_over):
@@ -132,7 +130,7 @@ def test_a_run_rolls_back_at_once_if_all_workers_diverge(serve, monkeypatch, wor
     def before_step(replica):
         if run.machine.records.pilot.retreats == 0 and run.machine.gradients > 20:
             not_a_number(replica)
-        wait_until(lambda: run.machine.change is None, "the host to go back")
+        clock.wait_until(lambda: run.machine.change is None, "the host to go back")
 
     def is_over():
         return run.machine.records.pilot.retreats and all(is_known(run, worker) for worker in range(workers))
@@ -144,8 +142,8 @@ def test_a_run_rolls_back_at_once_if_all_workers_diverge(serve, monkeypatch, wor
     assert (run.machine.admission.method.scale, run.machine.records.sent_away) == (0.25, set())
 
 
-def test_a_steep_warm_up_and_large_edits_pass(serve):
-    run, steps = serve(RunConfig(workers=2, beat=0.05)), Counter()
+def test_a_steep_warm_up_and_large_edits_pass(clock):
+    run, steps = clock.serve(RunConfig(workers=2, beat=0.05)), Counter()
 
     def before_step(replica):
         steps[replica.id] += is_known(run, replica.id)
@@ -165,20 +163,20 @@ def test_a_steep_warm_up_and_large_edits_pass(serve):
     assert "diverged" not in {each.what for each in run.trace().incidents}
 
 
-def test_a_newcomer_does_not_wait_for_the_long_round_of_a_worker_that_was_alone(serve):
-    run = serve(RunConfig(ob.AddedMoves(seconds=3600.0), beat=0.05, linger=0.1))
-    is_over = threading.Event()
+def test_a_newcomer_does_not_wait_for_the_long_round_of_a_worker_that_was_alone(clock):
+    run = clock.serve(RunConfig(ob.AddedMoves(seconds=3600.0), beat=0.05, linger=0.1))
+    is_over = []
 
     def work(worker):
         if worker:
-            wait_until(lambda: run.machine.running and run.machine.gradients, "the first round")
+            clock.wait_until(lambda: run.machine.running and run.machine.gradients, "the first round")
         replica = make(run, worker)
-        while not is_over.is_set():  # no pass ends, which would end the round too
+        while not is_over:  # no pass ends, which would end the round too
             replica.model(DATA[0][0]).square().mean().backward()
             replica.step()
-            time.sleep(0.001)
+            compute(replica, 0.001)
             if worker and replica.worker.node.step > 20:
-                is_over.set()
+                is_over.append(True)
         replica.leave()
 
     together(run, work)

@@ -1,10 +1,7 @@
-"""The automatic mode and the watchdog with a host and several workers, each in a thread."""
+"""The automatic mode and the watchdog with a host and several workers, on a virtual clock."""
 
 import copy
 import re
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -15,18 +12,18 @@ from offbeat.core import compression
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.census import use_small_blocks
-from tests.support.runs import wait_until
 from tests.support.small import vector
+from tests.support.virtual_runs import compute
 
 INPUTS = torch.randn(64, 8, 4, generator=torch.Generator().manual_seed(0))
 DATA = [(x, x @ torch.tensor([[1.0], [-2.0], [0.5], [3.0]])) for x in INPUTS]
-MAKING = threading.Lock()
+STEP = 0.001
+"""Virtual seconds for a gradient."""
 
 
 def make(run, worker, lr=0.05, **options):
-    with MAKING:
-        torch.manual_seed(0)
-        model = nn.Linear(4, 1)
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.5)
     return ob.Replica(model, optimizer=optimizer, rendezvous=run and run.rendezvous(worker), **options)
 
@@ -38,6 +35,7 @@ def train(replica, epochs, before_step=lambda replica: None, passes_loss=True):
         for x, y in replica.shard(DATA):
             loss = (replica.model(x) - y).square().mean()
             loss.backward()
+            compute(replica, STEP)
             before_step(replica)
             replica.step(loss if passes_loss else None)
             begun += 1
@@ -46,8 +44,7 @@ def train(replica, epochs, before_step=lambda replica: None, passes_loss=True):
 
 
 def together(run, work, workers=2):
-    with ThreadPoolExecutor(workers) as pool:
-        results = [future.result() for future in [pool.submit(work, worker) for worker in range(workers)]]
+    results = run.clock.map(work, range(workers))
     run.join()
     return results
 
@@ -67,13 +64,13 @@ def test_alone_it_is_the_optimizer_bit_for_bit():
     assert torch.equal(replica.model.weight, plain.weight)
 
 
-def test_a_run_adds_moves_says_what_to_expect_and_uses_each_minibatch_once(serve):
-    run, joined = serve(RunConfig(workers=2, beat=0.05)), threading.Barrier(2)
+def test_a_run_adds_moves_says_what_to_expect_and_uses_each_minibatch_once(clock):
+    run, joined = clock.serve(RunConfig(workers=2, beat=0.05)), clock.barrier(2)
 
     def work(worker):
         replica = make(run, worker)
-        joined.wait(60)
-        return train(replica, 8, lambda replica: time.sleep(0.002))
+        joined()
+        return train(replica, 8, lambda replica: compute(replica, STEP))
 
     together(run, work)
     trace = run.trace()
@@ -87,15 +84,15 @@ def test_a_run_adds_moves_says_what_to_expect_and_uses_each_minibatch_once(serve
 
 
 @pytest.mark.parametrize("named", [None, ob.Automatic()], ids=["by default", "by the launcher"])
-def test_a_run_is_resumed(serve, named):
-    run = serve(RunConfig(named, beat=0.05))
+def test_a_run_is_resumed(clock, named):
+    run = clock.serve(RunConfig(named, beat=0.05))
     replica = make(run, 0)
     for x, y in replica.shard(DATA):
         (replica.model(x) - y).square().mean().backward()
         replica.step()
     replica.leave(done=False)
     run.stop()
-    run = serve(RunConfig(named, beat=0.05), resume=True)
+    run = clock.serve(RunConfig(named, beat=0.05), resume=True)
     resumed = make(run, 0)
     assert torch.equal(resumed.model.weight, replica.model.weight)
     train(resumed, 3)
@@ -121,36 +118,43 @@ def _sizes(request, monkeypatch):
 
 def wide(kind="AdamW"):
     """A model that is large enough for codecs, and its optimizer."""
-    with MAKING:
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 1))
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 1))
     return model, OPTIMIZERS[kind](model.parameters())
 
 
 def joined(run, worker, barrier, method=None, kind="AdamW"):
     model, optimizer = wide(kind)
     replica = ob.Replica(model, method, optimizer=optimizer, rendezvous=run.rendezvous(worker))
-    barrier.wait(60)
+    barrier()
     return replica, model, optimizer
 
 
-def steps(replica, pause=0.002):
+def steps(replica, seconds=0.002):
     """One pass. It yields after each step."""
     for x, y in replica.shard(WIDE):
         (replica.model(x) - y).square().mean().backward()
-        time.sleep(pause)
+        compute(replica, seconds)
         replica.step()
         yield
 
 
 @pytest.mark.usefixtures("_sizes")
-@pytest.mark.parametrize(("kind", "transport"), [*((kind, "tcp") for kind in OPTIMIZERS), ("AdamW", "shared")])
-def test_one_launched_worker_is_the_optimizer_bit_for_bit(serve, kind, transport):
-    run = serve(RunConfig(beat=0.05, transport=transport))
-    replica, model, _ = joined(run, 0, threading.Barrier(1), kind=kind)
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_one_launched_worker_is_the_optimizer_bit_for_bit(clock, kind):
+    compare_with_the_optimizer(clock.serve(RunConfig(beat=0.05, transport="tcp")), kind)
+
+
+@pytest.mark.usefixtures("_sizes")
+def test_one_worker_with_shared_memory_is_the_optimizer_bit_for_bit(serve):
+    compare_with_the_optimizer(serve(RunConfig(beat=0.05, transport="shared")), "AdamW")
+
+
+def compare_with_the_optimizer(run, kind):
+    replica, model, _ = joined(run, 0, lambda: None, kind=kind)
     plain, optimizer = wide(kind)
     for _ in range(3):
-        for k, _ in enumerate(steps(replica, 0)):
+        for k, _ in enumerate(steps(replica)):
             if k % 9 == 0:
                 torch.testing.assert_close(replica.model_state(), dict(model.state_dict()), rtol=0, atol=0)
         for x, y in WIDE:
@@ -164,24 +168,24 @@ def test_one_launched_worker_is_the_optimizer_bit_for_bit(serve, kind, transport
 
 
 @pytest.mark.usefixtures("_sizes")
-def test_after_a_pass_all_workers_have_the_model_of_the_host(serve):
+def test_after_a_pass_all_workers_have_the_model_of_the_host(clock):
     method = ob.AddedMoves(seconds=1000.0, bits=32, overlap=False)  # so that only the end of the pass ends the round
-    run, barrier = serve(RunConfig(method, workers=2, beat=0.05)), threading.Barrier(2)
+    run, barrier = clock.serve(RunConfig(method, workers=2, beat=0.05)), clock.barrier(2)
 
     def work(worker):
         replica, model, _ = joined(run, worker, barrier, method)
         ours = steps(replica)
         next(ours)
-        wait_until(lambda: all(run.machine.records.steps.get(w) for w in range(2)), "the first messages")
+        clock.wait_until(lambda: all(run.machine.records.steps.get(w) for w in range(2)), "the first messages")
         if len(run.machine.server.state.timetable.round.turns) < 2:  # the other was late, and waits for this round
             next(ours)
             replica.model_state()
         next(ours)
-        barrier.wait(60)  # both have a step in this round
+        barrier()  # both have a step in this round
         list(ours)
-        barrier.wait(60)
+        barrier()
         same = torch.equal(vector(model), run.x())
-        barrier.wait(60)
+        barrier()
         replica.leave()
         return same
 
@@ -189,9 +193,9 @@ def test_after_a_pass_all_workers_have_the_model_of_the_host(serve):
 
 
 @pytest.mark.usefixtures("_sizes")
-def test_a_worker_goes_on_from_the_model_that_it_has_asked_for_within_a_round(serve):
+def test_a_worker_goes_on_from_the_model_that_it_has_asked_for_within_a_round(clock):
     method = ob.AddedMoves(seconds=0.05, bits=2, overlap=True)
-    run, barrier = serve(RunConfig(method, workers=2, beat=0.05)), threading.Barrier(2)
+    run, barrier = clock.serve(RunConfig(method, workers=2, beat=0.05)), clock.barrier(2)
 
     def work(worker):
         replica, model, _ = joined(run, worker, barrier, method)
@@ -204,16 +208,17 @@ def test_a_worker_goes_on_from_the_model_that_it_has_asked_for_within_a_round(se
     assert len(run.trace()) == len(WIDE)
 
 
-def test_a_scheduler_does_not_make_a_worker_wait_for_its_reply(serve):
-    """Its first step leaves a note at the host. No reply can come, because the test holds the host's lock."""
-    run = serve(RunConfig(method := ob.AddedMoves(**CODED), beat=0.05))
+def test_a_scheduler_does_not_make_a_worker_wait_for_its_reply(clock):
+    """Its first step leaves a note at the host. No reply can come, because the host is paused."""
+    run = clock.serve(RunConfig(method := ob.AddedMoves(**CODED), beat=0.05))
     model, optimizer = wide()
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
     replica = ob.Replica(model, method, optimizer=optimizer, scheduler=scheduler, rendezvous=run.rendezvous(0))
-    loop = steps(replica, 0)
+    loop = steps(replica)
     next(loop)
-    with ThreadPoolExecutor(1) as pool, run.server.lock:
-        pool.submit(scheduler.step).result(30)
+    run.process.pause(1.0)
+    scheduler.step()
+    assert run.process.paused
     for _ in loop:
         scheduler.step()
     assert run.machine.dispatcher.notes.texts["scheduler 1"] == "1"
@@ -221,11 +226,11 @@ def test_a_scheduler_does_not_make_a_worker_wait_for_its_reply(serve):
 
 
 @pytest.mark.parametrize("launched", [False, True], ids=["alone", "launched"])
-def test_an_edit_after_the_last_step_is_in_the_result(serve, launched):
-    run = serve(RunConfig(ob.AddedMoves(), beat=0.05)) if launched else None
+def test_an_edit_after_the_last_step_is_in_the_result(clock, launched):
+    run = clock.serve(RunConfig(ob.AddedMoves(), beat=0.05)) if launched else None
     model, optimizer = wide()
     replica = ob.Replica(model, ob.AddedMoves(), optimizer=optimizer, rendezvous=run and run.rendezvous(0))
-    list(steps(replica, 0))
+    list(steps(replica))
     model[0].weight.data.clamp_(-0.1, 0.1)
     edited = vector(model)
     replica.finish()
@@ -234,9 +239,9 @@ def test_an_edit_after_the_last_step_is_in_the_result(serve, launched):
 
 @pytest.mark.usefixtures("_sizes")
 @pytest.mark.parametrize("settings", [{}, CODED], ids=["as planned", "coded"])
-def test_frozen_weights_stay_and_an_edit_by_all_workers_counts_once(serve, settings):
+def test_frozen_weights_stay_and_an_edit_by_all_workers_counts_once(clock, settings):
     method = ob.AddedMoves(**settings)
-    run, barrier = serve(RunConfig(method, workers=3, beat=0.05)), threading.Barrier(3)
+    run, barrier = clock.serve(RunConfig(method, workers=3, beat=0.05)), clock.barrier(3)
 
     def work(worker):
         replica, model, _ = joined(run, worker, barrier, method)
@@ -245,7 +250,7 @@ def test_frozen_weights_stay_and_an_edit_by_all_workers_counts_once(serve, setti
         for epoch in range(10):
             list(steps(replica))
             if epoch == 2:
-                barrier.wait(60)
+                barrier()
                 model[2].bias.data.fill_(50.0)
         replica.leave()
 
@@ -257,8 +262,8 @@ def test_frozen_weights_stay_and_an_edit_by_all_workers_counts_once(serve, setti
 
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.usefixtures("no_warm_up")  # it would last for most of the run
-def test_the_optimizer_steps_at_the_tempo_of_the_run_and_keeps_its_own_settings_and_state(serve, kind):
-    run, barrier = serve(RunConfig(workers=2, beat=0.05)), threading.Barrier(2)
+def test_the_optimizer_steps_at_the_tempo_of_the_run_and_keeps_its_own_settings_and_state(clock, kind):
+    run, barrier = clock.serve(RunConfig(workers=2, beat=0.05)), clock.barrier(2)
 
     def work(worker):
         replica, _, optimizer = joined(run, worker, barrier, kind=kind)
@@ -280,19 +285,18 @@ def test_the_optimizer_steps_at_the_tempo_of_the_run_and_keeps_its_own_settings_
 
 
 @pytest.mark.parametrize("is_declared", [False, True])
-def test_a_momentum_of_unknown_meaning_limits_the_gain(serve, is_declared):
-    run, barrier = serve(RunConfig(workers=3, beat=0.05)), threading.Barrier(3)
+def test_a_momentum_of_unknown_meaning_limits_the_gain(clock, is_declared):
+    run, barrier = clock.serve(RunConfig(workers=3, beat=0.05)), clock.barrier(3)
 
     def work(worker):
-        with MAKING:
-            model = nn.Linear(1000, 1)
+        model = nn.Linear(1000, 1)
         optimizer = torch.optim.SGD([{"params": model.parameters(), "mu": 0.9}], 0.01)
         optimizer.offbeat_momentum = {"mu": "sum"} if is_declared else None
         replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker))
-        barrier.wait(60)
+        barrier()
         for _ in replica.steps(150):
             model(torch.randn(1000)).sum().backward()
-            time.sleep(0.005)
+            compute(replica, 0.005)
             replica.step()
         replica.leave()
 
@@ -301,8 +305,8 @@ def test_a_momentum_of_unknown_meaning_limits_the_gain(serve, is_declared):
 
 
 @pytest.mark.parametrize("launched", [False, True], ids=["alone", "launched"])
-def test_a_gradient_that_is_not_finite_does_not_reach_the_optimizer(serve, launched):
-    run = serve(RunConfig(beat=0.05)) if launched else None
+def test_a_gradient_that_is_not_finite_does_not_reach_the_optimizer(clock, launched):
+    run = clock.serve(RunConfig(beat=0.05)) if launched else None
     replica = make(run, 0)
 
     def spoil(replica):
@@ -319,7 +323,7 @@ def ruin_after_a_good_snapshot(run, is_ruinous=lambda: True):
 
     def before_step(replica):
         if run.machine.records.kept.standing > 1e-7:
-            time.sleep(0.003)  # snapshots go by the clock
+            compute(replica, 0.003)  # snapshots go by the clock
         elif is_ruinous():
             ruined.append(True)
             for p in replica.model.parameters():
@@ -329,8 +333,8 @@ def ruin_after_a_good_snapshot(run, is_ruinous=lambda: True):
 
 
 @pytest.mark.parametrize("method", [ob.GapAware(), ob.LocalSGD(period=2)], ids=lambda method: method.name)
-def test_a_run_that_collapses_says_so_and_keeps_its_best_model(serve, method):
-    run = serve(RunConfig(method, beat=0.05, every=0.05))
+def test_a_run_that_collapses_says_so_and_keeps_its_best_model(clock, method):
+    run = clock.serve(RunConfig(method, beat=0.05, every=0.05))
     before_step, _ = ruin_after_a_good_snapshot(run)
 
     together(run, lambda worker: train(make(run, worker, lr=0.01), 30, before_step), 1)
@@ -348,23 +352,23 @@ def uphill(replica):
 
 
 @pytest.mark.parametrize("method", [ob.GapAware(), ob.LocalSGD(period=2)], ids=lambda method: method.name)
-def test_without_the_watchdog_the_same_run_says_nothing(serve, method):
+def test_without_the_watchdog_the_same_run_says_nothing(clock, method):
     for watchdog in True, False:
-        run = serve(RunConfig(method, beat=0.05), folder=str(watchdog))
+        run = clock.serve(RunConfig(method, beat=0.05), folder=str(watchdog))
         together(run, lambda worker, run=run, on=watchdog: train(make(run, worker, watchdog=on), 4, uphill), 1)
         assert bool(run.trace().verdict) == watchdog
 
 
 @pytest.mark.parametrize("method", [ob.ASGD(), ob.AllReduce(), ob.LocalSGD()], ids=lambda method: method.name)
-def test_a_collapse_is_found_without_a_loss(serve, method):
-    run = serve(RunConfig(method, beat=0.05))
+def test_a_collapse_is_found_without_a_loss(clock, method):
+    run = clock.serve(RunConfig(method, beat=0.05))
     together(run, lambda worker: train(make(run, worker, lr=0.75), 2, passes_loss=False), 1)
     assert "training has collapsed" in run.trace().verdict
 
 
 @pytest.mark.parametrize("method", [ob.ASGD(), ob.LocalSGD(period=2)], ids=lambda method: method.name)
-def test_a_loss_that_rises_on_purpose_fails_no_run(serve, method):
-    run = serve(RunConfig(method, beat=0.05))
+def test_a_loss_that_rises_on_purpose_fails_no_run(clock, method):
+    run = clock.serve(RunConfig(method, beat=0.05))
     replica = make(run, 0, lr=0.01)
     for epoch in replica.epochs(12):
         for x, y in replica.shard(DATA):
@@ -377,17 +381,17 @@ def test_a_loss_that_rises_on_purpose_fails_no_run(serve, method):
     assert not run.server.verdict
 
 
-def test_going_back_is_undone_if_the_script_has_changed_its_loss(serve):
-    run = serve(RunConfig(beat=0.05, every=0.05))
+def test_going_back_is_undone_if_the_script_has_changed_its_loss(clock):
+    run = clock.serve(RunConfig(beat=0.05, every=0.05))
     replica, is_switched = make(run, 0, lr=0.02), False
     for _ in replica.epochs(1000):
         for x, y in replica.shard(DATA):
-            wait_until(lambda: run.machine.change is None, "the host to change the model")
+            clock.wait_until(lambda: run.machine.change is None, "the host to change the model")
             is_switched |= run.machine.records.kept.standing < 1e-4
             error = (replica.model(x) - (1 + 2 * is_switched) * y).square().mean()
             error.backward()
             replica.step(error + 100 * is_switched)
-            time.sleep(0.001)  # snapshots and rounds go by the clock
+            compute(replica, STEP)  # snapshots and rounds go by the clock
         if run.machine.records.pilot.was_mistaken:
             break
     replica.stop()
@@ -403,15 +407,15 @@ def test_going_back_is_undone_if_the_script_has_changed_its_loss(serve):
     )
 
 
-def test_an_automatic_run_without_a_saved_model_raises_the_alarm_and_does_not_go_back(serve):
-    run = serve(RunConfig(beat=0.05, every=1000.0))
+def test_an_automatic_run_without_a_saved_model_raises_the_alarm_and_does_not_go_back(clock):
+    run = clock.serve(RunConfig(beat=0.05, every=1000.0))
     together(run, lambda worker: train(make(run, worker, lr=0.5), 4, before_step=uphill), 1)
     # the first leap may be taken for a fault of the machine, depending on where a round ends
     assert [notice.what for notice in run.trace().notices if notice.what != "warning"] == ["alarm", "failed"]
 
 
-def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_rate(serve):
-    run = serve(RunConfig(beat=0.05, every=0.05))
+def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_rate(clock):
+    run = clock.serve(RunConfig(beat=0.05, every=0.05))
     before_step, ruined = ruin_after_a_good_snapshot(run, lambda: not run.machine.records.pilot.retreats)
     after, earlier = [], set()
 
@@ -421,7 +425,7 @@ def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_rate(serve)
         if replica.worker.joins not in earlier and replica.worker.joins == run.machine.joins[0]:
             after.append(replica.model.weight.detach().clone())
         elif run.machine.change is not None:
-            wait_until(lambda: run.machine.change is None, "the host to go back")
+            clock.wait_until(lambda: run.machine.change is None, "the host to go back")
         before_step(replica)
 
     together(run, lambda worker: train(make(run, worker, lr=0.01), 30, observed), 1)

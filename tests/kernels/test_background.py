@@ -47,7 +47,7 @@ def test_a_pause_begins_after_the_present_step_and_no_other_follows_in_it():
 
     def steps():
         has_begun.set()
-        may_end.wait(60)
+        assert may_end.wait(60)
         yield seen.append(1)
         yield seen.append(2)
 

@@ -40,7 +40,8 @@ def test_an_error_of_another_thread_reaches_the_caller():
 
     def work(k):
         if threading.get_ident() == caller:
-            return has_failed.wait(60)
+            assert has_failed.wait(60)
+            return
         has_failed.set()
         raise KeyError(k)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from itertools import pairwise
 
 import pytest
@@ -17,7 +16,8 @@ from offbeat.runtime.protocol.needs import Needs
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.cases import matrix_except
-from tests.support.runs import ServerThread, connect_worker, run_workers, wait_until
+from tests.support.runs import connect_worker
+from tests.support.virtual_runs import Clock, train_task
 
 BOWL = ob.tasks.Quadratic(d=200, noise=0.1)
 X = (10 ** (4 * torch.rand(1001, generator=torch.Generator().manual_seed(1)) - 2)).neg_()
@@ -118,11 +118,9 @@ def test_only_differences_can_be_compressed(method: ob.ServerMethod) -> None:
 
 
 @pytest.mark.parametrize("method", [ASGD(0.05), DecoupledDiLoCo(ob.SGD(0.05))], ids=lambda m: m.name)
-def test_a_real_worker_sends_as_few_bytes_and_its_run_can_be_replayed(
-    serve: Callable[..., ServerThread], method: ob.ServerMethod
-) -> None:
+def test_a_real_worker_sends_as_few_bytes_and_its_run_can_be_replayed(clock: Clock, method: ob.ServerMethod) -> None:
     method = Compressed(method, code=Levels(4))
-    run = serve(RunConfig(method, None, 1, beat=0.05, timeout=20.0, transport="tcp"))
+    run = clock.serve(RunConfig(method, None, 1, beat=0.05, timeout=20.0, transport="tcp"))
     worker = connect_worker(run.rendezvous(0), BOWL)
     for step in range(20):
         g, loss = BOWL.grad(worker.x, 0, step)
@@ -130,7 +128,7 @@ def test_a_real_worker_sends_as_few_bytes_and_its_run_can_be_replayed(
     with pytest.raises(ob.Diverged, match="not finite"):
         worker.step(torch.full_like(worker.x, math.nan), 0.0)
     worker.leave(done=True)
-    wait_until(run.server.over, "the end")
+    clock.wait_until(run.server.over, "the end")
     run.stop()
     trace, part = run.trace(), -(-BOWL.d // method.fragments)
     assert float(trace.column("sent").max()) <= 8 * (math.ceil((part / 2 + 2) / 8) + 3)
@@ -197,13 +195,12 @@ def test_compressed_replies_cost_the_server_one_vector_for_each_worker() -> None
 
 @pytest.mark.usefixtures("each_size")
 @pytest.mark.parametrize("method", matrix_except(FAMILY, FAMILY[2]), ids=lambda m: m.name)
-def test_real_replies_are_as_short_and_their_run_can_be_replayed(
-    serve: Callable[..., ServerThread], method: ob.ServerMethod
-) -> None:
+def test_real_replies_are_as_short_and_their_run_can_be_replayed(clock: Clock, method: ob.ServerMethod) -> None:
     method = Compressed(method, replies=Levels(8))
-    run = serve(RunConfig(method, 60, 2, beat=0.05, timeout=20.0))
-    run_workers([run.rendezvous(i) for i in range(2)], BOWL)
-    wait_until(run.server.over, "the end")
+    run = clock.serve(RunConfig(method, 60, 2, beat=0.05, timeout=20.0))
+    workers = [connect_worker(run.rendezvous(i), BOWL) for i in range(2)]
+    clock.map(lambda worker: train_task(worker, BOWL), workers)
+    clock.wait_until(run.server.over, "the end")
     run.stop()
     trace = run.trace()
     visits, received = (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 import offbeat as ob
-from offbeat.cli.run import train
 from offbeat.core.fragments import Contiguous, Fragmentation, Fragments, Piece
 from offbeat.core.server import ParameterServer
 from offbeat.methods import Balanced, Compressed, DecoupledDiLoCo, EmbeddingsApart, StreamingDiLoCo, Strided
@@ -27,7 +26,8 @@ from offbeat.runtime.worker.entry import enter
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.host_machine import HostHarness
-from tests.support.runs import ServerThread, make_logger, wait_until
+from tests.support.runs import make_logger
+from tests.support.virtual_runs import Clock, train_task
 
 SGD = ob.SGD(0.05)
 SHAPES = {"wte": (5, 2), "h.0.w": (2, 3), "h.0.b": (1,), "h.1.w": (4,), "h.2.w": (3,), "h.10.w": (2,), "norm": (1,)}
@@ -102,12 +102,10 @@ class Forgetful(Fragmentation):
         (decoupled(Forgetful()), "each of the 27 parameters once"),
     ],
 )
-def test_a_rule_that_does_not_suit_the_model_is_refused(
-    method: ob.Method, message: str, serve: Callable[..., ServerThread]
-) -> None:
+def test_a_rule_that_does_not_suit_the_model_is_refused(method: ob.Method, message: str, clock: Clock) -> None:
     with pytest.raises(ValueError, match=message):
         ob.simulate(method, LAYERS, ob.Cluster(2), gradients=1)
-    run = serve(RunConfig(method, beat=0.05))
+    run = clock.serve(RunConfig(method, beat=0.05))
     with pytest.raises(ValueError, match=message):
         enter(run.rendezvous(0), LAYERS.x0(), None, task_hello(LAYERS), read, make_logger())
 
@@ -128,14 +126,12 @@ def test_a_model_may_have_fewer_parameters_than_fragments(codec: Any) -> None:
     ],
     ids=["strided", "two servers", "compressed"],
 )
-def test_a_real_run_equals_a_simulation_and_resumes(
-    method: ob.ServerMethod, servers: int, serve: Callable[..., ServerThread]
-) -> None:
+def test_a_real_run_equals_a_simulation_and_resumes(method: ob.ServerMethod, servers: int, clock: Clock) -> None:
     def trained(gradients: int, resume: bool) -> Tensor:
         configs = [RunConfig(method, gradients, beat=0.05, shard=(k, servers)) for k in range(servers)]
-        runs = [serve(config, folder=str(k), resume=resume, restarted=resume) for k, config in enumerate(configs)]
+        runs = [clock.serve(config, folder=str(k), resume=resume, restarted=resume) for k, config in enumerate(configs)]
         place = replace(runs[0].rendezvous(0), servers=tuple(run.address for run in runs))
-        train(enter(place, LAYERS.x0(), None, task_hello(LAYERS), read, make_logger()), LAYERS)
+        train_task(enter(place, LAYERS.x0(), None, task_hello(LAYERS), read, make_logger()), LAYERS)
         for run in runs:
             run.join()
         return method.divide(27, SHAPES).join_shares([run.x() for run in runs]) if servers > 1 else runs[0].x()
@@ -147,16 +143,16 @@ def test_a_real_run_equals_a_simulation_and_resumes(
     assert fragments.cut(changed, 0).sum() == changed.sum() == fragments.sizes[0]
 
 
-def test_engines_move_only_the_bytes_of_a_fragment(serve: Callable[..., ServerThread]) -> None:
+def test_engines_move_only_the_bytes_of_a_fragment(clock: Clock) -> None:
     method = decoupled(Strided())
-    run = serve(RunConfig(method, None, 2, beat=0.05, transport="tcp"))
+    run = clock.serve(RunConfig(method, None, 2, beat=0.05, transport="tcp"))
     workers = [enter(run.rendezvous(k), LAYERS.x0(), None, task_hello(LAYERS), read, make_logger()) for k in range(2)]
     for worker in workers * 18:
         worker.node.count_of(LAYERS, worker.node.step)
         worker.step(LAYERS.grad(worker.x, worker.terms.worker, worker.node.step)[0], 0.0)
     for worker in workers:
         worker.leave(done=True)
-    wait_until(run.server.over, "the end")
+    clock.wait_until(run.server.over, "the end")
     run.stop()
     for trace in (run.trace(), ob.simulate(method, LAYERS, ob.Cluster(2), gradients=36).trace):
         assert set(trace.column("sent").tolist()) == {0, *(8 * (size + 3) for size in (9, 5, 13))}

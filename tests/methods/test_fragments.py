@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from itertools import pairwise, product
 from random import Random
 from typing import ClassVar
@@ -22,7 +21,8 @@ from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.cases import matrix_pairs
 from tests.support.host_machine import HostHarness
-from tests.support.runs import ServerThread, connect_worker, wait_until
+from tests.support.runs import connect_worker
+from tests.support.virtual_runs import Clock, VirtualRun
 
 BOWL = ob.tasks.Quadratic(d=10, noise=0.3)
 
@@ -361,11 +361,11 @@ def take_step(worker: Driver) -> None:
     worker.step(g, float(loss))
 
 
-def end_run(run: ServerThread, *workers: Driver) -> ob.Trace:
+def end_run(run: VirtualRun, *workers: Driver) -> ob.Trace:
     """Let the workers leave in this order, and return the trace."""
     for worker in workers:
         worker.leave(done=True)
-    wait_until(run.server.over, "the end")
+    run.clock.wait_until(run.server.over, "the end")
     run.stop()
     return run.trace()
 
@@ -373,11 +373,9 @@ def end_run(run: ServerThread, *workers: Driver) -> ob.Trace:
 @pytest.mark.parametrize(
     "method", [StreamingDiLoCo(SGD), DecoupledDiLoCo(SGD, period=12, fragments=4, overtime=0)], ids=repr
 )
-def test_a_real_run_sends_one_fragment_at_a_time_and_can_be_replayed(
-    serve: Callable[..., ServerThread], method: StreamingDiLoCo
-) -> None:
+def test_a_real_run_sends_one_fragment_at_a_time_and_can_be_replayed(clock: Clock, method: StreamingDiLoCo) -> None:
     """Its server merges each tensor separately."""
-    run = serve(RunConfig(method, None, 2, beat=0.05, timeout=20.0, transport="tcp"))
+    run = clock.serve(RunConfig(method, None, 2, beat=0.05, timeout=20.0, transport="tcp"))
     first = connect_worker(run.rendezvous(0), MODULE)
     second = connect_worker(run.rendezvous(1), MODULE)
     for _ in range(30):
@@ -389,12 +387,10 @@ def test_a_real_run_sends_one_fragment_at_a_time_and_can_be_replayed(
 
 
 @pytest.mark.parametrize("overlap", [1, 2])
-def test_a_real_learner_has_the_minibatches_to_train_on_without_a_reply(
-    serve: Callable[..., ServerThread], overlap: int
-) -> None:
+def test_a_real_learner_has_the_minibatches_to_train_on_without_a_reply(clock: Clock, overlap: int) -> None:
     """One thread runs both learners of a quorum, so a wait for the reply, or for its leases, would never end."""
     method = DecoupledDiLoCo(SGD, period=4, fragments=2, overlap=overlap, overtime=5, quorum=2)
-    run = serve(RunConfig(method, None, 2, beat=0.05, timeout=20.0, transport="tcp"))
+    run = clock.serve(RunConfig(method, None, 2, beat=0.05, timeout=20.0, transport="tcp"))
     first, second = (connect_worker(run.rendezvous(k), MODULE) for k in range(2))
     for worker, steps in (first, 2), (second, 2), (first, 2 + overlap + 4), (second, 2), (first, 3):
         worker.master()  # waits for the last reply

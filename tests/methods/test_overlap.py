@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 import torch
 
@@ -12,15 +10,15 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker.entry import join_server
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
-from tests.support.runs import ServerThread, connect_worker, make_logger, remote_server, wait_until
+from tests.support.runs import connect_worker, make_logger, remote_server
+from tests.support.virtual_runs import Clock
 
 ASGD, DanaZero, Overlap, Rounded = ob.methods.ASGD, ob.methods.DanaZero, ob.methods.Overlap, ob.methods.Rounded
 PROBLEM = ob.tasks.Quadratic(d=11, noise=0.3)
-Serve = Callable[..., ServerThread]
 
 
 def config(method: ob.ServerMethod, gradients: int | None = 60, **other: object) -> RunConfig:
-    return RunConfig(method, gradients, **{"beat": 0.05, "timeout": 20.0, "transport": "shared"} | other)  # type: ignore[arg-type]
+    return RunConfig(method, gradients, **{"beat": 0.05, "timeout": 20.0} | other)  # type: ignore[arg-type]
 
 
 # ---------------------------------------------------------------- overlap
@@ -38,20 +36,21 @@ def test_an_overlapped_gradient_is_taken_one_reply_earlier() -> None:
     assert run.trace.column("lag").tolist() == [0, *[1] * 29]
 
 
-def test_a_worker_can_step_while_the_server_is_busy(serve: Serve) -> None:
+def test_a_worker_can_step_while_the_server_is_busy(clock: Clock) -> None:
     """In the end all gradients have arrived, and a replay gives the same model."""
     method = Overlap(DanaZero(0.02))
-    run = serve(config(method, None))
+    run = clock.serve(config(method, None))
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     for _ in range(20):
         g, loss = PROBLEM.grad(worker.x, 0, worker.node.step)
-        with run.server.lock:  # the server cannot serve a visit now
-            before = run.machine.server.version  # type: ignore[union-attr]
-            worker.step(g, float(loss))
-            assert run.machine.server.version == before  # type: ignore[union-attr]
-        wait_until(lambda before=before: run.machine.server.version == before + 1, "the visit")  # type: ignore[union-attr, misc]
+        before = run.machine.server.version
+        run.process.pause(1.0)
+        worker.step(g, float(loss))
+        assert run.process.paused
+        assert run.machine.server.version == before
+        clock.wait_until(lambda before=before: run.machine.server.version == before + 1, "the visit")
     worker.leave(done=True)
-    wait_until(run.server.over, "the end")
+    clock.wait_until(run.server.over, "the end")
     run.stop()
     trace = run.trace()
     assert trace.column("lag").tolist() == [0, *[1] * 19]
@@ -59,13 +58,12 @@ def test_a_worker_can_step_while_the_server_is_busy(serve: Serve) -> None:
     assert same(replay(trace, method, PROBLEM).x, run.x())
 
 
-def test_gradients_that_a_broken_connection_loses_are_logged(serve: Serve) -> None:
+def test_gradients_that_a_broken_connection_loses_are_logged(clock: Clock) -> None:
     logged: list[str] = []
-    run = serve(config(Overlap(ASGD(0.02)), None))
+    run = clock.serve(config(Overlap(ASGD(0.02)), None))
     worker = connect_worker(run.rendezvous(0), PROBLEM, make_logger(logged))
     worker.step(PROBLEM.grad(worker.x, 0, 0)[0], 0.0)
-    link = run.machine.sessions[0].link
-    wait_until(lambda: link.sent_bytes == 2 * 8 * PROBLEM.d, "the reply")
+    clock.sleep(0.01)  # the reply arrives
     run.cut(0)
     for step in (1, 2):
         worker.step(PROBLEM.grad(worker.x, 0, step)[0], 0.0)
@@ -103,16 +101,16 @@ def test_rounded_messages_have_half_the_size_and_the_expected_precision(dtype: s
     assert ((sent - kept).abs() <= error * kept.abs() + 2**-25).all()  # 2**-25 is half of the smallest float16
 
 
-def test_worker_and_server_must_round_to_the_same_type(serve: Serve) -> None:
-    run = serve(config(Rounded(ASGD(0.05), dtype="float16")))
+def test_worker_and_server_must_round_to_the_same_type(clock: Clock) -> None:
+    run = clock.serve(config(Rounded(ASGD(0.05), dtype="float16")))
     exchange = remote_server(run.rendezvous(0), PROBLEM, repr(Rounded(ASGD(0.05))))
     with pytest.raises(ValueError, match=r"the worker's method is .*bfloat16.*, the run's is .*float16"):
         join_server(exchange, make_logger())
 
 
-def test_gradients_beyond_the_range_of_float16_are_refused(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gradients_beyond_the_range_of_float16_are_refused(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("offbeat.runtime.protocol.screen.HUGE", float("inf"))  # else the first one is tried again
-    run = serve(config(Rounded(ASGD(1e-9), dtype="float16"), None))
+    run = clock.serve(config(Rounded(ASGD(1e-9), dtype="float16"), None))
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     before = run.x().clone()
     worker.step(torch.full((11,), 60000.0, dtype=torch.float64), 0.0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -17,11 +16,7 @@ from offbeat.runtime.protocol.description import StateAccount, StateEntry
 from offbeat.runtime.protocol.model_state import average
 from offbeat.runtime.protocol.tensor_bytes import as_bytes
 from tests.support.host_machine import HostHarness
-from tests.support.peer_runs import Run, start_run
-from tests.support.runs import ServerThread
-
-__all__ = ["start_run"]
-Serve = Callable[..., ServerThread]
+from tests.support.virtual_runs import Clock
 
 
 def net() -> nn.Sequential:
@@ -54,8 +49,8 @@ def test_only_floating_point_buffers_are_averaged() -> None:
 
 
 @pytest.mark.parametrize("rule", ["average", "first"])
-def test_after_a_pass_workers_get_the_mean_buffers_or_those_of_the_first_worker(serve: Serve, rule: Any) -> None:
-    run = serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, beat=0.05, timeout=20.0))
+def test_after_a_pass_workers_get_the_mean_buffers_or_those_of_the_first_worker(clock: Clock, rule: Any) -> None:
+    run = clock.serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, beat=0.05, timeout=20.0))
     models = [net(), net()]
     replicas = [ob.Replica(m, rendezvous=run.rendezvous(i), buffers=rule) for i, m in enumerate(models)]
     kept: dict[int, dict[str, Tensor]] = {}
@@ -71,8 +66,8 @@ def test_after_a_pass_workers_get_the_mean_buffers_or_those_of_the_first_worker(
     for name, buffer in shared.items():
         torch.testing.assert_close(buffer, want[name] if rule == "average" else kept[0][name])
     torch.testing.assert_close(copy_buffers(models[0]), kept[0])  # it ended its pass before the other had sent any
-    with run.server.network.locked():
-        run.server.machine.sessions[0].link.abort()
+    run.cut(0)
+    clock.wait_until(lambda: 0 not in run.machine.sessions, "the end of the incarnation")
     for _ in replicas[0].shard([]):  # joins again
         pass
     for replica in replicas:
@@ -80,28 +75,27 @@ def test_after_a_pass_workers_get_the_mean_buffers_or_those_of_the_first_worker(
     run.join()
 
 
-def test_peers_get_the_mean_buffers(start_run: Callable[..., Run]) -> None:
-    run = start_run(ob.methods.LocalSGD(ob.Local(ob.SGD(0.01)), period=2), 2, None)
+def test_peers_get_the_mean_buffers(clock: Clock) -> None:
+    run = clock.serve(RunConfig(ob.methods.LocalSGD(ob.Local(ob.SGD(0.01)), period=2), workers=2, seed=1))
     ends: dict[int, dict[str, Tensor]] = {}
 
     def train_peer(worker: int) -> None:
         model = net()
-        replica = ob.Replica(model, run.method, rendezvous=replace(run.rendezvous, worker=worker), buffers="average")
+        replica = ob.Replica(model, run.server.config.method, rendezvous=run.rendezvous(worker), buffers="average")
         train(replica, model, range(4))
         ends[worker] = copy_buffers(model)
         replica.leave()
 
-    for i in range(2):
-        run.start_thread(train_peer, i)
-    run.wait()
+    clock.map(train_peer, range(2))
+    run.join()
     difference = 10 * (1 - 0.9**4)  # the difference of their mean inputs, which the first layer multiplies
     assert float((ends[0]["1.running_mean"] - ends[1]["1.running_mean"]).abs().max()) < difference
 
 
 def test_workers_keep_their_own_buffers_if_the_host_cannot_be_reached(
-    serve: Serve, caplog: pytest.LogCaptureFixture
+    clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run = serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=1, beat=0.05, timeout=20.0))
+    run = clock.serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=1, beat=0.05, timeout=20.0))
     model = net()
     replica = ob.Replica(model, rendezvous=run.rendezvous(0), buffers="average")
     train(replica, model, range(2))

@@ -1,9 +1,6 @@
 """The step number, the limit, intervals and sums are those of the run, whatever the number of workers."""
 
 import contextlib
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -13,7 +10,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from tests.support.runs import wait_until
+from tests.support.virtual_runs import compute
 
 METHODS = {"automatic": ob.AddedMoves(), "server": ob.GapAware(), "peers": ob.methods.LocalSGD(period=2)}
 DATA = list(range(20))
@@ -27,24 +24,23 @@ def join(run=None, worker=0, method=METHODS["automatic"], **options):
 
 def step(replica):
     replica.model["w"].sum().backward()
-    time.sleep(0.002)
+    compute(replica, 0.02)
     replica.step()
 
 
-def launch(serve, name, work, **options):
+def launch(clock, name, work, **options):
     """The run, and the results of ``work`` at each of three workers; of one without a run for the ``name`` "alone"."""
     if name == "alone":
         with join(**options) as replica:
             return None, [work(replica)]
-    run, joined = serve(RunConfig(METHODS[name], workers=3, beat=0.05)), threading.Barrier(3)
+    run, joined = clock.serve(RunConfig(METHODS[name], workers=3, beat=0.05)), clock.barrier(3)
 
     def script(worker):
         with join(run, worker, METHODS[name], **options) as replica:
-            joined.wait(60)
+            joined()
             return work(replica)
 
-    with ThreadPoolExecutor(3) as pool:
-        results = list(pool.map(script, range(3)))
+    results = clock.map(script, range(3))
     run.join()
     return run, results
 
@@ -54,7 +50,7 @@ PATHS = pytest.mark.parametrize("name", ["alone", *METHODS])
 
 @PATHS
 @pytest.mark.parametrize("breaks", [False, True], ids=["without a break", "with the script's break"])
-def test_the_run_ends_at_max_steps_and_the_main_worker_sees_each_interval(serve, name, breaks):
+def test_the_run_ends_at_max_steps_and_the_main_worker_sees_each_interval(clock, name, breaks):
     def work(replica):
         count, seen = 0, []
         for _ in replica.epochs(9):
@@ -65,7 +61,7 @@ def test_the_run_ends_at_max_steps_and_the_main_worker_sees_each_interval(serve,
                     break
         return count, seen, replica.global_step
 
-    run, results = launch(serve, name, work, max_steps=50)
+    run, results = launch(clock, name, work, max_steps=50)
     counts, seen, last = zip(*results, strict=True)
     assert sum(counts) == 50
     assert list(seen) == [[15, 30, 45, 50], [], []][: len(seen)]
@@ -74,7 +70,7 @@ def test_the_run_ends_at_max_steps_and_the_main_worker_sees_each_interval(serve,
 
 
 @PATHS
-def test_before_the_step_an_interval_begins_at_0_and_two_places_get_the_same(serve, name):
+def test_before_the_step_an_interval_begins_at_0_and_two_places_get_the_same(clock, name):
     def work(replica):
         seen = []
         for _ in replica.steps(41):
@@ -83,7 +79,7 @@ def test_before_the_step_an_interval_begins_at_0_and_two_places_get_the_same(ser
             step(replica)
         return seen
 
-    assert launch(serve, name, work)[1][0] == [0, 10, 20, 30, 40]
+    assert launch(clock, name, work)[1][0] == [0, 10, 20, 30, 40]
 
 
 def test_a_script_that_continues_from_its_checkpoint_gets_no_earlier_interval():
@@ -95,8 +91,8 @@ def test_a_script_that_continues_from_its_checkpoint_gets_no_earlier_interval():
     assert seen == [45, 60]
 
 
-def test_a_restarted_main_worker_makes_up_for_its_intervals_and_gets_its_objects_back(serve):
-    run, seen = serve(RunConfig(METHODS["automatic"], workers=2, beat=0.05)), []
+def test_a_restarted_main_worker_makes_up_for_its_last_intervals_and_gets_its_objects_back(clock):
+    run, seen = clock.serve(RunConfig(METHODS["automatic"], workers=2, beat=0.05)), []
 
     def script(worker, until=None):
         replica, kept, scaler = join(run, worker), {"best": 9.0}, torch.amp.GradScaler("cpu", init_scale=8.0)
@@ -119,12 +115,12 @@ def test_a_restarted_main_worker_makes_up_for_its_intervals_and_gets_its_objects
     assert (seen, run.machine.leases.used) == ([10], 39)
     assert script(0) == ({"best": 0.1}, 2.0)
     run.join()
-    assert seen == [10, 20, 30, 40]
+    assert seen == [10, 30, 40]  # the model is too far from that of step 20
 
 
-def test_the_last_minibatch_is_kept_although_one_reserve_would_cover_the_last_epoch(serve):
+def test_the_last_minibatch_is_kept_although_one_reserve_would_cover_the_last_epoch(clock):
     method = ob.AddedMoves(seconds=30.0)
-    run = serve(RunConfig(method, workers=1, beat=0.05))
+    run = clock.serve(RunConfig(method, workers=1, beat=0.05, linger=1.0))
     replica = join(run, 1, method)
     for _ in replica.epochs(3):
         for _ in replica.shard(DATA):
@@ -134,8 +130,8 @@ def test_the_last_minibatch_is_kept_although_one_reserve_would_cover_the_last_ep
     replica.leave()
 
 
-def test_a_run_ends_without_its_last_minibatch_if_the_main_worker_stays_away(serve):
-    run = serve(RunConfig(METHODS["automatic"], workers=2, beat=0.05, linger=0.2))
+def test_a_run_ends_without_its_last_minibatch_if_the_main_worker_stays_away(clock):
+    run = clock.serve(RunConfig(METHODS["automatic"], workers=2, beat=0.05, linger=0.2))
     with join(run, 1) as replica:
         for _ in replica.steps(10):
             step(replica)
@@ -144,16 +140,16 @@ def test_a_run_ends_without_its_last_minibatch_if_the_main_worker_stays_away(ser
     assert run.machine.leases.used == 9
 
 
-def test_registered_objects_come_back_when_the_run_is_resumed(serve):
+def test_registered_objects_come_back_when_the_run_is_resumed(clock):
     config = RunConfig(METHODS["automatic"], beat=0.05)
-    replica, kept = join(run := serve(config)), {"losses": []}
+    replica, kept = join(run := clock.serve(config)), {"losses": []}
     replica.register_for_checkpointing(kept)
     for _ in replica.steps(3):
         step(replica)
     kept["losses"] = [torch.ones(2), "text"]
     replica.leave(done=False)
     run.stop()
-    with join(serve(config, resume=True)) as replica:
+    with join(clock.serve(config, resume=True)) as replica:
         replica.register_for_checkpointing(again := {})
     assert str(again) == str(kept)
 
@@ -162,7 +158,7 @@ def test_registered_objects_come_back_when_the_run_is_resumed(serve):
     ("call", "text"),
     [
         (lambda replica: replica.register_for_checkpointing(0.5), "put the value into a dictionary"),
-        (lambda replica: replica.register_for_checkpointing({"a": threading.Event}), "has other things than numbers"),
+        (lambda replica: replica.register_for_checkpointing({"a": range}), "has other things than numbers"),
         (lambda replica: replica.register_for_checkpointing({"a": torch.ones(10**5)}), "save it to a file of your own"),
         (lambda replica: replica.every(0), "steps = 0"),
         (lambda replica: replica.reduce(1.0), "no pass has ended"),
@@ -182,7 +178,7 @@ def test_bad_arguments_are_named(call, text):
 
 
 @pytest.mark.parametrize("name", ["alone", "automatic", "server"])
-def test_sums_and_means_cover_all_minibatches(serve, name):
+def test_sums_and_means_cover_all_minibatches(clock, name):
     def work(replica):
         mine = []
         for number in replica.shard(DATA):
@@ -191,13 +187,14 @@ def test_sums_and_means_cover_all_minibatches(serve, name):
         total = replica.reduce(torch.tensor([sum(mine), len(mine)])).tolist()
         return total, replica.reduce(sum(mine) / max(1, len(mine)), "mean")
 
-    for total, mean in launch(serve, name, work)[1]:
+    for total, mean in launch(clock, name, work)[1]:
         assert (total, mean) == ([190, 20], pytest.approx(9.5))
 
 
-def test_on_request_a_sum_does_not_wait_for_a_slow_worker_but_estimates_its_part(serve):
-    run = serve(RunConfig(METHODS["server"], workers=2, beat=0.05))
+def test_on_request_a_sum_does_not_wait_for_a_slow_worker_but_estimates_its_part(clock):
+    run = clock.serve(RunConfig(METHODS["server"], workers=2, beat=0.05))
     fast, slow = (join(run, worker, METHODS["server"]) for worker in range(2))
+    run.let_others_begin()
     next(held := iter(slow.shard(DATA)))
     count = 0
     for _ in fast.shard(DATA):
@@ -209,24 +206,22 @@ def test_on_request_a_sum_does_not_wait_for_a_slow_worker_but_estimates_its_part
 
 
 @pytest.mark.parametrize("fate", ["returns", "dies", "goes on"])
-def test_a_sum_waits_for_a_slow_worker_and_says_if_its_part_never_comes(serve, fate, caplog):
-    run = serve(RunConfig(METHODS["server"], workers=2, beat=0.05))
+def test_a_sum_waits_for_a_slow_worker_and_says_if_its_part_never_comes(clock, fate, caplog):
+    run = clock.serve(RunConfig(METHODS["server"], workers=2, beat=0.05))
     fast, slow = (join(run, worker, METHODS["server"]) for worker in range(2))
+    run.let_others_begin()
     next(held := iter(slow.shard(DATA)))
     step(slow)
     count = sum(step(fast) is None for _ in fast.shard(DATA))
-    with ThreadPoolExecutor(1) as pool:
-        total = pool.submit(fast.reduce, count)
-        time.sleep(0.3)
-        assert not total.done()
-        if fate == "dies":
-            slow.leave(done=False)
-        else:
-            own = 1 + sum(step(slow) is None for _ in held)
-            assert (
-                slow.reduce(100 * own) == count + 100 * own if fate == "returns" else next(iter(slow.shard(DATA))) == 0
-            )
-        assert total.result(60) == (count + 100 * own if fate == "returns" else 20)
+    total = clock.start(fast.reduce, count)
+    clock.sleep(0.3)
+    assert not total.done()
+    if fate == "dies":
+        slow.leave(done=False)
+    else:
+        own = 1 + sum(step(slow) is None for _ in held)
+        assert slow.reduce(100 * own) == count + 100 * own if fate == "returns" else next(iter(slow.shard(DATA))) == 0
+    assert total.result() == (count + 100 * own if fate == "returns" else 20)
     assert (f"an estimate from {count} of 20 minibatches, because no value has come from worker 1" in caplog.text) == (
         fate != "returns"
     )
@@ -234,27 +229,27 @@ def test_a_sum_waits_for_a_slow_worker_and_says_if_its_part_never_comes(serve, f
 
 
 @pytest.mark.parametrize("name", ["alone", "automatic", "server"])
-def test_sums_of_integers_are_exact(serve, name):
+def test_sums_of_integers_are_exact(clock, name):
     large = 2**55 + 1
 
     def work(replica):
         count = sum(step(replica) is None for _ in replica.shard(DATA))
         return replica.reduce(count * large), replica.reduce(torch.tensor([count * (2**24 + 1)], dtype=torch.int32))
 
-    for number, tensor in launch(serve, name, work)[1]:
+    for number, tensor in launch(clock, name, work)[1]:
         assert (number, tensor.tolist(), tensor.dtype) == (20 * large, [20 * (2**24 + 1)], torch.int64)
 
 
-def test_a_sum_is_exact_or_says_so_under_a_method_whose_rounds_need_each_worker(serve, caplog):
+def test_a_sum_is_exact_or_says_so_under_a_method_whose_rounds_need_each_worker(clock, caplog):
     def work(replica):
         return replica.reduce(sum(number for number in replica.shard(DATA) if step(replica) is None))
 
-    for worker, total in enumerate(launch(serve, "peers", work)[1]):
+    for worker, total in enumerate(launch(clock, "peers", work)[1]):
         assert total == 190 or f"worker {worker}: the result of reduce after pass 0 is an estimate" in caplog.text
 
 
 @PATHS
-def test_steps_begin_at_a_start_and_each_worker_learns_of_all_new_ones(serve, name):
+def test_steps_begin_at_a_start_and_each_worker_learns_of_all_new_ones(clock, name):
     def work(replica):
         mine, new, due = [], [], []
         for number in replica.steps(12, 41):
@@ -262,7 +257,7 @@ def test_steps_begin_at_a_start_and_each_worker_learns_of_all_new_ones(serve, na
             mine, new, due = [*mine, number], [*new, *replica.new_steps()], due + replica.every(10)
         return mine, [*new, *replica.new_steps()], due
 
-    mine, new, due = zip(*launch(serve, name, work)[1], strict=True)
+    mine, new, due = zip(*launch(clock, name, work)[1], strict=True)
     assert sorted(number for numbers in mine for number in numbers) == list(range(12, 41))
     assert all(steps == list(range(13, 42)) for steps in new)
     assert due[0] == [20, 30, 40, 41]
@@ -278,8 +273,11 @@ def test_alone_the_moving_average_is_that_of_torch():
     assert torch.equal(ours.module["w"], theirs.module["w"])
 
 
-def test_the_moving_average_of_a_model_with_batch_norm_can_be_evaluated_within_a_pass(serve):
-    run, model = serve(RunConfig(METHODS["automatic"], beat=0.05)), nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+def test_the_moving_average_of_a_model_with_batch_norm_can_be_evaluated_within_a_pass(clock):
+    run, model = (
+        clock.serve(RunConfig(METHODS["automatic"], beat=0.05)),
+        nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)),
+    )
     with ob.Replica(
         model, optimizer=torch.optim.SGD(model.parameters(), 0.1), default=ob.AddedMoves(), rendezvous=run.rendezvous(0)
     ) as replica:
@@ -295,7 +293,7 @@ def test_the_moving_average_of_a_model_with_batch_norm_can_be_evaluated_within_a
 
 
 @pytest.mark.parametrize("name", ["automatic", "peers"])
-def test_the_moving_average_spans_the_steps_of_the_run_and_is_in_the_result(serve, name):
+def test_the_moving_average_spans_the_steps_of_the_run_and_is_in_the_result(clock, name):
     """Its weights follow a clock that shows the run's step, so that their lag is its span: 9 steps, or 27 for three
     workers that count their own."""
 
@@ -310,32 +308,34 @@ def test_the_moving_average_spans_the_steps_of_the_run_and_is_in_the_result(serv
             average.update_parameters(clock)
         return float(clock["w"][0].detach()), float(average.module["w"][0].detach())
 
-    run, results = launch(serve, name, work)
+    run, results = launch(clock, name, work)
     assert all(0 <= last - average <= 9.001 for last, average in results)
     assert float(torch.load(run.folder / "average.pt")["w"][0]) in [average for _, average in results]
     assert list(torch.load(run.folder / "model.pt")) == ["w"]
 
 
 @pytest.mark.parametrize("other", [torch.arange(9).flip(0), torch.arange(9.0).flip(0), "other", np.arange(8)], ids=str)
-def test_a_worker_that_draws_from_other_data_is_refused_and_the_host_says_so(serve, other):
-    run = serve(RunConfig(METHODS["server"], workers=2, beat=0.05))
+def test_a_worker_that_draws_from_other_data_is_refused_and_the_host_says_so(clock, other):
+    run = clock.serve(RunConfig(METHODS["server"], workers=2, beat=0.05))
     first, second = (join(run, worker, METHODS["server"]) for worker in range(2))
     data = {"text": "text", "tokens": torch.arange(9), "pixels": [torch.arange(9.0)]}
-    first.steps(5, data=data)
+    next(iter(first.steps(5, data=data)))
     second.steps(5, data=data | {"pixels": [np.arange(9.0) + 1e-7]})
     key = "text" if isinstance(other, str) else "pixels" if other.dtype == torch.float32 else "tokens"
     with pytest.raises(ValueError, match="the data differ"):
         second.steps(5, data=data | {key: other})
     second.leave(done=False)
-    wait_until(lambda: "worker 1: it is refused, because its data differ from the run's" in run.log_lines, "the host")
+    clock.wait_until(
+        lambda: "worker 1: it is refused, because its data differ from the run's" in run.log_lines, "the host"
+    )
 
 
 @pytest.mark.parametrize("rows", [40, 50_000])
 @pytest.mark.parametrize("change", [lambda x: -x, lambda x: x[:, [1, 0, 2]]], ids=["sign", "columns"])
-def test_drawn_data_with_other_signs_or_in_another_order_are_refused(serve, change, rows):
-    run, table = serve(RunConfig(METHODS["server"], workers=2, beat=0.05)), torch.randn(rows, 3)
+def test_drawn_data_with_other_signs_or_in_another_order_are_refused(clock, change, rows):
+    run, table = clock.serve(RunConfig(METHODS["server"], workers=2, beat=0.05)), torch.randn(rows, 3)
     first, second = (join(run, worker, METHODS["server"]) for worker in range(2))
-    first.steps(5, data=[1000 * table, table])
+    next(iter(first.steps(5, data=[1000 * table, table])))
     second.steps(5, data=[1000 * table, table * (1 + 1e-5 * torch.randn(rows, 3))])
     with pytest.raises(ValueError, match="the data differ"):
         second.steps(5, data=[1000 * table, change(table)])

@@ -1,7 +1,7 @@
 """Only training is ever sent. `tests.system.ledger` draws many more such scripts."""
 
 import contextlib
-import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,11 +12,11 @@ from offbeat.core.server import ParameterServer
 from offbeat.kernels.home import Home
 from offbeat.kernels.rounding import rounded
 from offbeat.model.block_parameters import BlockParameters
+from offbeat.replica import custody
 from offbeat.replica.exit import _process
 from offbeat.replica.last_values import WATCHED
 from offbeat.runtime.protocol.config import RunConfig
 from tests.replica.optim.test_scaling import Operations
-from tests.support.runs import wait_until
 
 STEPS = 12
 LONG = ob.AddedMoves(seconds=1000.0)
@@ -69,8 +69,8 @@ def is_whole(run):
     return weights(torch.load(run.folder / "model.pt").values()) == [[1.0] * STEPS] * 2
 
 
-def start(serve, method=LONG):
-    return serve(RunConfig(method, beat=0.05))
+def start(clock, method=LONG):
+    return clock.serve(RunConfig(method, beat=0.05))
 
 
 def fail(error=torch.OutOfMemoryError):
@@ -87,14 +87,15 @@ def test_a_tiny_automatic_run_has_the_path_of_a_large_one(named):
 @pytest.mark.parametrize("way", ["exception", "stop", "leave"])
 @pytest.mark.parametrize("method", [LONG, NAMED], ids=["automatic", "named"])
 @pytest.mark.usefixtures("each_size")
-def test_other_weights_are_not_sent_and_the_round_is_repeated(serve, data, way, method, caplog):
-    first = Script(run := start(serve, method))
+def test_other_weights_are_not_sent_and_the_round_is_repeated(clock, data, way, method, caplog, monkeypatch):
+    first = Script(run := start(clock, method))
 
     def evaluate(i):
         with first.swapped(data) if i == 7 else contextlib.nullcontext():
             if i == 7 and way == "stop":
-                (thread := threading.Thread(target=_process._leave, args=(first.replica._guard, 5.0))).start()
-                thread.join()
+                with monkeypatch.context() as patch:  # another thread makes the worker leave
+                    patch.setattr(custody, "threading", SimpleNamespace(get_ident=lambda: -1))
+                    _process._leave(first.replica._guard, 5.0)
             elif i == 7 and way == "leave":
                 first.replica.leave(done=False)
             if i == 7:
@@ -102,15 +103,15 @@ def test_other_weights_are_not_sent_and_the_round_is_repeated(serve, data, way, 
 
     with pytest.raises(torch.OutOfMemoryError):
         first.train(evaluate)
-    wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.machine.sessions, "its end")
     (second := Script(run)).train()
     assert is_whole(run)
     assert (7 in second.trained) == ("are repeated" in caplog.text) == isinstance(first.replica.flat, BlockParameters)
 
 
 @LOADS
-def test_an_interrupt_between_two_steps_saves_each_step_even_after_an_evaluation(serve, data):
-    first = Script(run := start(serve))
+def test_an_interrupt_between_two_steps_saves_each_step_even_after_an_evaluation(clock, data):
+    first = Script(run := start(clock))
 
     def evaluate(i):
         with first.swapped(data):
@@ -120,7 +121,7 @@ def test_an_interrupt_between_two_steps_saves_each_step_even_after_an_evaluation
 
     with pytest.raises(KeyboardInterrupt):
         first.train(evaluate)
-    wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.machine.sessions, "its end")
     (second := Script(run)).train()
     assert is_whole(run)
     assert second.trained == list(range(8, STEPS))
@@ -128,8 +129,8 @@ def test_an_interrupt_between_two_steps_saves_each_step_even_after_an_evaluation
 
 @LOADS
 @pytest.mark.parametrize("use", ["model_state", "shipped", "shard", "data_state"])
-def test_nothing_is_exchanged_while_the_script_has_other_weights(serve, data, use):
-    script = Script(run := start(serve))
+def test_nothing_is_exchanged_while_the_script_has_other_weights(clock, data, use):
+    script = Script(run := start(clock))
     replica = script.replica
 
     def evaluate(i):
@@ -151,8 +152,8 @@ def test_nothing_is_exchanged_while_the_script_has_other_weights(serve, data, us
 
 @pytest.mark.parametrize("is_caught", [True, False], ids=["caught", "not caught"])
 @pytest.mark.parametrize("place", ["before the optimizer", "in the optimizer", "in the write"])
-def test_an_error_in_a_step_loses_nothing(serve, monkeypatch, place, is_caught):
-    script, is_due = Script(run := start(serve)), []
+def test_an_error_in_a_step_loses_nothing(clock, monkeypatch, place, is_caught):
+    script, is_due = Script(run := start(clock)), []
 
     def strike(*args):
         if is_due:
@@ -180,7 +181,7 @@ def test_an_error_in_a_step_loses_nothing(serve, monkeypatch, place, is_caught):
                 script.replica.zero_grad()
                 script.step(i)  # as a script does that tries again with a smaller batch
     if not is_caught:
-        wait_until(lambda: not run.machine.sessions, "its end")
+        clock.wait_until(lambda: not run.machine.sessions, "its end")
         (script := Script(run)).train()
     assert errors == 1
     assert is_whole(run)

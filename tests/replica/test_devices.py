@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 import os
-import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import fields, replace
@@ -33,6 +32,7 @@ from offbeat.core.tree import leaves, rebuild
 from offbeat.kernels.vector import dense
 from offbeat.model.fused import FusedRule
 from offbeat.names import read
+from offbeat.runtime.io.system import SYSTEM
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.form import Form
 from offbeat.runtime.protocol.reduce import GroupBroken, Reducer
@@ -43,7 +43,8 @@ from offbeat.runtime.worker.ranks import RankGroup
 from tests.support import fake_device
 from tests.support.cases import matrix_except, matrix_except_every, matrix_pairs
 from tests.support.peer_runs import PEERS, PROBLEM, Run, cut_connection
-from tests.support.runs import ServerThread, make_logger, wait_until
+from tests.support.runs import make_logger
+from tests.support.virtual_runs import Clock, VirtualRun
 
 DEVICE_NAME = os.environ.get("OFFBEAT_DEVICE", "")
 CPU, DEVICE = torch.device("cpu"), torch.device(DEVICE_NAME, 0) if DEVICE_NAME else fake_device.install()
@@ -82,6 +83,8 @@ def take_steps(driver: Driver, count: int, device: torch.device = DEVICE) -> Non
     for _ in range(count):
         assert {t.device for t in leaves((driver.x, driver.node.state))} == {device}
         g, loss = PROBLEM.grad(driver.x.cpu(), driver.terms.worker, driver.node.step)
+        if driver.conduct.system is not SYSTEM:
+            driver.sleep(0.001)
         driver.step(g.to(device), float(loss))
     assert driver.master().device == device
 
@@ -143,52 +146,53 @@ def test_a_worker_without_a_run_equals_one_on_the_cpu(cls: type[ob.Method]) -> N
 # ---------------------------------------------------------------- with a server
 
 
+def trained_with_a_cut(serve: Callable[..., Any], terms: RunConfig, servers: int, device: torch.device) -> Tensor:
+    """The model of a worker whose connection breaks, and which joins again."""
+    parts = [serve(replace(terms, shard=(k, servers)), folder=f"{device}{k}") for k in range(servers)]
+    place = parts[0].rendezvous(0, servers=tuple(part.address for part in parts))
+    hello = {"problem": repr(PROBLEM), "layout": []}
+    driver: Any = enter(place, PROBLEM.x0().to(device), terms.method, hello, read, make_logger())
+    take_steps(driver, 9, device)
+    with driver.exchange.network.locked():
+        driver.exchange.servers[0].host.link.abort()
+    parts[0].wait_until(lambda: not parts[0].machine.sessions, "the end of the incarnation")
+    take_steps(driver, 9, device)
+    assert driver.joins == 2
+    driver.leave(True)
+    for part in parts:
+        part.wait_until(part.server.over, f"the end of the run: {part.log_lines}")
+    return torch.cat([part.x() for part in parts])
+
+
 @pytest.mark.parametrize(("cls", "setup"), matrix_pairs(SERVER, [(1, "shared"), (2, "tcp")], 6))
 def test_a_worker_of_one_or_two_servers_equals_one_on_the_cpu(
-    cls: type[ob.ServerMethod], setup: tuple[int, str], serve: Callable[..., ServerThread]
+    cls: type[ob.ServerMethod], setup: tuple[int, str], request: pytest.FixtureRequest
 ) -> None:
-    """Its connection breaks, and it joins again."""
+    """Only real connections have shared memory."""
     servers, transport = setup if cls().elementwise and cls().divisible else (1, setup[1])
-
-    def trained(device: torch.device) -> Tensor:
-        terms = RunConfig(short(cls), None, 1, transport=transport, beat=0.05)
-        parts = [serve(replace(terms, shard=(k, servers)), folder=f"{device}{k}") for k in range(servers)]
-        place = replace(parts[0].rendezvous(0), servers=tuple(part.address for part in parts))
-        hello = {"problem": repr(PROBLEM), "layout": []}
-        driver: Any = enter(place, PROBLEM.x0().to(device), terms.method, hello, read, make_logger())
-        take_steps(driver, 9, device)
-        with driver.exchange.network.locked():
-            driver.exchange.servers[0].host.link.abort()
-        take_steps(driver, 9, device)
-        assert driver.joins == 2
-        driver.leave(True)
-        for part in parts:
-            wait_until(part.server.over, f"the end of the run: {part.log_lines}")
-        return torch.cat([part.x() for part in parts])
-
-    assert same(trained(DEVICE), trained(CPU))
+    serve = request.getfixturevalue("serve") if transport == "shared" else request.getfixturevalue("clock").serve
+    terms = RunConfig(short(cls), None, 1, transport=transport, beat=0.05)
+    assert same(*(trained_with_a_cut(serve, terms, servers, device) for device in (DEVICE, CPU)))
 
 
 @each(matrix_except_every(4, SERVER))
-def test_a_server_on_the_device_equals_one_on_the_cpu(
-    cls: type[ob.ServerMethod], serve: Callable[..., ServerThread]
-) -> None:
+def test_a_server_on_the_device_equals_one_on_the_cpu(cls: type[ob.ServerMethod], clock: Clock) -> None:
     """Its worker is on the CPU. The server also resumes from a snapshot."""
 
     def trained(device: torch.device, worker_device: torch.device) -> Tensor:
         terms = RunConfig(short(cls), None, 1, transport="tcp", beat=0.05, device=str(device))
         hello = {"problem": repr(PROBLEM), "layout": []}
-        run = serve(terms, folder=f"{device}")
+        run = clock.serve(terms, folder=f"{device}")
         driver: Any = enter(run.rendezvous(0), PROBLEM.x0().to(worker_device), terms.method, hello, read, make_logger())
         take_steps(driver, 9, worker_device)
         assert {t.device for t in leaves(run.machine.server.state)} == {device}
         assert run.server.save()
         port = run.server.port
         run.stop()
-        run = serve(terms, folder=f"{device}", resume=True, port=port)
+        run = clock.serve(terms, folder=f"{device}", resume=True, port=port)
         take_steps(driver, 9, worker_device)
         driver.leave(True)
-        wait_until(run.server.over, f"the end of the run: {run.log_lines}")
+        clock.wait_until(run.server.over, f"the end of the run: {run.log_lines}")
         return run.x()
 
     assert same(trained(DEVICE, CPU), trained(CPU, CPU))
@@ -198,7 +202,7 @@ def test_a_server_on_the_device_equals_one_on_the_cpu(
 
 
 class DeviceRun(Run):
-    """Peers whose models are on the device."""
+    """Peers whose models are on the device. They are threads, because only real connections have shared memory."""
 
     def enter(self, worker: int) -> Driver:
         hello = {"problem": repr(PROBLEM), "layout": []}
@@ -212,13 +216,17 @@ def start_on_device(tmp_path: Path) -> Any:
     with ExitStack() as stack:
 
         def make(*args: Any, **settings: Any) -> DeviceRun:
-            run = DeviceRun(tmp_path / str(len(runs)), *args, **settings)
+            run = DeviceRun(tmp_path / str(len(runs)), *args, timeout=120.0, **settings)
+            run.rendezvous = replace(run.rendezvous, timeout=120.0)
             runs.append(run)
-            stack.callback(run.threads[0].join, 10)
-            stack.callback(run.host.stop)
+            stack.callback(run.stop)
             return run
 
         yield make
+
+
+def serve_peers(clock: Clock, method: ob.Method, workers: int) -> VirtualRun:
+    return clock.serve(RunConfig(method, workers=workers, seed=1, transport="tcp"), folder=f"{clock.now()}")
 
 
 def train_to_the_end(driver: Driver) -> None:
@@ -238,16 +246,13 @@ def test_peers_on_the_device_equal_a_replay_on_the_cpu(
 
 
 @each(KINDS)
-def test_peers_on_the_device_may_join_leave_and_reconnect(
-    cls: type[ob.Method], start_on_device: Callable[..., DeviceRun]
-) -> None:
+def test_peers_on_the_device_may_join_leave_and_reconnect(cls: type[ob.Method], clock: Clock) -> None:
     """One peer leaves early, one joins late, and one loses its connection to the coordinator and joins again. In each
     case a peer sends its state to another one."""
-    run = start_on_device(short(cls), 3, None, transport="tcp")
+    run = serve_peers(clock, short(cls), 3)
 
     def stay(driver: Driver) -> None:
-        machine = run.host.machine
-        while not (run.errors or (machine.records.steps.get(3) and machine.joins.get(1) == 2)):
+        while not (run.machine.records.steps.get(3) and run.machine.joins.get(1) == 2):
             take_steps(driver, 1)
         train_to_the_end(driver)
 
@@ -262,22 +267,19 @@ def test_peers_on_the_device_may_join_leave_and_reconnect(
             take_steps(driver, 1)
         driver.leave(False)
 
-    for worker, act in enumerate((stay, lose_connection, leave_early)):
-        run.start_worker(worker, act)
-    run.wait_for_log("worker 2 has left")
-    run.start_worker(3, train_to_the_end)
-    x, trace = run.wait()
+    def work(worker: int) -> None:
+        clock.wait_until(lambda: worker < 3 or "worker 2 has left" in run.log_lines, "the end of worker 2")
+        hello, x0 = {"problem": repr(PROBLEM), "layout": []}, PROBLEM.x0().to(DEVICE)
+        driver = enter(run.rendezvous(worker), x0, short(cls), hello, read, make_logger(run.log_lines))
+        (stay, lose_connection, leave_early, train_to_the_end)[worker](driver)
+
+    clock.map(work, range(4))
+    run.join()
+    x, trace = run.x(), run.trace()
     incidents = [(i.worker, i.what) for i in trace.incidents]
     assert {(2, "left"), (3, "joined")} <= set(incidents), run.log_lines
     assert incidents.count((1, "joined")) == 2, run.log_lines
     assert PROBLEM.evaluate(x)["loss"] < PROBLEM.evaluate(PROBLEM.x0())["loss"]
-
-
-def run_both(run: Run, act: Callable[[int], None]) -> None:
-    """Run ``act`` for both workers, each in a thread, and wait for the end of the run."""
-    for worker in range(2):
-        run.start_thread(act, worker)
-    run.wait()
 
 
 def test_a_peer_fetches_an_average_that_it_could_not_take(
@@ -400,19 +402,17 @@ def test_each_chunk_of_a_message_is_encoded_once_and_in_main_memory(
 
 
 @pytest.mark.parametrize(("optimizer", "buffering"), matrix_pairs(OPTIMIZERS, ["maintain", "reset", "average"]))
-def test_scripts_with_their_own_optimizers_equal_those_on_the_cpu(
-    optimizer: str, buffering: str, start_on_device: Callable[..., DeviceRun]
-) -> None:
+def test_scripts_with_their_own_optimizers_equal_those_on_the_cpu(optimizer: str, buffering: str, clock: Clock) -> None:
     ends: dict[torch.device, list[Tensor]] = {}
     for device in (DEVICE, CPU):
-        run = start_on_device(ob.methods.SlowMo(period=3, buffering=buffering), 2, None, transport="shared")
+        run = serve_peers(clock, ob.methods.SlowMo(period=3, buffering=buffering), 2)
         models = [net(device), net(device)]
 
-        def act(worker: int, device: torch.device = device, run: Run = run, models: Any = models) -> None:
+        def act(worker: int, device: torch.device = device, run: VirtualRun = run, models: Any = models) -> None:
             model = models[worker]
             own_optimizer = OPTIMIZERS[optimizer](model.parameters())
             replica = ob.Replica(
-                model, run.method, optimizer=own_optimizer, rendezvous=replace(run.rendezvous, worker=worker)
+                model, run.server.config.method, optimizer=own_optimizer, rendezvous=run.rendezvous(worker)
             )
             for step in range(9):
                 x, y = data(device, step, worker)
@@ -420,7 +420,8 @@ def test_scripts_with_their_own_optimizers_equal_those_on_the_cpu(
                 replica.step()
             replica.leave()
 
-        run_both(run, act)
+        clock.map(act, range(2))
+        run.join()
         ends[device] = [vector(model) for model in models]
     for on_device, on_cpu in zip(ends[DEVICE], ends[CPU], strict=True):
         assert same(on_device, on_cpu)
@@ -499,44 +500,41 @@ def test_a_fused_rule_keeps_steps_that_half_precision_would_round_off(method: ob
 
 
 @pytest.mark.usefixtures("small_blocks")
-def test_a_newcomer_on_the_cpu_gets_the_moments_of_a_fused_rule(start_on_device: Callable[..., DeviceRun]) -> None:
+def test_a_newcomer_on_the_cpu_gets_the_moments_of_a_fused_rule(clock: Clock) -> None:
     """Else the two would take different steps with the same gradients."""
-    run, ends = start_on_device(ob.AllReduce(ob.AdamW(0.01, eps=1e-4)), 1, None), list[Tensor]()
-    has_stepped, has_joined = threading.Event(), threading.Event()
+    run, ends = serve_peers(clock, ob.AllReduce(ob.AdamW(0.01, eps=1e-4)), 1), list[Tensor]()
 
     def act(worker: int) -> None:
-        assert not worker or has_stepped.wait(60)
+        clock.wait_until(lambda: not worker or run.machine.gradients, "the first step")
         model = net(CPU if worker else DEVICE)
-        with ob.Replica(model, run.method, rendezvous=replace(run.rendezvous, worker=worker)) as replica:
+        with ob.Replica(model, run.server.config.method, rendezvous=run.rendezvous(worker)) as replica:
             if worker:
                 last.append(replica.worker.node.step + 5)
-                has_joined.set()
-            while not (run.errors or (has_joined.is_set() and replica.worker.node.step >= last[0])):
+            while not (last and replica.worker.node.step >= last[0]):
+                clock.sleep(0.001)
                 stepped(model, replica, 1)
-                has_stepped.set()
             ends.append(vector(model))
 
     last = list[int]()
-    run_both(run, act)
+    clock.map(act, range(2))
+    run.join()
     assert close(*ends)
 
 
 @fake
 @pytest.mark.parametrize("optimizer", ["torch's", "another library's", "the method's"])
 @pytest.mark.parametrize("method", [ob.AddedMoves(seconds=1e3), ob.DiLoCo(seconds=1e3)], ids=lambda method: method.name)
-def test_a_step_between_exchanges_waits_for_the_device_once(
-    method: ob.Method, optimizer: str, start_on_device: Callable[..., DeviceRun]
-) -> None:
+def test_a_step_between_exchanges_waits_for_the_device_once(method: ob.Method, optimizer: str, clock: Clock) -> None:
     """That is before the step is timed, and brings the loss and the watchdog's sample too. A method's own rule
     waits once more, to learn whether the script has edited the weights."""
 
     class Own(torch.optim.SGD):
         pass
 
-    run, model, waits = start_on_device(method, 1, None), net(DEVICE), list[int]()
+    run, model, waits = serve_peers(clock, method, 1), net(DEVICE), list[int]()
     kind = {"torch's": torch.optim.SGD, "another library's": Own}.get(optimizer)
     given = kind and kind(model.parameters(), lr=0.01, foreach=False)
-    with ob.Replica(model, method, optimizer=given, rendezvous=replace(run.rendezvous, worker=0)) as replica:
+    with ob.Replica(model, method, optimizer=given, rendezvous=run.rendezvous(0)) as replica:
         end = replica.worker._end_gradient
         replica.worker._end_gradient = lambda *args: (timed.append(fake_device.asked["waits"]), end(*args))
         for step in range(31):
@@ -547,18 +545,19 @@ def test_a_step_between_exchanges_waits_for_the_device_once(
             waits.append(fake_device.asked["waits"] - before)
             assert timed[0] > before
     assert waits[12:] == [1 if given else 2] * 19
-    assert all(math.isfinite(event.loss) for event in run.wait()[1])
+    run.join()
+    assert all(math.isfinite(event.loss) for event in run.trace())
 
 
 @fake
 def test_local_steps_of_a_scripts_optimizer_read_one_number_from_the_device(
-    start_on_device: Callable[..., DeviceRun],
+    clock: Clock,
 ) -> None:
     """It shows whether the gradients are finite. No parameter is copied."""
-    run = start_on_device(ob.methods.LocalSGD(period=100), 1, None)
+    run = serve_peers(clock, ob.methods.LocalSGD(period=100), 1)
     model = net(DEVICE)
     optimizer = OPTIMIZERS["SGD"](model.parameters())
-    replica = ob.Replica(model, run.method, optimizer=optimizer, rendezvous=replace(run.rendezvous, worker=0))
+    replica = ob.Replica(model, run.server.config.method, optimizer=optimizer, rendezvous=run.rendezvous(0))
     batches = [data(DEVICE, step) for step in range(8)]
     transfers = []
     for x, y in batches:
@@ -567,16 +566,14 @@ def test_local_steps_of_a_scripts_optimizer_read_one_number_from_the_device(
         transfers.append(fake_device.copies.copy())
     assert transfers[-1] - transfers[1] == {"to the host": 6}  # the first step checks whether the optimizer is new
     replica.leave()
-    run.wait()
+    run.join()
 
 
-def test_a_pass_over_the_data_ends_with_the_model_that_would_be_shipped(
-    start_on_device: Callable[..., DeviceRun], serve: Callable[..., ServerThread]
-) -> None:
+def test_a_pass_over_the_data_ends_with_the_model_that_would_be_shipped(clock: Clock) -> None:
     """It does not seed the device's random generators either: that would give all workers the same dropout."""
     ends = []
     for device in (DEVICE, CPU):
-        run = serve(RunConfig(ob.methods.DanaZero(0.05), None, 1, beat=0.05), folder=str(device))
+        run = clock.serve(RunConfig(ob.methods.DanaZero(0.05), None, 1, beat=0.05), folder=str(device))
         model = net(device)
         examples = TensorDataset(*(torch.cat(part) for part in zip(*(data(CPU, k) for k in range(4)), strict=True)))
         loader = DataLoader(examples, batch_size=8, shuffle=True)

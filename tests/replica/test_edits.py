@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import copy
-import threading
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -22,12 +20,11 @@ from offbeat.replica.optim.user_rule import with_rule
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker.standalone import StandalonePeer
 from offbeat.simulator.replay import replay
-from tests.support.peer_runs import Run, start_run
 from tests.support.runs import make_logger
-from tests.support.small import LOCAL_STEP_METHODS, Serve, net, random_inputs, vector, with_blocks_of_three
+from tests.support.small import LOCAL_STEP_METHODS, net, random_inputs, vector, with_blocks_of_three
+from tests.support.virtual_runs import Clock
 
 pytestmark = pytest.mark.usefixtures("each_size")
-__all__ = ["start_run"]
 
 
 def fill(module: nn.Module, value: float) -> None:
@@ -195,8 +192,8 @@ def test_model_state_has_what_a_script_loads_after_its_last_pass() -> None:
 
 
 @pytest.mark.parametrize("steps", [3, 4], ids=["within a period", "after a message"])
-def test_an_edit_after_the_last_step_of_a_loop_without_passes_is_the_result(steps: int, serve: Serve) -> None:
-    run, model = serve(run_config(ob.methods.AsyncLocalSGD(period=2))), net()
+def test_an_edit_after_the_last_step_of_a_loop_without_passes_is_the_result(steps: int, clock: Clock) -> None:
+    run, model = clock.serve(run_config(ob.methods.AsyncLocalSGD(period=2))), net()
     replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=run.rendezvous(0))
     for step in range(steps):
         model(random_inputs(step)).sum().backward()
@@ -206,8 +203,8 @@ def test_an_edit_after_the_last_step_of_a_loop_without_passes_is_the_result(step
     assert vector(model).unique().tolist() == [700.0]
 
 
-def test_the_steps_before_a_last_gradient_that_is_not_finite_are_handed_in(serve: Serve) -> None:
-    run, model = serve(run_config(ob.methods.AsyncLocalSGD(period=4))), net()
+def test_the_steps_before_a_last_gradient_that_is_not_finite_are_handed_in(clock: Clock) -> None:
+    run, model = clock.serve(run_config(ob.methods.AsyncLocalSGD(period=4))), net()
     before = vector(model).clone()
     replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=run.rendezvous(0))
     for factor in 1.0, torch.nan:
@@ -222,9 +219,9 @@ def run_config(method: ob.Method, workers: int = 1) -> RunConfig:
     return RunConfig(method, None, workers, seed=0, transport="tcp")
 
 
-def test_in_a_run_with_a_server_a_state_must_be_loaded_before_the_replica_is_made(serve: Serve) -> None:
+def test_in_a_run_with_a_server_a_state_must_be_loaded_before_the_replica_is_made(clock: Clock) -> None:
     """Other workers may have the server's weights already. Changes after the first step are taken over."""
-    run = serve(run_config(ob.methods.AsyncLocalSGD(ob.SGD(0.1), period=2)))
+    run = clock.serve(run_config(ob.methods.AsyncLocalSGD(ob.SGD(0.1), period=2)))
     model = net()
     replica = ob.Replica(model, rendezvous=run.rendezvous(0))
     start = vector(model)
@@ -260,19 +257,24 @@ def begin_pass(replica: ob.Replica) -> None:
     ],
     ids=["dana", "async-local", "fragments"],
 )
-def test_a_run_begins_with_the_state_that_a_worker_loads_before_the_first_pass(serve: Serve, method: ob.Method) -> None:
-    """The first worker that begins a pass decides, and workers that joined before join again with its weights.
+def test_a_run_begins_with_the_state_that_the_main_worker_loads_before_the_first_pass(
+    clock: Clock, method: ob.Method
+) -> None:
+    """A worker that comes to its first pass earlier waits, and joins again with these weights.
 
     Weights that a worker loads after the run has begun are replaced by those of the run.
     """
-    run = serve(run_config(method, 3))
+    run = clock.serve(run_config(method, 3))
     models = [net() for _ in range(3)]
     first, second = (ob.Replica(models[i], rendezvous=run.rendezvous(i)) for i in range(2))
-    fill(models[1], 7.0)
-    begin_pass(second)
-    assert any("worker 1 has loaded weights before the run's first gradient" in line for line in run.log_lines)
+    fill(models[1], 5.0)
+    early = clock.start(begin_pass, second)
+    clock.sleep(1.0)
+    assert not early.done()
     fill(models[0], 7.0)
     begin_pass(first)
+    assert any("worker 0 has loaded weights before the run's first gradient" in line for line in run.log_lines)
+    early.result()
     third = ob.Replica(models[2], rendezvous=run.rendezvous(2))
     fill(models[2], 3.0)
     begin_pass(third)
@@ -284,8 +286,8 @@ def test_a_run_begins_with_the_state_that_a_worker_loads_before_the_first_pass(s
     run.join()
 
 
-def test_weights_that_are_not_finite_are_refused_before_the_first_pass(serve: Serve) -> None:
-    run = serve(run_config(ob.methods.ASGD(lr=0.1)))
+def test_weights_that_are_not_finite_are_refused_before_the_first_pass(clock: Clock) -> None:
+    run = clock.serve(run_config(ob.methods.ASGD(lr=0.1)))
     model = net()
     replica = ob.Replica(model, rendezvous=run.rendezvous(0))
     fill(model, float("nan"))
@@ -297,41 +299,45 @@ def test_weights_that_are_not_finite_are_refused_before_the_first_pass(serve: Se
 
 
 def test_the_weights_that_the_script_of_a_late_peer_loads_are_not_used(
-    start_run: Callable[..., Run], caplog: pytest.LogCaptureFixture
+    clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     """They may be those of an old checkpoint, from which a restarted script resumes."""
-    run = start_run(ob.methods.LocalSGD(ob.Local(ob.SGD(0.1)), period=1), 1, None)  # does not wait for the second
+    run = clock.serve(
+        RunConfig(ob.methods.LocalSGD(ob.Local(ob.SGD(0.1)), period=1), workers=1, seed=1)
+    )  # does not wait for the second
     models = [net(), net()]
-    first = ob.Replica(models[0], run.method, rendezvous=replace(run.rendezvous, worker=0))
+    first = ob.Replica(models[0], run.server.config.method, rendezvous=run.rendezvous(0))
     fill(models[0], 7.0)
     begin_pass(first)
-    finished = threading.Event()
+    finished = list[bool]()
 
     def train() -> None:
-        while not finished.is_set():
+        while not finished:
+            clock.sleep(0.001)
             set_zero_gradients(models[0])
             first.step()
         first.leave()
 
-    run.start_thread(train)
-    second = ob.Replica(models[1], run.method, rendezvous=replace(run.rendezvous, worker=1))
+    training = clock.start(train)
+    second = ob.Replica(models[1], run.server.config.method, rendezvous=run.rendezvous(1))
     fill(models[1], 3.0)
     begin_pass(second)
     assert "the weights that the script of worker 1 has loaded are not used" in caplog.text
-    finished.set()
+    finished.append(True)
     second.leave()
-    run.wait()
+    training.result()
+    run.join()
     for model in models:
         torch.testing.assert_close(vector(model), torch.full_like(vector(model), 7.0))
 
 
-def test_peers_average_the_weights_that_their_scripts_have_set(start_run: Callable[..., Run]) -> None:
-    run = start_run(ob.methods.LocalSGD(ob.Local(ob.SGD(0.1)), period=2), 2, None)
+def test_peers_average_the_weights_that_their_scripts_have_set(clock: Clock) -> None:
+    run = clock.serve(RunConfig(ob.methods.LocalSGD(ob.Local(ob.SGD(0.1)), period=2), workers=2, seed=1))
     results: dict[int, Tensor] = {}
 
     def train(worker: int) -> None:
         model = net()
-        replica = ob.Replica(model, run.method, rendezvous=replace(run.rendezvous, worker=worker))
+        replica = ob.Replica(model, run.server.config.method, rendezvous=run.rendezvous(worker))
         fill(model, 6.0 + worker)
         for _ in range(2):
             set_zero_gradients(model)
@@ -339,23 +345,23 @@ def test_peers_average_the_weights_that_their_scripts_have_set(start_run: Callab
         results[worker] = vector(model)
         replica.leave()
 
-    for i in range(2):
-        run.start_thread(train, i)
-    x, trace = run.wait()
+    clock.map(train, range(2))
+    run.join()
+    x, trace = run.x(), run.trace()
     for end in (*results.values(), x):
         torch.testing.assert_close(end, torch.full_like(end, 6.5))
     with pytest.raises(ValueError, match=r"has set its parameters by itself in step 0.* cannot be replayed"):
-        replay(trace, run.method, ob.tasks.Quadratic(d=len(x)))
+        replay(trace, run.server.config.method, ob.tasks.Quadratic(d=len(x)))
 
 
-def test_a_process_cannot_have_two_replicas_with_the_same_number(serve: Serve) -> None:
+def test_a_process_cannot_have_two_replicas_with_the_same_number(clock: Clock) -> None:
     """Otherwise the host would dismiss each of the two for the other one, at each step."""
-    run = serve(run_config(ob.methods.ASGD(lr=0.1)))
-    first = ob.Replica(net(), rendezvous=run.rendezvous(0))
+    run = clock.serve(run_config(ob.methods.ASGD(lr=0.1)))
+    first = ob.Replica(net(), rendezvous=(same := run.rendezvous(0)))
     with pytest.raises(RuntimeError, match=r"is worker 0 of the run already.*Replica\(\[a, b\]\).*one launch for each"):
-        ob.Replica(net(), rendezvous=run.rendezvous(0))
+        ob.Replica(net(), rendezvous=same)
     first.leave(done=False)
-    second = ob.Replica(net(), rendezvous=run.rendezvous(0))
+    second = ob.Replica(net(), rendezvous=same)
     set_zero_gradients(second.model)
     second.step()
     second.leave()

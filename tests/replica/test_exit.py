@@ -24,6 +24,7 @@ from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
 from offbeat.replica.model_sync import ModelSync
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.runs import TEST_TIMEOUT, Processes, ServerThread, is_alive, wait_until
+from tests.support.virtual_runs import Clock, VirtualRun
 
 Serve = Callable[..., ServerThread]
 BOOM = RuntimeError("boom")
@@ -134,12 +135,12 @@ def test_the_end_of_python_waits_for_threads_that_free_their_objects() -> None:
 # in this process
 
 
-def worker(run: ServerThread) -> tuple[nn.Module, ob.Replica]:
+def worker(run: ServerThread | VirtualRun) -> tuple[nn.Module, ob.Replica]:
     model = nn.Linear(2, 1).double()
     return model, ob.Replica(model, rendezvous=run.rendezvous(0))
 
 
-def start_server(serve: Serve) -> ServerThread:
+def start_server(serve: Callable[[RunConfig], Any]) -> Any:
     return serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, beat=0.05))
 
 
@@ -148,11 +149,11 @@ def step(model: nn.Module, replica: ob.Replica) -> None:
     replica.step()
 
 
-def done_after_leaving(run: ServerThread) -> int:
+def done_after_leaving(run: ServerThread | VirtualRun) -> int:
     """Wait until worker 0 has left in good order. Returns the number of workers whose work is done."""
-    wait_until(lambda: "worker 0 has left" in run.log_lines or "worker 0 is lost" in run.log_lines, "its end")
+    run.wait_until(lambda: "worker 0 has left" in run.log_lines or "worker 0 is lost" in run.log_lines, "its end")
     assert "worker 0 has left" in run.log_lines
-    return len(run.server.machine.finished)
+    return len(run.server.machine.course.finished)
 
 
 def typo_before(model: nn.Module, replica: ob.Replica) -> None:
@@ -216,9 +217,9 @@ def passes(broken: bool) -> Callable[[nn.Module, ob.Replica], None]:
     ],
 )
 def test_whether_a_worker_is_done_at_the_end_of_its_script(
-    serve: Serve, script: Callable[[nn.Module, ob.Replica], None], done: bool
+    clock: Clock, script: Callable[[nn.Module, ob.Replica], None], done: bool
 ) -> None:
-    run = start_server(serve)
+    run = start_server(clock.serve)
     model, replica = worker(run)
     script(model, replica)
     replica._guard._exit()  # as Python calls it
@@ -230,9 +231,9 @@ def test_whether_a_worker_is_done_at_the_end_of_its_script(
     [(None, True), (SystemExit(0), True), (SystemExit(), True), (SystemExit(1), False), (BOOM, False)],
 )
 def test_whether_a_worker_is_done_at_the_end_of_a_with_statement(
-    serve: Serve, error: BaseException | None, done: bool
+    clock: Clock, error: BaseException | None, done: bool
 ) -> None:
-    run = start_server(serve)
+    run = start_server(clock.serve)
     model, replica = worker(run)
     with contextlib.suppress(BaseException), replica:
         step(model, replica)
@@ -241,7 +242,7 @@ def test_whether_a_worker_is_done_at_the_end_of_a_with_statement(
     assert done_after_leaving(run) == done
 
 
-def ends_after_an_epoch(run: ServerThread, end: Callable[[ob.Replica], None] = lambda replica: None) -> list[int]:
+def ends_after_an_epoch(run: VirtualRun, end: Callable[[ob.Replica], None] = lambda replica: None) -> list[int]:
     """Run a script that leaves its loop over three epochs after one, by ``raise SystemExit(1)`` or by ``break``."""
     model, replica = worker(run)
     epochs = []
@@ -251,8 +252,7 @@ def ends_after_an_epoch(run: ServerThread, end: Callable[[ob.Replica], None] = l
         break
     end(replica)
     replica._guard._exit()
-    wait_until(lambda: not run.machine.sessions, "its end")
-    _process.done.clear()  # as in a new process
+    run.clock.wait_until(lambda: not run.machine.sessions, "its end")
     return epochs
 
 
@@ -262,8 +262,8 @@ EACH_HOST = pytest.mark.parametrize(
 
 
 @EACH_HOST
-def test_the_run_waits_for_a_script_that_ends_with_epochs_left(serve: Serve, method: ob.Method) -> None:
-    run = serve(RunConfig(method, linger=10_000.0))
+def test_the_run_waits_for_a_script_that_ends_with_epochs_left(clock: Clock, method: ob.Method) -> None:
+    run = clock.serve(RunConfig(method, linger=10_000.0))
     for epoch in range(3):
         assert not run.server.over()
         assert ends_after_an_epoch(run) == [epoch]
@@ -273,17 +273,17 @@ def test_the_run_waits_for_a_script_that_ends_with_epochs_left(serve: Serve, met
 
 @EACH_HOST
 @pytest.mark.parametrize("end", [None, ob.Replica.leave, ob.Replica.stop], ids=["linger", "leave", "stop"])
-def test_a_run_ends_after_a_break(serve: Serve, method: ob.Method, end: Any) -> None:
-    run = serve(RunConfig(method, linger=10_000.0 if end else 0.0, beat=0.05))
+def test_a_run_ends_after_a_break(clock: Clock, method: ob.Method, end: Any) -> None:
+    run = clock.serve(RunConfig(method, linger=10_000.0 if end else 0.0, beat=0.05))
     ends_after_an_epoch(run, end or (lambda replica: None))
     run.join()
     assert run.succeeded
     assert len(run.trace()) == 3
 
 
-def test_a_worker_that_joins_after_the_last_epoch_is_done(serve: Serve) -> None:
+def test_a_worker_that_joins_after_the_last_epoch_is_done(clock: Clock) -> None:
     """It takes no step. The run ends with it, and does not wait for it to come again."""
-    run = serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, linger=10_000.0))
+    run = clock.serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, linger=10_000.0))
     for number, expected in enumerate((6, 0)):
         model, steps = nn.Linear(2, 1).double(), 0
         with ob.Replica(model, rendezvous=run.rendezvous(number)) as replica:
@@ -292,17 +292,17 @@ def test_a_worker_that_joins_after_the_last_epoch_is_done(serve: Serve) -> None:
                     step(model, replica)
                     steps += 1
         assert steps == expected
-    assert run.machine.finished == {0, 1}
+    assert run.machine.course.finished == {0, 1}
     run.join()
 
 
-def test_a_worker_leaves_if_its_replica_cannot_be_made(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_leaves_if_its_replica_cannot_be_made(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its heartbeats would otherwise keep it in the run."""
 
     def fail(*args: Any) -> NoReturn:
         raise MemoryError
 
-    run = start_server(serve)
+    run = start_server(clock.serve)
     monkeypatch.setattr(ModelSync, "load", fail)
     with pytest.raises(MemoryError):
         worker(run)
@@ -310,11 +310,11 @@ def test_a_worker_leaves_if_its_replica_cannot_be_made(serve: Serve, monkeypatch
 
 
 def test_a_stopped_server_waits_for_workers_whose_signal_comes_later(
-    serve: Serve, monkeypatch: pytest.MonkeyPatch
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A scheduler signals one machine after another. A worker with short steps takes many of them meanwhile."""
     monkeypatch.setattr("offbeat.runtime.host.host.SIGNAL_SKEW", 10_000.0)
-    run = start_server(serve)
+    run = start_server(clock.serve)
     model, replica = worker(run)
     run.server.stop(grace=10_000.0)
     for _ in range(5):
@@ -325,9 +325,9 @@ def test_a_stopped_server_waits_for_workers_whose_signal_comes_later(
     assert done_after_leaving(run) == 0
 
 
-def test_a_stopped_server_does_not_wait_for_workers_that_go_on(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stopped_server_does_not_wait_for_workers_that_go_on(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("offbeat.runtime.host.host.SIGNAL_SKEW", 0.0)
-    run = start_server(serve)
+    run = start_server(clock.serve)
     model, replica = worker(run)
     run.server.stop(grace=10_000.0)
     step(model, replica)  # a signalled worker takes this step too
@@ -367,8 +367,8 @@ def test_a_model_is_freed_after_its_replica_has_left(optimizer: bool) -> None:
     assert [reference() for reference in references] == [None] * 3
 
 
-def test_a_worker_that_has_left_takes_no_step(serve: Serve) -> None:
-    run = start_server(serve)
+def test_a_worker_that_has_left_takes_no_step(clock: Clock) -> None:
+    run = start_server(clock.serve)
     model, replica = worker(run)
     minibatches = iter(replica.shard(DataLoader(TensorDataset(torch.ones(6, 1)), 2)))
     next(minibatches)
@@ -414,9 +414,9 @@ def test_a_script_that_runs_alone_can_train_several_models() -> None:
 
 
 @pytest.mark.parametrize("method", [ob.methods.ASGD(), ob.methods.LocalSGD(period=1)], ids=["server", "peers"])
-def test_a_worker_that_has_lost_its_run_exits_quietly(serve: Serve, method: ob.Method) -> None:
+def test_a_worker_that_has_lost_its_run_exits_quietly(clock: Clock, method: ob.Method) -> None:
     """Its script has received `LinkLost`, so the function that runs at exit reports nothing."""
-    run = serve(RunConfig(method))
+    run = clock.serve(RunConfig(method))
     model = nn.Linear(2, 1).double()
     replica = ob.Replica(model, rendezvous=run.rendezvous(0, patience=0.1))
     step(model, replica)
@@ -424,6 +424,7 @@ def test_a_worker_that_has_lost_its_run_exits_quietly(serve: Serve, method: ob.M
 
     def train() -> NoReturn:
         while True:  # a peer may go on to the end of its block
+            clock.sleep(0.001)
             step(model, replica)
 
     with pytest.raises(ConnectionError, match=r"cannot connect to .*; gave up after 0.1 s"):
@@ -555,11 +556,11 @@ def test_an_invalid_stop_status_is_refused_when_the_replica_is_made(monkeypatch:
 def test_a_worker_that_takes_no_steps_leaves_after_sigterm(processes: Processes, serve: Serve) -> None:
     """Without a next step the worker still leaves in good order, and then the signal ends the process."""
     run = start_server(serve)
-    process = start(processes, EVALUATES, run, OFFBEAT_GRACE="1")
+    process = start(processes, EVALUATES, run, OFFBEAT_GRACE="10")
     os.kill(processes.running("script")[0], signal.SIGTERM)
     assert processes.wait(process) == -signal.SIGTERM
     assert done_after_leaving(run) == 0
-    assert "it has taken no step within 0.5 s" in processes.output(process)
+    assert "it has taken no step within 5 s" in processes.output(process)
 
 
 SLOW_START = """
@@ -577,7 +578,7 @@ torch.optim.Optimizer.__init__ = slow
 def test_a_worker_leaves_after_sigterm_while_its_replica_is_made(processes: Processes, serve: Serve) -> None:
     """The worker has joined by then, and a busy machine can take seconds for the rest."""
     run = start_server(serve)
-    start(processes, "", run, before=SLOW_START, OFFBEAT_GRACE="4")
+    start(processes, "", run, before=SLOW_START, OFFBEAT_GRACE="10")
     os.kill(processes.running("script")[0], signal.SIGTERM)
     assert done_after_leaving(run) == 0
 
@@ -654,7 +655,7 @@ def test_forked_workers_leave_when_their_process_ends(processes: Processes, serv
     assert processes.wait(process) == 0, processes.output(process)
     assert "[0, 1]" in processes.output(process)
     wait_until(lambda: sum("has left" in line for line in run.log_lines) == 3, f"the end of all: {run.log_lines}")
-    assert len(run.server.machine.finished) == 1
+    assert len(run.server.machine.course.finished) == 1
 
 
 LOADS = """

@@ -13,8 +13,9 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from tests.support import fake_device
-from tests.support.loaders import Serve, run_config
+from tests.support.loaders import run_config
 from tests.support.small import vector
+from tests.support.virtual_runs import Clock
 
 pytestmark = pytest.mark.usefixtures("each_size")
 DEVICE = fake_device.install()
@@ -156,9 +157,9 @@ def replayed(model: nn.Module, stepper: Any) -> Tensor:
 
 @each(AUTOMATIC, PEERS, ALL_REDUCE, SERVER)
 @pytest.mark.parametrize("is_launched", [False, True], ids=["alone", "launched"])
-def test_static_gradients_train_if_they_are_kept(method: ob.Method | None, is_launched: bool, serve: Serve) -> None:
+def test_static_gradients_train_if_they_are_kept(method: ob.Method | None, is_launched: bool, clock: Clock) -> None:
     model, plain = net(), net()
-    rendezvous = serve(run_config(None, workers=1)).rendezvous(0) if is_launched else None
+    rendezvous = clock.serve(run_config(None, workers=1)).rendezvous(0) if is_launched else None
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with ob.Replica(model, method, optimizer=optimizer, rendezvous=rendezvous, keep_gradients=True) as replica:
         torch.testing.assert_close(replayed(model, replica), replayed(plain, torch.optim.SGD(plain.parameters(), 0.1)))
@@ -202,9 +203,9 @@ def by_itself(replica: Any, optimizer: Any, closure: Callable[[], Tensor]) -> No
 )
 @pytest.mark.parametrize("is_launched", [False, True], ids=["alone", "launched"])
 def test_a_broken_sample_does_not_reach_the_scripts_optimizer(
-    method: ob.Method | None, step: Any, kind: Any, device: Any, is_launched: bool, serve: Serve, caplog: Any
+    method: ob.Method | None, step: Any, kind: Any, device: Any, is_launched: bool, clock: Clock, caplog: Any
 ) -> None:
-    rendezvous = serve(run_config(None, workers=1)).rendezvous(0) if is_launched else None
+    rendezvous = clock.serve(run_config(None, workers=1)).rendezvous(0) if is_launched else None
 
     @contextmanager
     def training(is_plain: bool) -> Iterator[tuple[nn.Module, Any, Any]]:

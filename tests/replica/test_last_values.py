@@ -1,8 +1,6 @@
 """Weights that scripts set after their last steps are in the result exactly, on every path and way out."""
 
 import gc
-import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,6 +11,7 @@ import offbeat as ob
 from offbeat.core import compression
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.census import use_small_blocks
+from tests.support.virtual_runs import compute
 
 SIZE, STEPS = 1024, 90
 CODED = ob.AddedMoves(bits=0.31, overlap=True, seconds=0.02)
@@ -47,7 +46,7 @@ class Script:
 
     def step(self, i):
         (self.w[3 * i + 1] + self.w[~KEPT].sum() + self.model["b"].sum() / 7).backward()
-        time.sleep(0.002)
+        compute(self.replica, 0.002)
         self.replica.step()
 
     def train(self, after_step=lambda: None):
@@ -59,29 +58,22 @@ class Script:
         self.model.load_state_dict({"w": torch.full((SIZE,), value), "b": torch.full((300,), value)})
 
 
-def launch(serve, method, work, workers=3):
+def launch(clock, method, work, workers=3):
     """The run and its model, after ``work`` was called with the script of each worker, once all have joined."""
-    run, joined = serve(RunConfig(method, workers=workers, beat=0.05)), threading.Barrier(workers)
+    run, joined = clock.serve(RunConfig(method, workers=workers, beat=0.05)), clock.barrier(workers)
 
     def script(worker):
         made = Script(method, run, worker)
-        joined.wait(20)
+        joined()
         work(made)
 
-    with ThreadPoolExecutor(workers) as pool:
-        list(pool.map(script, range(workers)))
+    clock.map(script, range(workers))
     run.join()
     return run, torch.load(run.folder / "model.pt")
 
 
 def values(model):
     return torch.cat([t.detach() for t in model.values()]).unique().tolist()
-
-
-def drop(script):
-    del script.replica
-    gc.collect()
-    script.load(9.0)  # the model is the script's own again
 
 
 def end_of_with(script):
@@ -94,14 +86,13 @@ WAYS_OUT = {
     "leave": lambda script: script.replica.leave(),
     "with": end_of_with,
     "exit": lambda script: script.replica._guard._exit(),
-    "garbage": drop,
 }
 
 
 @pytest.mark.parametrize(
     ("name", "way"), [*((name, "finish") for name in METHODS), *(("automatic", way) for way in list(WAYS_OUT)[1:])]
 )
-def test_what_all_workers_load_is_the_result(serve, name, way):
+def test_what_all_workers_load_is_the_result(clock, name, way):
     finished = []
 
     def work(script):
@@ -110,14 +101,31 @@ def test_what_all_workers_load_is_the_result(serve, name, way):
         WAYS_OUT[way](script)
         finished.append(values(script.model))
 
-    run, result = launch(serve, METHODS[name], work)
+    run, result = launch(clock, METHODS[name], work)
     assert values(result) == [0.75]
-    assert finished == [[9.0 if way == "garbage" else 0.75]] * 3
+    assert finished == [[0.75]] * 3
+    assert not run.trace().shortfalls
+
+
+def test_what_all_workers_load_is_the_result_if_their_replicas_are_collected(serve):
+    """They leave from real threads."""
+    run = serve(RunConfig(METHODS["automatic"], workers=3, beat=0.05))
+    scripts = [Script(METHODS["automatic"], run, worker) for worker in range(3)]
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(Script.train, scripts))
+    for script in scripts:
+        script.load(0.75)
+        del script.replica
+        gc.collect()
+        script.load(9.0)  # the model is the script's own again
+    run.join()
+    assert values(torch.load(run.folder / "model.pt")) == [0.75]
+    assert [values(script.model) for script in scripts] == [[9.0]] * 3
     assert not run.trace().shortfalls
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_what_one_worker_loads_is_the_result_of_all(serve, name):
+def test_what_one_worker_loads_is_the_result_of_all(clock, name):
     finished = []
 
     def work(script):
@@ -127,7 +135,7 @@ def test_what_one_worker_loads_is_the_result_of_all(serve, name):
         script.replica.finish()
         finished.append(values(script.model))
 
-    assert values(launch(serve, METHODS[name], work)[1]) == [0.75]
+    assert values(launch(clock, METHODS[name], work)[1]) == [0.75]
     assert finished == [[0.75]] * 3
 
 
@@ -141,48 +149,48 @@ def test_alone_a_load_outlasts_finish(name):
 
 
 @pytest.mark.parametrize("loop", ["break", "range"])
-def test_a_load_counts_where_no_pass_has_ended(serve, loop):
+def test_a_load_counts_where_no_pass_has_ended(clock, loop):
     def work(script):
         for count, i in enumerate(script.replica.steps(STEPS) if loop == "break" else range(STEPS)):
             script.step(i)
             if count == 10:
                 break
-        stopped.wait(20)
+        stopped()
         script.load(0.75)
         script.replica.leave()
 
-    stopped = threading.Barrier(3)
-    assert values(launch(serve, CODED, work)[1]) == [0.75]
+    stopped = clock.barrier(3)
+    assert values(launch(clock, CODED, work)[1]) == [0.75]
 
 
 @pytest.mark.parametrize("name", ["automatic", "peers"])
-def test_loads_that_contradict_each_other_are_reported_and_the_main_worker_has_its_way(serve, name):
+def test_loads_that_contradict_each_other_are_reported_and_the_main_worker_has_its_way(clock, name):
     def work(script):
         script.train()
         script.load(1.0 + script.replica.id)
         script.replica.finish()
 
-    run, result = launch(serve, METHODS[name], work, 2)
+    run, result = launch(clock, METHODS[name], work, 2)
     assert values(result) == [1.0]
     (text,) = run.trace().shortfalls
     assert text.startswith("workers 0 and 1 have set 1,324 weights to different values")
 
 
-def test_a_load_is_given_up_if_the_others_train_on(serve):
-    left = threading.Event()
+def test_a_load_is_given_up_if_the_others_train_on(clock):
+    left = []
 
     def work(script):
         for i in script.replica.steps(STEPS):
             script.step(i)
             if script.replica.id == 0:
                 break
-            left.wait(20)
+            clock.wait_until(lambda: left, "the end of worker 0")
         if script.replica.id == 0:
             script.load(0.75)
         script.replica.leave()
-        left.set()
+        left.append(True)
 
-    run, result = launch(serve, ob.AddedMoves(), work, 2)
+    run, result = launch(clock, ob.AddedMoves(), work, 2)
     assert 0.75 not in values(result)
     assert any("other workers have trained on" in notice.text for notice in run.trace().notices)
 
@@ -190,7 +198,7 @@ def test_a_load_is_given_up_if_the_others_train_on(serve):
 @pytest.mark.parametrize("through_data", [False, True], ids=["in place", "through data"])
 @pytest.mark.parametrize("name", TAKE_EDITS)
 @pytest.mark.usefixtures("no_warm_up")  # it would halve what the first minibatches move
-def test_a_mask_holds_and_the_other_weights_have_every_minibatch(serve, name, through_data):
+def test_a_mask_holds_and_the_other_weights_have_every_minibatch(clock, name, through_data):
     def work(script):
         def prune():
             with torch.no_grad():
@@ -199,29 +207,29 @@ def test_a_mask_holds_and_the_other_weights_have_every_minibatch(serve, name, th
         script.train(prune)
         script.replica.leave()
 
-    run, result = launch(serve, METHODS[name], work, 2)
+    run, result = launch(clock, METHODS[name], work, 2)
     assert not result["w"][~KEPT].any()
     assert result["w"][1 : 3 * STEPS : 3].max() < -0.1
     assert not run.trace().shortfalls
 
 
-def test_the_values_of_a_worker_that_has_left_survive_the_host(serve):
+def test_the_values_of_a_worker_that_has_left_survive_the_host(clock):
     method, config = ob.AddedMoves(), RunConfig(ob.AddedMoves(), workers=2, beat=0.05)
-    run = serve(config)
+    run = clock.serve(config)
     script = Script(method, run)
     script.train()
     script.load(0.75)
     script.replica.leave()
     run.stop()
-    assert values(serve(config, resume=True).server.model()) == [0.75]
+    assert values(clock.serve(config, resume=True).server.model()) == [0.75]
 
 
-def test_a_model_that_is_only_cast_or_read_sets_nothing(serve):
+def test_a_model_that_is_only_cast_or_read_sets_nothing(clock):
     def work(script):
         script.train()
         script.replica.model_state()
         script.model.double()
         script.replica.leave()
 
-    run, _ = launch(serve, ob.AddedMoves(), work, 2)
+    run, _ = launch(clock, ob.AddedMoves(), work, 2)
     assert not any("has set after" in line for line in run.log_lines)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,9 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from tests.support.runs import ServerThread, wait_until
-
-Serve = Callable[..., ServerThread]
+from tests.support.virtual_runs import Clock
 
 
 def generator_and_critic() -> tuple[nn.Module, nn.Module]:
@@ -31,9 +28,9 @@ def critic_loss(generator: nn.Module, critic: nn.Module, k: int) -> Tensor:
 
 
 @pytest.mark.parametrize("kind", ["dictionary", "list"])
-def test_several_modules_are_one_model(serve: Serve, kind: str) -> None:
+def test_several_modules_are_one_model(clock: Clock, kind: str) -> None:
     """Parameters are named after their modules, and a script can load the final model into modules of its own."""
-    run = serve(RunConfig(ob.methods.ASGD(lr=0.1), workers=1, beat=0.05, timeout=20.0))
+    run = clock.serve(RunConfig(ob.methods.ASGD(lr=0.1), workers=1, beat=0.05, timeout=20.0))
     generator, critic = generator_and_critic()
     model: Any = {"g": generator, "d": critic} if kind == "dictionary" else [generator, critic]
     with ob.Replica(model, rendezvous=run.rendezvous(0)) as replica:
@@ -44,7 +41,7 @@ def test_several_modules_are_one_model(serve: Serve, kind: str) -> None:
             "g.0.weight" if kind == "dictionary" else "0.0.weight",
             8,
         ]
-    wait_until(run.server.over, "the end of the run")
+    clock.wait_until(run.server.over, "the end of the run")
     run.join()
     state = torch.load(run.folder / "model.pt")
     new = generator_and_critic()

@@ -17,13 +17,12 @@ import offbeat as ob
 from offbeat.core.loops import Ask, Collect, Gradient, Node, loop
 from offbeat.core.server import ParameterServer
 from offbeat.model.flat import Flat
-from offbeat.replica import joining
-from offbeat.runtime.protocol.minibatches import COUNTED
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.runtime.worker.lease_book import Stage
 from tests.support.bowl import same
-from tests.support.gate import Gate
-from tests.support.runs import TOKEN, Processes, wait_until
+from tests.support.runs import TOKEN, Processes
 from tests.support.small import LR, SGD, Serve, config, each_method, net, random_inputs, vector, wait_for_end
+from tests.support.virtual_runs import Clock
 
 # a Replica in a user's loop
 
@@ -31,10 +30,10 @@ from tests.support.small import LR, SGD, Serve, config, each_method, net, random
 class Pair:
     """Two copies of a model: one with a `Replica` of a run, the other with the optimizer that it should equal."""
 
-    def __init__(self, serve: Serve, model: nn.Module, method: ob.ServerMethod = SGD) -> None:
+    def __init__(self, clock: Clock, model: nn.Module, method: ob.ServerMethod = SGD) -> None:
         self.plain = copy.deepcopy(model)
         self.optimizer = torch.optim.SGD(self.plain.parameters(), lr=LR)
-        self.run = serve(config(method, None, workers=1))
+        self.run = clock.serve(config(method, None, workers=1))
         self.model = model
         self.replica = ob.Replica(model, rendezvous=self.run.rendezvous(0))
 
@@ -53,8 +52,8 @@ class Pair:
 
 
 @pytest.fixture
-def pair(serve: Serve) -> Pair:
-    return Pair(serve, net())
+def pair(clock: Clock) -> Pair:
+    return Pair(clock, net())
 
 
 @each_method
@@ -156,9 +155,9 @@ def test_gradients_that_no_step_has_used_are_kept_for_the_next_pass(method: ob.M
     replica.leave()
 
 
-def test_a_replica_works_with_autocast(serve: Serve) -> None:
+def test_a_replica_works_with_autocast(clock: Clock) -> None:
     """The forward pass is in bfloat16. Parameters and gradients keep their dtype."""
-    pair = Pair(serve, net().float())
+    pair = Pair(clock, net().float())
     for step in range(6):
         for model in (pair.model, pair.plain):
             with torch.autocast("cpu", torch.bfloat16):
@@ -175,13 +174,13 @@ def test_a_replica_works_with_autocast(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("clipped", [False, True])
-def test_a_gradient_scaler_accepts_a_replica(serve: Serve, clipped: bool) -> None:
+def test_a_gradient_scaler_accepts_a_replica(clock: Clock, clipped: bool) -> None:
     """``scaler.step(replica)`` works as with an optimizer, with or without ``unscale_``.
 
     An optimizer skips a step that overflows. A replica exchanges a gradient of 0 instead, and the scale decreases in
     the same way.
     """
-    pair = Pair(serve, net().float())
+    pair = Pair(clock, net().float())
     scalers = [torch.amp.GradScaler("cpu", init_scale=2.0**16, growth_interval=3) for _ in range(2)]
     for step in range(9):
         before = vector(pair.model)
@@ -208,9 +207,9 @@ def test_a_gradient_scaler_accepts_a_replica(serve: Serve, clipped: bool) -> Non
     assert pair.run.machine.records.refused == 0
 
 
-def test_each_worker_keeps_its_own_buffers(serve: Serve) -> None:
+def test_each_worker_keeps_its_own_buffers(clock: Clock) -> None:
     """Parameters are the run's, and frozen ones the first worker's. Running statistics come from each worker's data."""
-    run = serve(config(SGD, None, workers=2))
+    run = clock.serve(config(SGD, None, workers=2))
     models = [
         nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 4), nn.Linear(4, 2)).double() for _ in "ab"
     ]
@@ -242,7 +241,6 @@ def test_each_worker_keeps_its_own_buffers(serve: Serve) -> None:
 SCRIPT = """
 import glob, sys, time
 import torch
-from gate import Gate
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, TensorDataset
 import offbeat as ob
 
@@ -263,7 +261,6 @@ with open(f"seen-{replica.id}", "a") as file:
     for number in range(passes):
         for (x,) in replica.shard(loader):
             time.sleep(pause * (1 + replica.id))
-            Gate().wait(replica.id)
             (1e-3 * model(x)).square().mean().backward()
             replica.step()
             print(number, *x[:, 0].int().tolist(), file=file, flush=True)
@@ -293,7 +290,6 @@ def test_each_minibatch_of_a_pass_is_used_once(processes: Processes, serve: Serv
     script.write_text(SCRIPT)
     environment = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": TOKEN}
     argv = [str(script), kind, "2", str(ahead), "3", "0.002"]
-    Gate(str(processes.folder)).open()
     crew = [processes.start(*argv, OFFBEAT_WORKER=str(i), **environment) for i in range(3)]
     for process in crew:
         assert processes.wait(process) == 0, processes.output(process)
@@ -306,25 +302,21 @@ def test_each_minibatch_of_a_pass_is_used_once(processes: Processes, serve: Serv
     assert len(run.trace()) == 32
 
 
-def test_minibatches_loaded_by_an_earlier_incarnation_are_not_used(processes: Processes, serve: Serve) -> None:
+def test_minibatches_loaded_by_an_earlier_incarnation_are_not_used(clock: Clock, caplog: Any) -> None:
     """They are returned when the connection breaks, and each minibatch of the pass is still delivered once."""
-    run = serve(config(SGD, None, workers=1))
-    script = processes.folder / "script.py"
-    script.write_text(SCRIPT)
-    environment = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": TOKEN, "OFFBEAT_WORKER": "0"}
-    gate = Gate(str(processes.folder))
-    gate.allow(4, [0])
-    process = processes.start(str(script), "shuffle", "1", "2", "1", "0", **environment)
-    wait_until(lambda: run.machine.records.steps.get(0, 0) >= 4, "the first steps")
-    run.cut(0)
-    gate.open()
-    assert processes.wait(process) == 0, processes.output(process)
+    run, batches = clock.serve(config(SGD, None, workers=1)), []
+    with ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(0)) as replica:
+        for (x,) in replica.shard(DataLoader(TensorDataset(torch.arange(62.0)[:, None]), 4, True, num_workers=2)):
+            batches.append(tuple(x[:, 0].tolist()))
+            if len(batches) == 5:
+                run.cut(0)
+            (1e-3 * replica.model(x)).square().mean().backward()
+            replica.step()
     wait_for_end(run)
     assert len(run.trace()) == 16
-    assert "reconnecting" in processes.output(process)
-    (batches,) = used_minibatches(processes.folder)
-    assert len(set(batches)) == 16
-    assert len(batches) <= 17  # one occurs twice if the connection broke during its step
+    assert "reconnecting" in caplog.text
+    assert (len(set(batches)), len(batches)) == (16, 17)
+    assert batches.count(batches[4]) == 2  # the connection broke during its step
 
 
 def loader(rows: int = 24, batch: int = 4, **options: Any) -> DataLoader[Any]:
@@ -332,8 +324,8 @@ def loader(rows: int = 24, batch: int = 4, **options: Any) -> DataLoader[Any]:
 
 
 @pytest.mark.usefixtures("each_size")
-def test_model_state_in_the_middle_of_a_pass_changes_no_step(serve: Serve) -> None:
-    pair = Pair(serve, net())
+def test_model_state_in_the_middle_of_a_pass_changes_no_step(clock: Clock) -> None:
+    pair = Pair(clock, net())
     for (x,) in pair.replica.shard(loader()):
         pair.optimizer.zero_grad()
         for model in (pair.model, pair.plain):
@@ -345,9 +337,9 @@ def test_model_state_in_the_middle_of_a_pass_changes_no_step(serve: Serve) -> No
     pair.finish()
 
 
-def test_a_restarted_worker_continues_where_the_run_is(serve: Serve) -> None:
+def test_a_restarted_worker_continues_where_the_run_is(clock: Clock) -> None:
     """For each pass that is over it gets one minibatch of the current pass, and then all that is left of that."""
-    run = serve(config(SGD, None, workers=1))
+    run = clock.serve(config(SGD, None, workers=1))
 
     def batches(replica: ob.Replica, stop: int | None = None) -> list[Tensor]:
         taken = []
@@ -363,8 +355,7 @@ def test_a_restarted_worker_continues_where_the_run_is(serve: Serve) -> None:
     assert len(batches(first)) == 6
     begun = batches(first, stop=4)
     assert len(begun) == 4
-    first.worker.exchange._disconnect()  # as SIGKILL does
-    joining._workers.clear()
+    first._guard._system.kill()
     second = ob.Replica(net(), rendezvous=run.rendezvous(0))
     rest = batches(second)
     assert len(rest) == 1
@@ -375,22 +366,23 @@ def test_a_restarted_worker_continues_where_the_run_is(serve: Serve) -> None:
     assert len(batches(second)) == 6
     second.leave()
     wait_for_end(run)
-    first.leave()
     assert len(run.trace()) == 18
 
 
-def test_a_replica_that_rejoins_between_steps_gets_new_parameters(serve: Serve) -> None:
+def test_a_replica_that_rejoins_between_steps_gets_new_parameters(clock: Clock) -> None:
     """The next gradient is taken at the parameters of the new incarnation, with a minibatch that it has leased."""
-    run = serve(config(ob.methods.ASGD(lr=0.5), None, workers=1))
+    run = clock.serve(config(ob.methods.ASGD(lr=0.5), None, workers=1))
     replica = ob.Replica(net(), rendezvous=run.rendezvous(0))
     for number, (x,) in enumerate(replica.shard(loader())):
         held = list(run.machine.leases.held[0])
-        assert held[1:] == list(replica.worker.book.queues[COUNTED, 0])  # all except the one in use
+        assert held[1:] == [
+            ticket.lease for ticket in replica.worker.book.at(Stage.QUEUED)
+        ]  # all except the one in use
         assert torch.equal(vector(replica.model), replica.worker.x)
         replica.model(x).square().mean().backward()
         if number == 2:  # the connection breaks between steps, and the model changes
             run.cut(0)
-            wait_until(lambda: not run.machine.sessions, "the end of the incarnation")
+            clock.wait_until(lambda: not run.machine.sessions, "the end of the incarnation")
             state = run.machine.server.state
             run.machine.server.state = state._replace(x=state.x + 1)
             continue
@@ -406,9 +398,9 @@ class Numbers(IterableDataset[Any]):
         return iter(range(11))
 
 
-def test_workers_take_turns_with_iterables_without_a_length(serve: Serve) -> None:
+def test_workers_take_turns_with_iterables_without_a_length(clock: Clock) -> None:
     """Worker i of n gets the items i, i + n, ..."""
-    run = serve(config(SGD, None, workers=2))
+    run = clock.serve(config(SGD, None, workers=2))
     replicas = [ob.Replica(net(), rendezvous=run.rendezvous(i)) for i in range(2)]
     loaded = DataLoader(Numbers(), batch_size=2)
     assert [list(replica.shard(iter("abcde"))) for replica in replicas] == [["a", "c", "e"], ["b", "d"]]
@@ -419,9 +411,9 @@ def test_workers_take_turns_with_iterables_without_a_length(serve: Serve) -> Non
     wait_for_end(run)
 
 
-def test_a_model_has_the_shipped_parameters_after_a_pass(serve: Serve) -> None:
+def test_a_model_has_the_shipped_parameters_after_a_pass(clock: Clock) -> None:
     """Only gradients need the look-ahead. During a pass the model has the worker's parameters, then the master's."""
-    run = serve(config(ob.methods.DanaZero(lr=0.1), None, workers=1))
+    run = clock.serve(config(ob.methods.DanaZero(lr=0.1), None, workers=1))
     replica = ob.Replica(net(), rendezvous=run.rendezvous(0))
     for _ in range(2):
         for (x,) in replica.shard(loader()):
@@ -434,8 +426,8 @@ def test_a_model_has_the_shipped_parameters_after_a_pass(serve: Serve) -> None:
     wait_for_end(run)
 
 
-def test_loaders_that_cannot_be_shared_are_refused(serve: Serve) -> None:
-    run = serve(config(SGD, None, workers=1))
+def test_loaders_that_cannot_be_shared_are_refused(clock: Clock) -> None:
+    run = clock.serve(config(SGD, None, workers=1))
     with ob.Replica(net(), rendezvous=run.rendezvous(0)) as replica:
         dataset = TensorDataset(random_inputs(0))
         sampler = DistributedSampler(dataset, num_replicas=2, rank=0)

@@ -21,7 +21,6 @@ from offbeat.runtime.protocol.notes import MAX_NOTE
 from offbeat.runtime.protocol.requests import AskPlace, LeaseRequest, ReadNote, WriteNote
 from tests.support.loaders import (
     DATASET_SIZE,
-    Serve,
     flatten,
     loader,
     make_replicas,
@@ -30,6 +29,7 @@ from tests.support.loaders import (
     standalone_replica,
     train_on,
 )
+from tests.support.virtual_runs import Clock
 
 ALL = list(range(DATASET_SIZE))
 
@@ -44,9 +44,9 @@ def restarted(run: Any, replica: ob.Replica, model: nn.Module | None = None, **o
     return ob.Replica(model or nn.Linear(1, 1), rendezvous=run.rendezvous(replica.id), **options)
 
 
-def test_a_stream_goes_on_where_the_worker_was(serve: Serve) -> None:
+def test_a_stream_goes_on_where_the_worker_was(clock: Clock) -> None:
     """The other worker is an epoch ahead meanwhile."""
-    run, stream = serve(run_config()), DataLoader(Numbers(), 2)
+    run, stream = clock.serve(run_config()), DataLoader(Numbers(), 2)
     a, b = make_replicas(run)
 
     def train(replica: ob.Replica) -> Iterator[list[int]]:
@@ -64,8 +64,8 @@ def test_a_stream_goes_on_where_the_worker_was(serve: Serve) -> None:
     b.leave()
 
 
-def test_the_loop_over_a_stream_that_is_over_runs_once(serve: Serve) -> None:
-    run, stream = serve(run_config(workers=1)), DataLoader(Numbers(), 2)
+def test_the_loop_over_a_stream_that_is_over_runs_once(clock: Clock) -> None:
+    run, stream = clock.serve(run_config(workers=1)), DataLoader(Numbers(), 2)
     (replica,) = make_replicas(run, 1)
     flatten(train_on(replica, replica.shard(stream)))
     flatten(islice(train_on(replica, replica.shard(stream)), 5))
@@ -101,9 +101,9 @@ def test_a_resumed_run_takes_the_order_of_its_first_worker() -> None:
 
 
 @pytest.mark.parametrize(("passes", "start"), [(1, 3), (1, 0), (2, 3), (2, 2)])
-def test_a_script_goes_on_from_its_own_epoch(passes: int, start: int, serve: Serve) -> None:
+def test_a_script_goes_on_from_its_own_epoch(passes: int, start: int, clock: Clock) -> None:
     """It ends in the fourth of five epochs, and begins again at ``start``."""
-    run = serve(run_config(workers=1))
+    run = clock.serve(run_config(workers=1))
     (replica,) = make_replicas(run, 1)
 
     def train(replica: ob.Replica, start: int) -> Iterator[list[int]]:
@@ -161,9 +161,9 @@ def test_the_note_of_an_earlier_release_is_trusted() -> None:
 
 
 @pytest.mark.parametrize("start", [0, 3])
-def test_a_run_fails_if_its_scripts_end_before_the_pass_that_it_had_come_to(start: int, serve: Serve) -> None:
+def test_a_run_fails_if_its_scripts_end_before_the_pass_that_it_had_come_to(start: int, clock: Clock) -> None:
     """No variable tells the epoch. A script that begins at 0 again comes to that pass."""
-    run = serve(run_config(workers=1))
+    run = clock.serve(run_config(workers=1))
     (replica,) = make_replicas(run, 1)
 
     def train(replica: ob.Replica, start: int) -> Iterator[list[int]]:
@@ -174,14 +174,14 @@ def test_a_run_fails_if_its_scripts_end_before_the_pass_that_it_had_come_to(star
     replica = restarted(run, replica)
     flatten(train(replica, start))
     replica.leave()
-    run.thread.join(60)
+    run.join()
     assert run.succeeded is (start == 0)
     assert any("ended in pass 1, and it had come to pass 3" in line for line in run.log_lines) is (start == 3)
 
 
 @pytest.mark.parametrize("unit", ["step", "two minibatches", "pass", "no pass"])
-def test_the_first_step_has_the_rate_of_the_run(unit: str, serve: Serve) -> None:
-    run = serve(run_config(workers=1))
+def test_the_first_step_has_the_rate_of_the_run(unit: str, clock: Clock) -> None:
+    run = clock.serve(run_config(workers=1))
 
     def rates(replica: ob.Replica) -> Iterator[float]:
         scheduler = replica.schedule(torch.optim.lr_scheduler.ExponentialLR(replica, 0.9))
@@ -208,9 +208,9 @@ def test_the_first_step_has_the_rate_of_the_run(unit: str, serve: Serve) -> None
 
 
 @pytest.mark.usefixtures("each_size")
-def test_an_empty_adam_causes_no_spike(serve: Serve) -> None:
+def test_an_empty_adam_causes_no_spike(clock: Clock) -> None:
     """Without a warm-up its first step moves each weight by 0.02, which makes a loss of about 0.02."""
-    run = serve(run_config(ob.methods.LocalSGD(period=5), workers=1))
+    run = clock.serve(run_config(ob.methods.LocalSGD(period=5), workers=1))
     x = torch.randn(200, 64, generator=torch.Generator().manual_seed(0))
 
     def train(steps: int) -> list[float]:

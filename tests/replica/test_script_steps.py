@@ -14,10 +14,10 @@ import offbeat as ob
 from offbeat.model.parameters import Parameters
 from offbeat.replica.edits import StepMonitor
 from offbeat.replica.optim.user_rule import with_user_optimizer
-from tests.support.peer_runs import Run, start_run
-from tests.support.small import LOCAL_STEP_METHODS, Serve, config, net, random_inputs, vector, with_blocks_of_three
+from offbeat.runtime.protocol.config import RunConfig
+from tests.support.small import LOCAL_STEP_METHODS, config, net, random_inputs, vector, with_blocks_of_three
+from tests.support.virtual_runs import Clock
 
-__all__ = ["start_run"]
 # ---------------------------------------------------------------- steps of the script's own optimizers
 
 
@@ -153,9 +153,9 @@ def test_an_optimizer_that_evaluates_the_loss_itself_gets_a_closure() -> None:
 
 
 @pytest.mark.parametrize("own_optimizer", [True, False], ids=["torch.optim", "rule"])
-def test_a_closure_is_called_once_if_one_gradient_is_needed(own_optimizer: bool, serve: Serve) -> None:
+def test_a_closure_is_called_once_if_one_gradient_is_needed(own_optimizer: bool, clock: Clock) -> None:
     method = ob.methods.AsyncLocalSGD(ob.SGD(0.1), period=1) if own_optimizer else ob.methods.ASGD(lr=0.1)
-    run = serve(config(method, None, workers=1))
+    run = clock.serve(config(method, None, workers=1))
     models = [net(), net()]
     optimizers = [torch.optim.SGD(m.parameters(), lr=0.1) for m in models]
     replica = ob.Replica(models[0], optimizer=optimizers[0] if own_optimizer else None, rendezvous=run.rendezvous(0))
@@ -211,16 +211,16 @@ OPTIMIZERS: dict[str, Callable[[UnevenModel], torch.optim.Optimizer]] = {
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_optimizer_states_are_averaged_entry_by_entry(name: str, start_run: Callable[..., Run]) -> None:
+def test_optimizer_states_are_averaged_entry_by_entry(name: str, clock: Clock) -> None:
     """One of two workers never uses the table. Its missing entries count as 0, and the average creates none."""
-    run = start_run(ob.methods.LocalSGD(period=2, buffering="average"), 2, None)
+    run = clock.serve(RunConfig(ob.methods.LocalSGD(period=2, buffering="average"), workers=2, seed=1))
     before: dict[int, dict[tuple[str, str], Tensor]] = {}
     after: dict[int, dict[tuple[str, str], Tensor]] = {}
 
     def train(worker: int) -> None:
         model = UnevenModel()
         optimizer = OPTIMIZERS[name](model)
-        replica = ob.Replica(model, run.method, optimizer=optimizer, rendezvous=replace(run.rendezvous, worker=worker))
+        replica = ob.Replica(model, run.server.config.method, optimizer=optimizer, rendezvous=run.rendezvous(worker))
 
         def entries() -> dict[tuple[str, str], Tensor]:
             return {
@@ -246,9 +246,8 @@ def test_optimizer_states_are_averaged_entry_by_entry(name: str, start_run: Call
         assert all(int(s["step"]) == 4 for s in optimizer.state.values() if "step" in s)
         replica.leave()
 
-    for i in range(2):
-        run.start_thread(train, i)
-    run.wait()
+    clock.map(train, range(2))
+    run.join()
     assert set(after[1]) == {key for key in after[0] if key[0] != "table"}
     assert (name == "Adafactor") == (set(after[1]) == set(after[0])), (
         "only Adafactor must have no entry of a matrix's shape"

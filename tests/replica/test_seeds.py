@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Hashable, Iterator
 
 import numpy
 import pytest
@@ -17,9 +17,8 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.records import IN_A_ROW, DuplicateDetector
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.bowl import Bowl
-from tests.support.runs import ServerThread, connect_worker
-
-Serve = Callable[..., ServerThread]
+from tests.support.runs import connect_worker
+from tests.support.virtual_runs import Clock
 
 
 @pytest.fixture(autouse=True)
@@ -78,9 +77,9 @@ def test_workers_with_equal_steps_are_detected(
 
 @pytest.mark.parametrize("has_loss", [True, False])
 @pytest.mark.parametrize("duplicate", [True, False])
-def test_a_server_reports_duplicate_work(serve: Serve, has_loss: bool, duplicate: bool) -> None:
+def test_a_server_reports_duplicate_work(clock: Clock, has_loss: bool, duplicate: bool) -> None:
     """It compares the losses of the workers, or their messages if they have no losses."""
-    run = serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, beat=0.05))
+    run = clock.serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, beat=0.05))
     workers = [connect_worker(run.rendezvous(i), Bowl()) for i in range(2)]
     for k in range(2 * IN_A_ROW):
         for i, worker in enumerate(workers):
@@ -92,7 +91,7 @@ def test_a_server_reports_duplicate_work(serve: Serve, has_loss: bool, duplicate
     assert sum("workers 0 and 1 compute the same gradients" in line for line in run.log_lines) == duplicate
 
 
-def test_a_replica_gives_its_script_random_numbers_of_its_own(serve: Serve) -> None:
+def test_a_replica_gives_its_script_random_numbers_of_its_own(clock: Clock) -> None:
     """In a run, two scripts with the same seed draw different numbers. Without a run, a script draws its usual ones."""
 
     def script(rendezvous: Rendezvous | None) -> tuple[float, ob.Replica]:
@@ -101,7 +100,7 @@ def test_a_replica_gives_its_script_random_numbers_of_its_own(serve: Serve) -> N
         replica = ob.Replica(model, ob.methods.ASGD(lr=0.1), rendezvous=rendezvous)
         return float(torch.rand(())), replica
 
-    run = serve(RunConfig(workers=2, beat=0.05))
+    run = clock.serve(RunConfig(workers=2, beat=0.05))
     drawn, replicas = zip(*(script(run.rendezvous(i)) for i in range(2)), strict=True)
     alone, replica = script(None)
     for each in (*replicas, replica):

@@ -10,7 +10,6 @@ import offbeat as ob
 from offbeat.replica import worker_files
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.optimizers import MastersInState
-from tests.support.runs import wait_until
 
 STEPS, DECAY = 40, 0.9
 METHOD = ob.AddedMoves(seconds=1000.0)
@@ -83,38 +82,38 @@ def results(run):
         (MastersInState, torch.bfloat16),
     ],
 )
-def test_a_run_that_is_stopped_twice_has_the_bits_of_a_plain_loop(serve, tmp_path, kind, dtype, is_resumed):
-    run = serve(config := RunConfig(METHOD, beat=0.05))
+def test_a_run_that_is_stopped_twice_has_the_bits_of_a_plain_loop(clock, tmp_path, kind, dtype, is_resumed):
+    run = clock.serve(config := RunConfig(METHOD, beat=0.05))
     for until in (12, 25):
         Script(kind, dtype).join(run, tmp_path / "own").train(until)
-        wait_until(lambda run=run: not run.machine.sessions, "its end")
+        clock.wait_until(lambda run=run: not run.machine.sessions, "its end")
         if is_resumed:
             run.stop()
-            run = serve(config, resume=True)
+            run = clock.serve(config, resume=True)
     (last := Script(kind, dtype)).join(run, tmp_path / "own").train()
     assert last.optimizer.param_groups[0] is last.group
     torch.testing.assert_close(results(run), Script(kind, dtype).alone(), rtol=0, atol=0)
     assert [file.name for file in (tmp_path / "own").iterdir()] == ["average.pt"]
 
 
-def test_the_average_survives_a_crash(serve, tmp_path, monkeypatch):
+def test_the_average_survives_a_crash(clock, tmp_path, monkeypatch):
     for name in ("SHORTEST", "LONGEST"):
         monkeypatch.setattr(worker_files, name, 0.0)
     monkeypatch.setattr(worker_files, "TIME_SHARE", float("inf"))
-    run = serve(RunConfig(METHOD, beat=0.05))
+    run = clock.serve(RunConfig(METHOD, beat=0.05))
     with monkeypatch.context() as patch:
         patch.setattr(worker_files.WorkerFiles, "save", lambda *args: None)
         Script().join(run, tmp_path).train(25)
-    wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.machine.sessions, "its end")
     again = Script().join(run, tmp_path)
     assert int(again.average.n_averaged) == 25
     again.train()
 
 
-def test_the_older_average_is_the_result_although_its_process_is_younger(serve, tmp_path):
-    run = serve(RunConfig(METHOD, workers=2, beat=0.05))
+def test_the_older_average_is_the_result_although_its_process_is_younger(clock, tmp_path):
+    run = clock.serve(RunConfig(METHOD, workers=2, beat=0.05))
     Script().join(run, tmp_path).train(30)
-    wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.machine.sessions, "its end")
     guest = Script()
     guest.replica = ob.Replica(guest.model, optimizer=guest.optimizer, rendezvous=run.rendezvous(1), watchdog=False)
     guest.average = guest.replica.moving_average(DECAY)
@@ -125,13 +124,13 @@ def test_the_older_average_is_the_result_although_its_process_is_younger(serve, 
 
 
 @pytest.mark.parametrize("change", ["another run", "another optimizer", "damaged"])
-def test_files_that_do_not_fit_are_not_used(serve, tmp_path, change, caplog):
+def test_files_that_do_not_fit_are_not_used(clock, tmp_path, change, caplog):
     caplog.set_level(logging.INFO, "offbeat")
-    run = serve(RunConfig(METHOD, beat=0.05))
+    run = clock.serve(RunConfig(METHOD, beat=0.05))
     Script().join(run, tmp_path / "own").train(12)
-    wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.machine.sessions, "its end")
     if change == "another run":
-        run = serve(RunConfig(METHOD, beat=0.05), folder="other")
+        run = clock.serve(RunConfig(METHOD, beat=0.05), folder="other")
     for file in (tmp_path / "own").iterdir() if change == "damaged" else ():
         file.write_bytes(file.read_bytes()[:100])
     again = Script(torch.optim.RMSprop if change == "another optimizer" else torch.optim.AdamW)
@@ -142,9 +141,9 @@ def test_files_that_do_not_fit_are_not_used(serve, tmp_path, change, caplog):
     again.train()
 
 
-def test_a_folder_that_cannot_be_written_does_not_keep_a_worker_from_leaving(serve, tmp_path, caplog):
+def test_a_folder_that_cannot_be_written_does_not_keep_a_worker_from_leaving(clock, tmp_path, caplog):
     (tmp_path / "file").touch()
-    run = serve(RunConfig(METHOD, beat=0.05))
+    run = clock.serve(RunConfig(METHOD, beat=0.05))
     Script().join(run, tmp_path / "file").train(12)
     assert "a restart would lack the optimizer's state" in caplog.text
-    wait_until(lambda: run.machine.leases.used == 13, "its steps")
+    clock.wait_until(lambda: run.machine.leases.used == 13, "its steps")

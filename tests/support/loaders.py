@@ -16,7 +16,8 @@ from torch.utils.data import (
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from tests.support.runs import ServerThread, wait_until
+from tests.support.runs import ServerThread
+from tests.support.virtual_runs import VirtualRun
 
 Serve = Callable[..., ServerThread]
 SGD = ob.methods.ASGD(lr=1e-4)
@@ -36,7 +37,7 @@ def loader(count: int = DATASET_SIZE, batch: int | None = 2, **options: Any) -> 
     return DataLoader(number_dataset(count), batch, **{"shuffle": True} | options)
 
 
-def make_replicas(run: ServerThread, count: int = 2) -> list[ob.Replica]:
+def make_replicas(run: ServerThread | VirtualRun, count: int = 2) -> list[ob.Replica]:
     """Replicas that have joined the run as workers 0, 1, ..."""
     return [ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(i)) for i in range(count)]
 
@@ -72,11 +73,11 @@ def flatten(batches: Iterable[list[int]]) -> list[int]:
     return list(itertools.chain.from_iterable(batches))
 
 
-def leave_run(run: ServerThread, *replicas: ob.Replica) -> None:
+def leave_run(run: ServerThread | VirtualRun, *replicas: ob.Replica) -> None:
     """Have all replicas leave, and wait until the run is over."""
     for replica in replicas:
         replica.leave()
-    wait_until(run.server.over, f"the end of the run: {run.log_lines}")
+    run.wait_until(run.server.over, f"the end of the run: {run.log_lines}")
 
 
 def standalone_replica(method: ob.Method = SGD) -> ob.Replica:

@@ -22,7 +22,7 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter
-from tests.support.runs import make_logger, wait_until
+from tests.support.runs import join_thread, make_logger, wait_until
 
 PEERS = [cls for cls in ob.methods.all_methods() if not issubclass(cls, ob.ServerMethod | Local)]
 ROUNDS = [cls for cls in PEERS if not issubclass(cls, PushGossipMethod | PairGossipMethod)]
@@ -84,6 +84,11 @@ class Run:
             assert not thread.is_alive(), self.log_lines[-5:]
         return self.host.x(), self.trace
 
+    def stop(self) -> None:
+        """Stop the coordinator, and wait for its end."""
+        self.host.stop()
+        join_thread(self.threads[0])
+
     @property
     def trace(self) -> ob.Trace:
         with self.host.archive.writing:
@@ -106,8 +111,7 @@ def start_run(tmp_path: Path) -> Iterator[Callable[..., Run]]:
 
     yield make
     for run in made:
-        run.host.stop()
-        run.threads[0].join(10)
+        run.stop()
 
 
 def train_all(run: Run, speed: ob.Speed | None = None) -> tuple[Tensor, ob.Trace]:

@@ -37,6 +37,7 @@ from offbeat.runtime.host.weights import Weights
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.describe import task_hello
+from offbeat.runtime.worker.driver import PLAIN
 from offbeat.runtime.worker.entry import join_server
 from offbeat.runtime.worker.exchange import RemoteServer
 from offbeat.runtime.worker.joining import Applicant
@@ -62,6 +63,13 @@ def wait_until(condition: Callable[[], Any], awaited: str, seconds: float = 120.
             raise TimeoutError(f"{awaited}: not within {seconds:g} s")
         time.sleep(0.005)
     return value
+
+
+def join_thread(thread: threading.Thread, seconds: float = 120.0) -> None:
+    """Wait for the end of a thread. Raises ``TimeoutError`` after ``seconds``."""
+    thread.join(seconds)
+    if thread.is_alive():
+        raise TimeoutError(f"the end of {thread.name}: not within {seconds:g} s")
 
 
 def gradient_counts(trace: Path) -> Counter[int]:
@@ -115,6 +123,8 @@ def wait_for_threads(before: set[int]) -> None:
 
 class ServerThread:
     """A run's host in a thread of this process. It starts at once."""
+
+    wait_until = staticmethod(wait_until)
 
     def __init__(
         self,
@@ -192,7 +202,8 @@ def remote_server(rendezvous: Rendezvous, problem: ob.Problem, method: str = "")
 
 def connect_worker(rendezvous: Rendezvous, problem: ob.Problem, log: logging.Logger | None = None) -> Worker:
     """A worker that has joined the run."""
-    return join_server(remote_server(rendezvous, problem), log or make_logger())
+    conduct = PLAIN._replace(system=rendezvous.system)
+    return join_server(remote_server(rendezvous, problem), log or make_logger(), conduct=conduct)
 
 
 def run_workers(

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker.exchange import RemoteServer
-from tests.support.runs import ServerThread, wait_until
+from tests.support.runs import ServerThread
+from tests.support.virtual_runs import VirtualRun
 
 METHODS = [cls for cls in ob.methods.all_methods() if issubclass(cls, ob.ServerMethod)]
 PROBLEM = ob.tasks.Quadratic(d=11, noise=0.3)
@@ -47,10 +48,10 @@ def with_short_rounds(cls: type[ob.ServerMethod]) -> ob.ServerMethod:
     return cls(seconds=1e-6, overlap=False) if cls is ob.AddedMoves else cls()
 
 
-def wait_for_end(*running: ServerThread) -> None:
+def wait_for_end(*running: ServerThread | VirtualRun) -> None:
     """Wait until each run is over without being stopped, then for its thread."""
     for run in running:
-        wait_until(run.server.over, f"the end of the run: {run.log_lines}")
+        run.wait_until(run.server.over, f"the end of the run: {run.log_lines}")
         run.stop()
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,9 @@ from offbeat.runtime.host.host import Host
 from offbeat.runtime.io.actor import Actor
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.runtime.worker.driver import Driver
 from tests.support.runs import TOKEN, make_logger
-from tests.support.world import Process, World
+from tests.support.world import Process, Thread, World
 
 HOST = "10.0.0.1"
 
@@ -71,6 +73,13 @@ class VirtualRun:
         own = {"servers": (self.address,), "token": TOKEN, "worker": worker, "patience": 10.0, "system": process}
         return Rendezvous(**own | other)
 
+    def wait_until(self, condition: Callable[[], Any], awaited: str) -> Any:
+        return self.clock.wait_until(condition, awaited)
+
+    def let_others_begin(self) -> None:
+        """Let workers take minibatches before worker 0 has asked for its first, as after their wait for it has expired."""
+        self.machine.course.begin()
+
     def cut(self, worker: int) -> None:
         """Break the connection to a worker."""
         self.machine.sessions[worker].link.cut()
@@ -94,6 +103,23 @@ class VirtualRun:
 
     def x(self) -> Tensor:
         return self.server.x()
+
+
+class Started:
+    """A script that runs beside the test."""
+
+    def __init__(self, thread: Thread) -> None:
+        self._thread = thread
+
+    def done(self) -> bool:
+        return not self._thread.is_alive()
+
+    def result(self) -> Any:
+        """Wait for its end. Returns what it has returned, or raises what it has raised."""
+        self._thread.join()
+        if isinstance(self._thread.result, BaseException):
+            raise self._thread.result
+        return self._thread.result
 
 
 class Clock:
@@ -131,6 +157,26 @@ class Clock:
             raise errors()[0]
         return [thread.result for thread in threads]
 
+    def map(self, script: Callable[[Any], Any], arguments: Iterable[Any]) -> list[Any]:
+        """Call ``script`` with each of the ``arguments``, as `together` does."""
+        return self.together(*(partial(script, argument) for argument in arguments))
+
+    def start(self, script: Callable[..., Any], *args: Any) -> Started:
+        """Call ``script(*args)`` beside the test. It begins when the test waits."""
+        return Started(self._process.thread("a script", partial(script, *args)))
+
+    def barrier(self, scripts: int) -> Callable[[], None]:
+        """A function that returns when so many ``scripts`` have called it. It can be used again."""
+        calls = list[None]()
+
+        def meet() -> None:
+            goal = (len(calls) // scripts + 1) * scripts
+            calls.append(None)
+            self._process.wake()
+            self._process.wait(lambda: len(calls) >= goal)
+
+        return meet
+
     def close(self) -> None:
         """Kill all processes. Raises the error of a host that has failed."""
         self.world.close()
@@ -139,3 +185,20 @@ class Clock:
                 run.server.archive.trace.close()
         if errors := [run.process.error for run in self._runs if run.process.error]:
             raise errors[0]
+
+
+def compute(replica: ob.Replica, seconds: float) -> None:
+    """Let so many virtual ``seconds`` pass in the script of ``replica``. One that trains alone has no such clock."""
+    if isinstance(process := replica._guard._system, Process):
+        process.sleep(seconds)
+
+
+def train_task(worker: Driver, problem: ob.Problem, seconds: float = 0.001) -> None:
+    """Take gradients of ``problem`` until no minibatch is left, each in so many virtual ``seconds``. Then leave."""
+    while (lease := worker.draw()) is not None:
+        worker.use(lease)
+        g, loss = problem.grad(worker.x, worker.terms.worker, worker.node.gradient)
+        worker.conduct.system.sleep(seconds)
+        worker.node.count_of(problem, worker.node.gradient)
+        worker.step(g, float(loss))
+    worker.leave(done=True)

@@ -352,6 +352,8 @@ class Thread:
             return
         except BaseException as error:
             self.result = error
+        if not self.process.alive:  # ``run`` has caught its `GreenletExit`
+            return
         self._has_ended = True
         getcurrent().parent = self.process.world.loop
         self.process.wake()

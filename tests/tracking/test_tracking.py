@@ -62,7 +62,7 @@ class UserTracker(Tracker):
         if self.fails == "log":
             raise OSError(28, "No space left on device")
         if self.fails == "hang":
-            self.released.wait(60)
+            assert self.released.wait(60)
         self.rows.append((figures, gradients, seconds))
 
     def close(self) -> None:

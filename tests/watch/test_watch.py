@@ -30,7 +30,7 @@ from offbeat.watch.summary import metrics, page_data, time_left
 from offbeat.watch.timeline import Timeline
 from offbeat.watch.view import EVALUATIONS, INCIDENTS, WORKER_CURVES, View
 from offbeat.watch.watcher import Watcher, check
-from tests.support.runs import wait_until
+from tests.support.runs import join_thread, wait_until
 from tests.support.traces import in_rounds
 
 TOKEN = "a token that is a secret"
@@ -439,7 +439,7 @@ def test_connections_without_a_request_are_closed(
         assert run.get()[0] == 200
     finally:
         over.set()
-        thread.join(120)
+        join_thread(thread)
         for connection in connections:
             connection.close()
 

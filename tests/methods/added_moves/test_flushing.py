@@ -1,9 +1,5 @@
 """What codecs hold back is flushed after a pass that is read and when a worker leaves, and only applied steps count."""
 
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
 import torch
 from torch import nn
@@ -15,7 +11,8 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker.worker import Worker
 from offbeat.simulator.replay import replay
 from tests.support.census import use_small_blocks
-from tests.support.runs import connect_worker, wait_until
+from tests.support.runs import connect_worker
+from tests.support.virtual_runs import compute
 
 COPIES, STEPS = 192, 64
 SPARSE = ob.AddedMoves(bits=0.31, seconds=30.0)
@@ -37,7 +34,7 @@ def join(method, run, worker=0):
 def step(replica, i):
     """Minibatch i moves column i, which is more than a sparse message has room for."""
     (-replica.model["w"][:, i].sum()).backward()
-    time.sleep(0.002)
+    compute(replica, 0.002)
     replica.step()
 
 
@@ -45,9 +42,9 @@ def is_whole(w):
     return bool((w.amin(0) > 0.2).all())
 
 
-def after_a_pass(serve, read):
+def after_a_pass(clock, read):
     """What ``read`` returns after a pass of a worker, whose server still holds back the steps of another one."""
-    run = serve(RunConfig(SPARSE, workers=2, beat=0.05))
+    run = clock.serve(RunConfig(SPARSE, workers=2, beat=0.05))
     replica, other = join(SPARSE, run), join(SPARSE, run, 1)
     for i in range(STEPS - 4):
         step(other, i)
@@ -67,9 +64,9 @@ def in_shipped(replica):
 
 
 @pytest.mark.usefixtures("_sizes")
-def test_a_pass_is_flushed_where_that_is_cheap(serve, monkeypatch):
+def test_a_pass_is_flushed_where_that_is_cheap(clock, monkeypatch):
     monkeypatch.setattr(leaving, "CHEAP_SECONDS", 1e9)
-    assert is_whole(after_a_pass(serve, lambda replica: replica.model["w"].detach()))
+    assert is_whole(after_a_pass(clock, lambda replica: replica.model["w"].detach()))
 
 
 @pytest.mark.usefixtures("_sizes")
@@ -82,17 +79,17 @@ def test_a_pass_is_flushed_where_that_is_cheap(serve, monkeypatch):
     ],
     ids=["model_state", "shipped", "not asked for"],
 )
-def test_on_a_slow_link_a_pass_is_flushed_if_the_script_asks_for_the_model(serve, monkeypatch, read, flushes):
+def test_on_a_slow_link_a_pass_is_flushed_if_the_script_asks_for_the_model(clock, monkeypatch, read, flushes):
     monkeypatch.setattr(leaving, "CHEAP_SECONDS", -1e9)
     monkeypatch.setattr(leaving, "CHEAP_SHARE", -1e9)
-    assert is_whole(after_a_pass(serve, read)) == flushes
+    assert is_whole(after_a_pass(clock, read)) == flushes
 
 
 @pytest.mark.usefixtures("_sizes")
 @pytest.mark.parametrize("error", [KeyboardInterrupt, ZeroDivisionError])
 @pytest.mark.parametrize("method", [SPARSE, ob.methods.AsyncLocalSGD(period=100)], ids=["automatic", "named"])
-def test_a_script_that_fails_between_steps_sends_its_round(serve, method, error):
-    run = serve(RunConfig(method, beat=0.05))
+def test_a_script_that_fails_between_steps_sends_its_round(clock, method, error):
+    run = clock.serve(RunConfig(method, beat=0.05))
 
     def script():
         with join(method, run) as replica:
@@ -103,15 +100,15 @@ def test_a_script_that_fails_between_steps_sends_its_round(serve, method, error)
 
     with pytest.raises(error):
         script()
-    wait_until(lambda: not run.machine.sessions, "the worker's end")
+    clock.wait_until(lambda: not run.machine.sessions, "the worker's end")
     w = run.server.model()["w"]
     assert run.machine.leases.used == 20
     assert (w[:, :20] > 0).all()
     assert not w[:, 20:].any()
 
 
-def test_a_worker_that_is_cut_off_before_it_has_flushed_is_reported(serve, monkeypatch):
-    run = serve(RunConfig(SPARSE, beat=0.05))
+def test_a_worker_that_is_cut_off_before_it_has_flushed_is_reported(clock, monkeypatch):
+    run = clock.serve(RunConfig(SPARSE, beat=0.05))
     replica = join(SPARSE, run)
     for i in replica.steps(STEPS):
         step(replica, i)
@@ -123,24 +120,23 @@ def test_a_worker_that_is_cut_off_before_it_has_flushed_is_reported(serve, monke
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_a_run_that_has_flushed_is_replayed(serve, overlap):
+def test_a_run_that_has_flushed_is_replayed(clock, overlap):
     method, problem = ob.AddedMoves(ob.SGD(0.02), bits=2, seconds=0.02, overlap=overlap), ob.tasks.Quadratic(d=400)
-    run, joined = serve(RunConfig(method, workers=2, beat=0.05)), threading.Barrier(2)
+    run, joined = clock.serve(RunConfig(method, workers=2, beat=0.05)), clock.barrier(2)
 
     def work(number):
         worker = connect_worker(run.rendezvous(number), problem)
-        joined.wait(60)
+        joined()
         for k in range(1, 40):
             g, loss = problem.grad(worker.x, number, worker.node.step)
-            time.sleep(0.002)
+            clock.sleep(0.002)
             worker.step(g, float(loss))
             if not k % 15:
                 worker.master()
                 worker.flush(is_read=True)
         worker.leave(True)
 
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(work, range(2)))
+    clock.map(work, range(2))
     run.join()
     trace = run.trace()
     assert '"settled"' in (run.folder / "trace.jsonl").read_text()

@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from tests.support.loaders import Serve, run_config
+from tests.support.loaders import run_config
+from tests.support.virtual_runs import Clock
 
 LENGTH, EPOCHS = 12, 3
 METHODS = [ob.AddedMoves(seconds=0.05), ob.methods.ASGD(), ob.methods.AsyncLocalSGD(period=4)]
@@ -30,7 +31,7 @@ def join(run, worker, method, checkpoint=None):
 def steps(replica):
     for epoch in replica.epochs(EPOCHS):
         for k in replica.shard(range(LENGTH)):
-            (-replica.model["w"][replica.worker.book.begun[-1].number, k]).backward()
+            (-replica.model["w"][replica.worker.book.last_begun.lease.number, k]).backward()
             replica.step()
             yield epoch, k
 
@@ -41,10 +42,11 @@ def saved(replica):
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 @pytest.mark.parametrize("taken", [5, LENGTH + 3], ids=["in the same epoch", "in the next epoch"])
-def test_a_new_run_trains_exactly_what_the_checkpoint_lacks(serve: Serve, method, taken) -> None:
+def test_a_new_run_trains_exactly_what_the_checkpoint_lacks(clock: Clock, method, taken) -> None:
     """When the checkpoint is taken, a slow worker holds minibatches of the first epoch."""
-    run = serve(run_config(method))
+    run = clock.serve(run_config(method))
     main, slow = (join(run, worker, method) for worker in range(2))
+    run.let_others_begin()
     next(held := iter(slow.shard(range(LENGTH), 0)))
     list(islice(loop := steps(main), taken))
     checkpoint = saved(main)
@@ -55,7 +57,7 @@ def test_a_new_run_trains_exactly_what_the_checkpoint_lacks(serve: Serve, method
         replica.leave(done=False)
     run.stop()
 
-    again = serve(run_config(method, workers=1), folder="again")
+    again = clock.serve(run_config(method, workers=1), folder="again")
     replica = join(again, 0, method, checkpoint)
     assert replica.global_step == checkpoint["data"]["step"]
     assert len(list(steps(replica))) == lacking
@@ -90,8 +92,8 @@ def test_a_finished_training_continues_with_more_steps() -> None:
     assert train(8, train(5)[1])[0] == [5, 6, 7]
 
 
-def test_a_restarted_worker_does_not_take_the_run_back_to_its_checkpoint(serve: Serve) -> None:
-    run, method = serve(run_config(METHODS[1], workers=1)), METHODS[1]
+def test_a_restarted_worker_does_not_take_the_run_back_to_its_checkpoint(clock: Clock) -> None:
+    run, method = clock.serve(run_config(METHODS[1], workers=1)), METHODS[1]
     first = join(run, 0, method)
     before = list(islice(loop := steps(first), 3))
     checkpoint = saved(first)

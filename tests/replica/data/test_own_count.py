@@ -9,7 +9,8 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from tests.support.loaders import Serve, run_config, train_step
+from tests.support.loaders import run_config, train_step
+from tests.support.virtual_runs import Clock
 
 STEPS = 60
 
@@ -60,18 +61,18 @@ def train(run, kind, before=lambda *_: None, after=lambda *_: None):
 
 @pytest.mark.parametrize("kind", [None, Told], ids=["by hand", "by a scheduler's argument"])
 @pytest.mark.parametrize("is_own", [True, False])
-def test_only_a_rate_from_enumerate_is_warned_of(serve: Serve, kind, is_own, caplog) -> None:
+def test_only_a_rate_from_enumerate_is_warned_of(clock: Clock, kind, is_own, caplog) -> None:
     def set_rate(replica, scheduler, i):
         t = i if is_own else replica.global_step
         scheduler.step(t) if scheduler else replica.param_groups[0].update(lr=0.01 * (1 - t / STEPS))
 
-    train(serve(run_config(ob.methods.ASGD())), kind, before=set_rate)
+    train(clock.serve(run_config(ob.methods.ASGD())), kind, before=set_rate)
     assert ("the argument of the scheduler, from replica.global_step" in caplog.text) == is_own
     assert "pass it to the replica" not in caplog.text
 
 
-def test_a_scheduler_of_timm_gets_the_runs_number_of_updates(serve: Serve, caplog) -> None:
-    run = serve(run_config(ob.methods.ASGD()))
+def test_a_scheduler_of_timm_gets_the_runs_number_of_updates(clock: Clock, caplog) -> None:
+    run = clock.serve(run_config(ob.methods.ASGD()))
     rates = train(run, Updates, after=lambda scheduler, i: scheduler.step_update(num_updates=i + 1))
     assert len(rates) < 0.7 * STEPS
     assert rates == pytest.approx({t: 0.005 * (1 + math.cos(math.pi * t / STEPS)) for t in rates})
@@ -79,10 +80,12 @@ def test_a_scheduler_of_timm_gets_the_runs_number_of_updates(serve: Serve, caplo
 
 
 @pytest.mark.parametrize("is_own", [True, False], ids=["enumerate", "the number from steps"])
-def test_minibatches_that_come_out_of_order_mislead_no_warning(serve: Serve, is_own, caplog, monkeypatch) -> None:
+def test_minibatches_that_come_out_of_order_mislead_no_warning(clock: Clock, is_own, caplog, monkeypatch) -> None:
     """The reserve of a round may begin with minibatches that lie before the last one of the round before."""
     optimizer = torch.optim.SGD((model := nn.Linear(1, 1)).parameters(), 0.01)
-    replica = ob.Replica(model, optimizer=optimizer, rendezvous=serve(run_config(ob.methods.ASGD())).rendezvous(0))
+    replica = ob.Replica(
+        model, optimizer=optimizer, rendezvous=clock.serve(run_config(ob.methods.ASGD())).rendezvous(0)
+    )
     order = [first + k for first in range(0, 25, 5) for k in (1, 0, 2, 4)]
     order += [number for number in range(25, STEPS) if number % 3]  # uneven jumps, which show the script's own count
     draw = replica.passes.worker.draw

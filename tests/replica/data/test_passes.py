@@ -26,7 +26,6 @@ from offbeat.runtime.protocol.minibatches import COUNTED, Lease
 from tests.support.loaders import (
     DATASET_SIZE,
     SGD,
-    Serve,
     ShuffledBatches,
     flatten,
     leave_run,
@@ -39,14 +38,14 @@ from tests.support.loaders import (
     train_on,
     train_step,
 )
-from tests.support.runs import ServerThread, wait_until
+from tests.support.virtual_runs import Clock, VirtualRun
 
 # minibatches of several workers
 
 
-def test_replica_steps_counts_the_steps_of_all_workers(serve: Serve) -> None:
+def test_replica_steps_counts_the_steps_of_all_workers(clock: Clock) -> None:
     """For scripts that draw their own minibatches. If a worker leaves early, others take the rest of its steps."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
 
     def train(replica: ob.Replica) -> Iterator[list[int]]:
@@ -75,10 +74,10 @@ def test_a_pass_after_an_interrupted_one_is_complete(method: ob.Method) -> None:
     replica.leave()
 
 
-def test_other_workers_take_the_minibatches_of_an_interrupted_pass(serve: Serve) -> None:
+def test_other_workers_take_the_minibatches_of_an_interrupted_pass(clock: Clock) -> None:
     """When a loop ends early, all minibatches without a step return, even if they were begun. An iterator that is kept
     but not continued blocks no other worker."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     first = list(itertools.islice(train_on(a, a.shard(loader())), 3))
     for _ in a.shard(loader()):  # its second pass, without a step
@@ -95,8 +94,8 @@ def test_other_workers_take_the_minibatches_of_an_interrupted_pass(serve: Serve)
     assert [i.lost for i in run.trace().incidents] == [0] * 4
 
 
-def test_validation_can_be_shared_during_or_after_a_pass_of_training(serve: Serve) -> None:
-    run = serve(run_config())
+def test_validation_can_be_shared_during_or_after_a_pass_of_training(clock: Clock) -> None:
+    run = clock.serve(run_config())
     replicas = make_replicas(run)
     validated = [Counter[int](), Counter[int]()]
 
@@ -128,8 +127,8 @@ def test_two_passes_at_once_are_refused() -> None:
     replica.leave()
 
 
-def test_a_late_worker_begins_with_the_current_epoch(serve: Serve) -> None:
-    run = serve(run_config())
+def test_a_late_worker_begins_with_the_current_epoch(clock: Clock) -> None:
+    run = clock.serve(run_config())
     (a,) = make_replicas(run, 1)
     epochs, late_epochs = a.epochs(5), []
     for epoch in itertools.islice(epochs, 3):
@@ -150,9 +149,9 @@ def test_a_late_worker_begins_with_the_current_epoch(serve: Serve) -> None:
     run.stop()
 
 
-def test_a_script_that_resumes_from_its_own_checkpoint_can_name_the_epoch(serve: Serve) -> None:
+def test_a_script_that_resumes_from_its_own_checkpoint_can_name_the_epoch(clock: Clock) -> None:
     """All workers then share the pass of this epoch, however many passes each has begun."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     seen = train_by_turns(train_on(a, a.shard(loader(), epoch=7)), train_on(b, b.shard(loader(), epoch=7)))
     assert sorted(flatten(seen)) == list(range(DATASET_SIZE))
@@ -162,10 +161,10 @@ def test_a_script_that_resumes_from_its_own_checkpoint_can_name_the_epoch(serve:
     leave_run(run, a, b)
 
 
-def test_a_slow_worker_gets_minibatches_of_each_pass(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_slow_worker_gets_minibatches_of_each_pass(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     """The last ones of a pass are reserved for workers that have had none, until the run is two passes ahead. After
     that, a loop over the missed pass gets one of the current pass."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     counts = [Counter[int](), Counter[int]()]
     for _ in range(3):
@@ -180,9 +179,10 @@ def test_a_slow_worker_gets_minibatches_of_each_pass(serve: Serve, caplog: pytes
     leave_run(run, a, b)
 
 
-def test_a_script_that_loops_over_epochs_is_not_advised_to(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
-    run = serve(run_config())
+def test_a_script_that_loops_over_epochs_is_not_advised_to(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
+    run.let_others_begin()
     epochs = b.epochs(3)
     assert next(epochs) == 0
     for _ in a.epochs(3):
@@ -214,7 +214,7 @@ def by_numpy(batches: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("kind", ["random", "numpy", "own random", "own numpy", "torch", "weights"])
-def test_all_workers_have_the_same_order_whatever_generator_draws_it(serve: Serve, kind: str) -> None:
+def test_all_workers_have_the_same_order_whatever_generator_draws_it(clock: Clock, kind: str) -> None:
     """It follows from the seed of the run, and differs between passes. The script's generators keep their states."""
     np = pytest.importorskip("numpy")
     weights = torch.utils.data.WeightedRandomSampler([1.0] * DATASET_SIZE, DATASET_SIZE, replacement=False)
@@ -226,7 +226,7 @@ def test_all_workers_have_the_same_order_whatever_generator_draws_it(serve: Serv
         "torch": lambda: loader(generator=torch.Generator()),
         "weights": lambda: loader(sampler=weights, shuffle=None),
     }
-    run = serve(run_config(seed=5))
+    run = clock.serve(run_config(seed=5))
     replicas = make_replicas(run)
     orders = []
     for number in range(2):
@@ -246,8 +246,8 @@ def test_all_workers_have_the_same_order_whatever_generator_draws_it(serve: Serv
     leave_run(run, *replicas)
 
 
-def test_passes_that_differ_among_workers_are_refused(serve: Serve) -> None:
-    run = serve(run_config())
+def test_passes_that_differ_among_workers_are_refused(clock: Clock) -> None:
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     secret = random.Random()
     by_time = ShuffledBatches(lambda batches: secret.shuffle(batches))
@@ -310,13 +310,13 @@ def test_only_a_window_of_an_order_is_in_memory() -> None:
     assert short.length == 2
 
 
-def test_drawing_another_pass_leaves_a_sampler_that_shuffles_in_place_unchanged(serve: Serve) -> None:
+def test_drawing_another_pass_leaves_a_sampler_that_shuffles_in_place_unchanged(clock: Clock) -> None:
     class InPlace(ShuffledBatches):
         def __iter__(self) -> Iterator[list[int]]:
             random.shuffle(self.batches)
             return iter(list(self.batches))
 
-    run = serve(run_config(workers=1))
+    run = clock.serve(run_config(workers=1))
     (a,) = make_replicas(run, 1)
     loaders = [DataLoader(number_dataset(), batch_sampler=InPlace(random.shuffle)) for _ in range(2)]
     assert sorted(flatten(train_on(a, a.shard(loaders[0])))) == list(range(DATASET_SIZE))
@@ -359,14 +359,14 @@ def test_generator_states_continue_where_they_stopped() -> None:
 )
 @pytest.mark.parametrize("launched", [True, False], ids=["run", "alone"])
 def test_one_broken_sample_does_not_end_a_run(
-    serve: Serve, caplog: pytest.LogCaptureFixture, method: ob.Method | None, launched: bool
+    clock: Clock, caplog: pytest.LogCaptureFixture, method: ob.Method | None, launched: bool
 ) -> None:
     """Its minibatch is logged, tried again at the end of the pass, and then set aside. All others are used."""
     data = torch.arange(float(DATASET_SIZE))[:, None]
     data[5] = torch.nan
     broken = DataLoader(TensorDataset(data), 2, shuffle=True)
     method = method or ob.methods.LocalSGD(ob.Local(ob.SGD(1e-4)), period=2)
-    run = serve(run_config(method, workers=1)) if launched else None
+    run = clock.serve(run_config(method, workers=1)) if launched else None
     replica = ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(0)) if run else standalone_replica(method)
     seen = [[int(n) for n in x.nan_to_num(5.0).flatten()] for (x,) in train(replica, replica.shard(broken))]
     counts = Counter(flatten(seen))
@@ -380,7 +380,7 @@ def test_one_broken_sample_does_not_end_a_run(
     assert all(bool(p.isfinite().all()) for p in replica.model.parameters())
     replica.leave()
     if run:
-        wait_until(run.server.over, "the end")
+        clock.wait_until(run.server.over, "the end")
         assert [i.what for i in run.trace().incidents].count("set aside") == 2
         assert any("set aside, because its gradient was not finite twice: minibatch" in line for line in run.log_lines)
 
@@ -392,8 +392,8 @@ def train(replica: ob.Replica, batches: Any) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("launched", [True, False], ids=["run", "alone"])
-def test_a_run_without_any_finite_data_diverges(serve: Serve, launched: bool) -> None:
-    run = serve(run_config(SGD, workers=1)) if launched else None
+def test_a_run_without_any_finite_data_diverges(clock: Clock, launched: bool) -> None:
+    run = clock.serve(run_config(SGD, workers=1)) if launched else None
     replica = ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(0)) if run else standalone_replica()
     no_data = DataLoader(TensorDataset(torch.full((40, 1), torch.nan)), 2)
     with pytest.raises(ob.Diverged, match=r"data of minibatch \d+ of pass 0, or lower the .*; 9 gradients in a row"):
@@ -406,16 +406,16 @@ def test_a_run_without_any_finite_data_diverges(serve: Serve, launched: bool) ->
 # how a run ends
 
 
-def test_a_finished_run_that_is_resumed_trains_further_passes(serve: Serve) -> None:
+def test_a_finished_run_that_is_resumed_trains_further_passes(clock: Clock) -> None:
     def epochs(replica: ob.Replica, count: int) -> int:
         return sum(len(list(train_on(replica, replica.shard(loader())))) for _ in range(count))
 
-    run = serve(run_config(workers=1))
+    run = clock.serve(run_config(workers=1))
     replica = ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(0))
     assert epochs(replica, 2) == DATASET_SIZE
     leave_run(run, replica)
     run.stop()
-    again = serve(run_config(workers=1), resume=True, restarted=True)
+    again = clock.serve(run_config(workers=1), resume=True, restarted=True)
     assert not again.server.over()
     replica = ob.Replica(nn.Linear(1, 1), rendezvous=again.rendezvous(0))
     assert epochs(replica, 4) == DATASET_SIZE
@@ -423,11 +423,11 @@ def test_a_finished_run_that_is_resumed_trains_further_passes(serve: Serve) -> N
     assert len(again.trace()) == 2 * DATASET_SIZE
 
 
-def test_a_run_that_is_resumed_with_more_gradients_continues_in_its_epoch(serve: Serve) -> None:
+def test_a_run_that_is_resumed_with_more_gradients_continues_in_its_epoch(clock: Clock) -> None:
     """The loop over the epochs ends with the last minibatch, not with many empty passes."""
     length = len(loader())
 
-    def epochs(run: ServerThread) -> list[int]:
+    def epochs(run: VirtualRun) -> list[int]:
         replica = ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(0))
         numbers = []
         for epoch in replica.epochs(5):
@@ -437,21 +437,23 @@ def test_a_run_that_is_resumed_with_more_gradients_continues_in_its_epoch(serve:
         run.stop()
         return numbers
 
-    assert epochs(serve(run_config(workers=1, gradients=length + 1))) == [0, 1]
-    again = serve(run_config(workers=1, gradients=4 * length), resume=True, restarted=True)
+    assert epochs(clock.serve(run_config(workers=1, gradients=length + 1))) == [0, 1]
+    again = clock.serve(run_config(workers=1, gradients=4 * length), resume=True, restarted=True)
     assert epochs(again) == [1, 2, 3]
     assert len(again.trace()) == 4 * length
 
 
-def test_only_minibatches_that_were_begun_count_as_lost(serve: Serve) -> None:
-    run = serve(run_config(workers=1))
+def test_only_minibatches_that_were_begun_count_as_lost(clock: Clock) -> None:
+    run = clock.serve(run_config(workers=1))
     replica = ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(0))
     batches = iter(replica.shard(loader(num_workers=2)))
     for (x,) in itertools.islice(batches, 2):
         train_step(replica, x)
     assert len(run.server.machine.leases.held[0]) > 1
     replica.worker.exchange._disconnect()
-    (crash,) = wait_until(lambda: [i for i in run.trace().incidents if i.what == "crashed"], "the crash in the trace")
+    (crash,) = clock.wait_until(
+        lambda: [i for i in run.trace().incidents if i.what == "crashed"], "the crash in the trace"
+    )
     assert crash.lost == 1
     assert Lease(COUNTED, 0, 0) not in run.server.machine.leases.held
     del batches
@@ -460,12 +462,12 @@ def test_only_minibatches_that_were_begun_count_as_lost(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("method", [ob.methods.ASGD(lr=1.0), ob.methods.AddedMoves(ob.SGD(1.0))], ids=lambda m: m.name)
-def test_workers_may_divide_a_step_into_minibatches_of_their_own_size(serve: Serve, method: ob.Method) -> None:
+def test_workers_may_divide_a_step_into_minibatches_of_their_own_size(clock: Clock, method: ob.Method) -> None:
     """The loss is linear, so a gradient is the mean of its step's examples, whoever takes it and whenever. The last
     step is short, and so is one of its minibatches."""
     results = []
     for name, shapes in ("equal", [(6, None)] * 3), ("mixed", [(6, None), (2, 3), (3, 2)]):
-        run, steps = serve(run_config(method, workers=1), folder=name), []
+        run, steps = clock.serve(run_config(method, workers=1), folder=name), []
         for worker, (batch, accumulate) in enumerate(shapes):
             model = nn.Linear(1, 1, bias=False, dtype=torch.float64)
             nn.init.zeros_(model.weight)
@@ -486,8 +488,8 @@ def test_workers_may_divide_a_step_into_minibatches_of_their_own_size(serve: Ser
     assert results[0] == results[1]
 
 
-def test_minibatches_that_make_steps_of_another_size_are_refused_with_the_cure(serve: Serve) -> None:
-    run = serve(run_config())
+def test_minibatches_that_make_steps_of_another_size_are_refused_with_the_cure(clock: Clock) -> None:
+    run = clock.serve(run_config())
     first, second = make_replicas(run)
     shards = first.shard(loader(batch=4)), second.shard(loader(batch=2), accumulate=2)
     examples = train_by_turns(
@@ -495,15 +497,15 @@ def test_minibatches_that_make_steps_of_another_size_are_refused_with_the_cure(s
     )
     assert (sorted(flatten(examples)), all(examples)) == (list(range(DATASET_SIZE)), True)
     next(iter(first.shard(loader(batch=4))))
-    with pytest.raises(ValueError, match=r"divide batch_size by a whole number n, and loop over shard\(loader, accum"):
+    with pytest.raises(ValueError, match=r"divide batch_size by a whole number n, .*loop over shard\(loader, accum"):
         next(iter(second.shard(loader(batch=2))))
     leave_run(run, first, second)
 
 
 def test_a_worker_beyond_the_launched_ones_is_told_that_it_repeats_a_stream(
-    serve: Serve, caplog: pytest.LogCaptureFixture
+    clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run = serve(run_config(workers=1))
+    run = clock.serve(run_config(workers=1))
     replicas = make_replicas(run)
     for replica in replicas:
         assert "takes the same items" not in caplog.text
@@ -512,8 +514,8 @@ def test_a_worker_beyond_the_launched_ones_is_told_that_it_repeats_a_stream(
     leave_run(run, *replicas)
 
 
-def test_a_loop_over_steps_tells_the_run_its_length(serve: Serve) -> None:
-    run = serve(run_config())
+def test_a_loop_over_steps_tells_the_run_its_length(clock: Clock) -> None:
+    run = clock.serve(run_config())
     (replica,) = make_replicas(run, 1)
     totals = [run.server.status()["total"] for _ in train_on(replica, (torch.ones(1) for _ in replica.steps(7)))]
     assert totals[0] == 7

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
-from threading import Barrier
 from typing import Any
 
 import pytest
@@ -17,9 +15,8 @@ import offbeat as ob
 from offbeat.replica.data.rates import NOT_GIVEN
 from offbeat.runtime.protocol.requests import ShareRates
 from tests.support.loaders import DATASET_SIZE, leave_run, loader, run_config, train_by_turns, train_step
-from tests.support.runs import ServerThread
+from tests.support.virtual_runs import Clock, VirtualRun
 
-Serve = Callable[..., ServerThread]
 ASGD = ob.methods.ASGD()
 LR, LENGTH = 0.01, DATASET_SIZE // 2
 """The first rate, and the minibatches of a pass."""
@@ -28,7 +25,7 @@ LR, LENGTH = 0.01, DATASET_SIZE // 2
 class Script:
     """A worker with two groups, of which the second has half the rate."""
 
-    def __init__(self, run: ServerThread | None, worker: int = 0, make: Any = None, saved: Any = None) -> None:
+    def __init__(self, run: VirtualRun | None, worker: int = 0, make: Any = None, saved: Any = None) -> None:
         model = torch.nn.Linear(1, 1)
         self.optimizer = torch.optim.SGD([{"params": [model.weight]}, {"params": [model.bias], "lr": LR / 2}], LR)
         self.scheduler = make and make(self.optimizer)
@@ -95,13 +92,13 @@ def at_ends(*scripts: Script) -> list[float]:
     ids=["worker 0", "worker 1", "both", "one of them later", "in turn"],
 )
 @pytest.mark.parametrize("method", [ASGD, ob.methods.LocalSGD(period=1)], ids=["server", "peers"])
-def test_each_cut_reaches_all_workers_once(method: Any, first: Any, second: Any, cuts: Any, serve: Serve) -> None:
-    run, joined = serve(run_config(method)), Barrier(2)
+def test_each_cut_reaches_all_workers_once(method: Any, first: Any, second: Any, cuts: Any, clock: Clock) -> None:
+    run, joined = clock.serve(run_config(method)), clock.barrier(2)
 
     def work(worker: int) -> Script:
         script = Script(run, worker)
         with script.replica:
-            joined.wait(60)
+            joined()
             list(script.train(6, cuts(*(first, second)[worker])))
         return script
 
@@ -110,14 +107,13 @@ def test_each_cut_reaches_all_workers_once(method: Any, first: Any, second: Any,
         train_by_turns(scripts[0].train(6, cuts(*first)), scripts[1].train(6, cuts(*second)))
         leave_run(run, *(script.replica for script in scripts))
     else:
-        with ThreadPoolExecutor(2) as pool:
-            scripts = list(pool.map(work, range(2)))
+        scripts = clock.map(work, range(2))
     assert [script.share for script in scripts] == pytest.approx([0.25, 0.25])
     assert all(min(script.rates.values()) == pytest.approx(0.25) for script in scripts)
 
 
-def test_a_change_within_a_pass_comes_with_the_replies_of_a_server(serve: Serve) -> None:
-    run = serve(run_config(ASGD))
+def test_a_change_within_a_pass_comes_with_the_replies_of_a_server(clock: Clock) -> None:
+    run = clock.serve(run_config(ASGD))
     a, b = Script(run, 0), Script(run, 1)
     loops = a.train(1), b.train(1)
     train_by_turns(*(islice(loop, 2) for loop in loops))
@@ -128,12 +124,12 @@ def test_a_change_within_a_pass_comes_with_the_replies_of_a_server(serve: Serve)
     assert shares == pytest.approx((0.1, 0.1))
 
 
-def test_a_change_reaches_peers_without_passes(serve: Serve) -> None:
-    run, joined = serve(run_config(ob.methods.LocalSGD(period=2))), Barrier(2)
+def test_a_change_reaches_peers_without_passes(clock: Clock) -> None:
+    run, joined = clock.serve(run_config(ob.methods.LocalSGD(period=2))), clock.barrier(2)
 
     def work(worker: int) -> float:
         script = Script(run, worker)
-        joined.wait(60)
+        joined()
         for step in range(400):
             if (worker, step) in ((0, 50), (0, 100)):  # the second change has no request of its own
                 script.set(script.share / 2)
@@ -141,12 +137,11 @@ def test_a_change_reaches_peers_without_passes(serve: Serve) -> None:
         script.replica.leave()
         return script.share
 
-    with ThreadPoolExecutor(2) as pool:
-        assert list(pool.map(work, range(2))) == pytest.approx([0.25, 0.25])
+    assert clock.map(work, range(2)) == pytest.approx([0.25, 0.25])
 
 
-def test_a_schedule_by_hand_is_not_disturbed_and_costs_no_requests(serve: Serve) -> None:
-    run = serve(run_config(ASGD))
+def test_a_schedule_by_hand_is_not_disturbed_and_costs_no_requests(clock: Clock) -> None:
+    run = clock.serve(run_config(ASGD))
     a, b = Script(run, 0), Script(run, 1)
     sent: list[object] = []
     request = a.replica.passes.request
@@ -161,11 +156,12 @@ def test_a_schedule_by_hand_is_not_disturbed_and_costs_no_requests(serve: Serve)
     assert sum(isinstance(asked, ShareRates) for asked in sent) == 3, "one for each pass"
 
 
-def test_a_slow_worker_keeps_the_rate_of_its_own_epoch(serve: Serve) -> None:
-    run = serve(run_config(ASGD))
+def test_a_slow_worker_keeps_the_rate_of_its_own_epoch(clock: Clock) -> None:
+    run = clock.serve(run_config(ASGD))
     a, b = Script(run, 0), Script(run, 1)
     by_epoch = lambda script, epoch: script.set(0.5 ** (epoch + 1))  # noqa: E731
     fast, slow = a.train(3, by_epoch), b.train(3, by_epoch)
+    run.let_others_begin()
     next(slow)
     list(islice(fast, LENGTH + 2))
     train_by_turns(slow, fast)
@@ -175,15 +171,15 @@ def test_a_slow_worker_keeps_the_rate_of_its_own_epoch(serve: Serve) -> None:
 
 @pytest.mark.parametrize("method", [ASGD, ob.methods.LocalSGD(period=1)], ids=["server", "peers"])
 @pytest.mark.parametrize("resumes", [False, True], ids=["restarted", "resumed"])
-def test_a_new_process_begins_with_the_rate_of_the_run_and_cuts_that(resumes: bool, method: Any, serve: Serve) -> None:
+def test_a_new_process_begins_with_the_rate_of_the_run_and_cuts_that(resumes: bool, method: Any, clock: Clock) -> None:
     config = run_config(method, workers=1)
-    run = serve(config)
+    run = clock.serve(config)
     script = Script(run)
     list(islice(script.train(4, plateau_after(0)), LENGTH + 3))
     script.replica.leave(done=False)
     if resumes:
         run.stop()
-        run = serve(config, resume=True)
+        run = clock.serve(config, resume=True)
     script = Script(run)
     list(script.train(4, plateau_after(2)))
     leave_run(run, script.replica)
@@ -191,8 +187,8 @@ def test_a_new_process_begins_with_the_rate_of_the_run_and_cuts_that(resumes: bo
     assert at_ends(script) == pytest.approx([0.5, 0.5, 0.25])
 
 
-def test_a_restarted_script_without_passes_begins_with_the_rate_of_the_run(serve: Serve) -> None:
-    run = serve(run_config(ASGD, workers=1))
+def test_a_restarted_script_without_passes_begins_with_the_rate_of_the_run(clock: Clock) -> None:
+    run = clock.serve(run_config(ASGD, workers=1))
     for is_first in (True, False):
         script = Script(run)
         if is_first:
@@ -203,8 +199,8 @@ def test_a_restarted_script_without_passes_begins_with_the_rate_of_the_run(serve
     assert script.share == pytest.approx(0.3)
 
 
-def test_a_script_that_goes_through_earlier_passes_again_does_not_set_their_rates(serve: Serve) -> None:
-    run = serve(run_config(ASGD, workers=1))
+def test_a_script_that_goes_through_earlier_passes_again_does_not_set_their_rates(clock: Clock) -> None:
+    run = clock.serve(run_config(ASGD, workers=1))
     for steps in (2 * LENGTH + 1, 4):
         script, shares = Script(run), []
         for epoch in range(3):
@@ -217,9 +213,9 @@ def test_a_script_that_goes_through_earlier_passes_again_does_not_set_their_rate
 
 
 @pytest.mark.parametrize("loads", [False, True], ids=["anew", "from a checkpoint"])
-def test_a_cut_multiplies_the_rates_of_a_scheduler_that_counts(loads: bool, serve: Serve) -> None:
+def test_a_cut_multiplies_the_rates_of_a_scheduler_that_counts(loads: bool, clock: Clock) -> None:
     """Worker 0 cuts after the first epoch, and worker 1 is restarted in the third."""
-    run, make = serve(run_config(ASGD)), lambda optimizer: schedulers.ExponentialLR(optimizer, 0.9)
+    run, make = clock.serve(run_config(ASGD)), lambda optimizer: schedulers.ExponentialLR(optimizer, 0.9)
     a, b = Script(run, 0, make), Script(run, 1, make)
     loop = a.train(4, cuts_after(0))
     train_by_turns(islice(loop, LENGTH + 2), islice(b.train(4), LENGTH + 2))
@@ -233,8 +229,8 @@ def test_a_cut_multiplies_the_rates_of_a_scheduler_that_counts(loads: bool, serv
         assert late == pytest.approx({k: 0.5 * 0.9 ** (k - 1) for k in late})
 
 
-def test_a_rate_that_is_a_tensor_stays_the_same_tensor(serve: Serve) -> None:
-    run = serve(run_config(ASGD))
+def test_a_rate_that_is_a_tensor_stays_the_same_tensor(clock: Clock) -> None:
+    run = clock.serve(run_config(ASGD))
     a = Script(run, 0)
     next(loop := a.train(1))
     a.set(0.5)
@@ -251,9 +247,9 @@ def test_a_rate_that_is_a_tensor_stays_the_same_tensor(serve: Serve) -> None:
     ("how", "warns"), [("step", True), ("given", False), ("epoch", False), ("by hand", False), ("alone", False)]
 )
 def test_a_scheduler_that_steps_within_a_pass_and_was_not_given_is_reported(
-    how: str, warns: bool, serve: Serve, caplog: pytest.LogCaptureFixture
+    how: str, warns: bool, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    script = Script(None if how == "alone" else serve(run_config(ASGD, workers=1)))
+    script = Script(None if how == "alone" else clock.serve(run_config(ASGD, workers=1)))
     replica, counts = script.replica, []
     scheduler: Any = None if how == "by hand" else schedulers.CosineAnnealingLR(script.optimizer, 100)
     if how == "given":

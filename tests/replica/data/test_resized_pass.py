@@ -10,7 +10,6 @@ from torch import nn
 
 import offbeat as ob
 from tests.support.loaders import (
-    Serve,
     flatten,
     leave_run,
     loader,
@@ -19,6 +18,7 @@ from tests.support.loaders import (
     train_by_turns,
     train_on,
 )
+from tests.support.virtual_runs import Clock
 
 
 def joined(items):
@@ -27,8 +27,8 @@ def joined(items):
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.matrix)])
 @pytest.mark.parametrize("shapes", [[(6, None), (4, None)], [(2, None), (7, None)], [(3, 2), (2, 2)]], ids=str)
-def test_each_example_is_used_once_in_steps_of_the_workers_own_size(serve: Serve, shapes, workers) -> None:
-    run = serve(run_config(has_invitation=True))
+def test_each_example_is_used_once_in_steps_of_the_workers_own_size(clock: Clock, shapes, workers) -> None:
+    run = clock.serve(run_config(has_invitation=True))
     replicas = make_replicas(run)
     for epoch in range(2):
         sizes, loops = [[], []], []
@@ -49,8 +49,8 @@ def test_each_example_is_used_once_in_steps_of_the_workers_own_size(serve: Serve
     assert run.server.machine.leases.is_exhausted
 
 
-def test_a_loader_that_drops_short_minibatches_gets_none(serve: Serve) -> None:
-    run = serve(run_config(has_invitation=True, linger=0.0))
+def test_a_loader_that_drops_short_minibatches_gets_none(clock: Clock) -> None:
+    run = clock.serve(run_config(has_invitation=True, linger=0.0))
     first, second = make_replicas(run)
     list(train_on(first, itertools.islice(first.shard(loader(30, 6, drop_last=True), epoch=0), 2)))
     first.leave(done=False)
@@ -59,8 +59,8 @@ def test_a_loader_that_drops_short_minibatches_gets_none(serve: Serve) -> None:
     leave_run(run, second)
 
 
-def test_the_rest_of_a_minibatch_goes_to_another_worker(serve: Serve) -> None:
-    run = serve(run_config(has_invitation=True, linger=0.0))
+def test_the_rest_of_a_minibatch_goes_to_another_worker(clock: Clock) -> None:
+    run = clock.serve(run_config(has_invitation=True, linger=0.0))
     first, second = make_replicas(run)
     large = train_on(first, first.shard(loader(24, 6), epoch=0))
     seen = [next(large)]
@@ -86,9 +86,9 @@ def test_the_rest_of_a_minibatch_goes_to_another_worker(serve: Serve) -> None:
     ],
     ids=["server", "own rule", "optimizer", "peers", "peers with an optimizer", "local steps"],
 )
-def test_an_example_moves_the_model_equally_far_at_each_worker(serve: Serve, method, has_optimizer) -> None:
+def test_an_example_moves_the_model_equally_far_at_each_worker(clock: Clock, method, has_optimizer) -> None:
     """The loss is linear, so each example adds itself to the result, divided by the batch size of worker 0."""
-    run = serve(run_config(method, workers=1, has_invitation=True))
+    run = clock.serve(run_config(method, workers=1, has_invitation=True))
     for worker, (batch, steps) in enumerate([(6, 2), (2, 3), (3, None)]):
         model = nn.Linear(1, 9, bias=False, dtype=torch.float64)
         nn.init.zeros_(model.weight)
@@ -104,8 +104,8 @@ def test_an_example_moves_the_model_equally_far_at_each_worker(serve: Serve, met
 
 
 @pytest.mark.parametrize("examples", [36, 6], ids=["once each", "drawn repeatedly"])
-def test_a_scheduler_follows_the_run_in_the_workers_own_steps(serve: Serve, examples) -> None:
-    run = serve(run_config(ob.methods.AddedMoves(), workers=1, has_invitation=True))
+def test_a_scheduler_follows_the_run_in_the_workers_own_steps(clock: Clock, examples) -> None:
+    run = clock.serve(run_config(ob.methods.AddedMoves(), workers=1, has_invitation=True))
     rates = []
     for worker, (batch, steps) in enumerate([(6, 3), (2, None)]):
         model, data = nn.Linear(1, 1), loader(examples, batch, shuffle=False, sampler=[k % examples for k in range(36)])

@@ -6,7 +6,6 @@ import contextlib
 import os
 import random
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -18,8 +17,8 @@ import offbeat as ob
 from offbeat.replica.data import leased_pass
 from offbeat.replica.data.samples import sample_of
 from offbeat.runtime.protocol.samples import differences
-from tests.support.loaders import Serve, leave_run, make_replicas, run_config, train_step
-from tests.support.runs import wait_until
+from tests.support.loaders import leave_run, make_replicas, run_config, train_step
+from tests.support.virtual_runs import Clock
 
 SIZE = 200
 IMAGES = torch.randn(SIZE, 3, 32, 32, generator=torch.Generator().manual_seed(0))
@@ -115,9 +114,9 @@ def test_data_that_cannot_be_read_by_number_have_no_sample() -> None:
 
 @pytest.mark.parametrize("accumulate", [None, 2])
 @pytest.mark.parametrize("is_late", [False, True])
-def test_a_worker_with_other_data_is_refused(accumulate: int | None, is_late: bool, serve: Serve) -> None:
+def test_a_worker_with_other_data_is_refused(accumulate: int | None, is_late: bool, clock: Clock) -> None:
     """If it ``is_late``, the pass is over."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     ours, theirs = (DataLoader(Files(int, machine), 50, shuffle=True) for machine in range(2))
     for _ in range(3 if is_late else 1):
@@ -130,10 +129,10 @@ def test_a_worker_with_other_data_is_refused(accumulate: int | None, is_late: bo
 
 @pytest.mark.parametrize("doubt", ["a part agrees", "another epoch"])
 def test_a_worker_whose_data_may_differ_on_purpose_is_warned(
-    doubt: str, serve: Serve, caplog: Any, monkeypatch: pytest.MonkeyPatch
+    doubt: str, clock: Clock, caplog: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leased_pass, "VERDICT", 0.0)  # the other worker does not answer
-    run = serve(run_config())
+    run = clock.serve(run_config())
     replicas = make_replicas(run)
     for k, replica in enumerate(replicas):
         data = Files(int, k) if doubt == "another epoch" else Files(lambda n, k=k: (n, IMAGES[n] + k))
@@ -145,10 +144,10 @@ def test_a_worker_whose_data_may_differ_on_purpose_is_warned(
 
 @pytest.mark.parametrize("changes", [False, True], ids=["constant", "changed in place"])
 def test_a_worker_that_joins_in_a_later_epoch_is_refused_once_another_one_shows_the_present_data(
-    changes: bool, serve: Serve, monkeypatch: pytest.MonkeyPatch
+    changes: bool, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leased_pass, "VERDICT", 0.0)
-    run, machine = serve(run_config()), [0]
+    run, machine = clock.serve(run_config()), [0]
     a, b = make_replicas(run)
     ours = DataLoader(Files(lambda k: k + 1000 * machine[0]), 10)
     for _ in a.shard(ours, epoch=0):
@@ -166,19 +165,19 @@ def test_a_worker_that_joins_in_a_later_epoch_is_refused_once_another_one_shows_
 
 
 def test_a_late_worker_with_other_data_takes_no_step_also_after_its_restart(
-    serve: Serve, monkeypatch: pytest.MonkeyPatch
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leased_pass, "VERDICT", 60.0)
-    run, (ours, theirs) = serve(run_config()), (DataLoader(Files(int, machine), 10) for machine in range(2))
+    run, (ours, theirs) = clock.serve(run_config()), (DataLoader(Files(int, machine), 10) for machine in range(2))
     a, b = make_replicas(run)
     for _ in a.shard(ours, epoch=0):
         train_step(a, torch.ones(1))
-    with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(next, iter(b.shard(theirs, epoch=1)))
-        wait_until(lambda: run.machine.dispatcher.samples.wants(0), "the doubt")
-        for _ in a.shard(ours, epoch=1):
-            train_step(a, torch.ones(1))
-    assert DIFFER in str(first.exception())
+    first = clock.start(next, iter(b.shard(theirs, epoch=1)))
+    clock.wait_until(lambda: run.machine.dispatcher.samples.wants(0), "the doubt")
+    for _ in a.shard(ours, epoch=1):
+        train_step(a, torch.ones(1))
+    with pytest.raises(ValueError, match=DIFFER):
+        first.result()
     b.leave(done=False)
     b = ob.Replica(torch.nn.Linear(1, 1), rendezvous=run.rendezvous(1))
     with pytest.raises(ValueError, match=DIFFER):
@@ -186,8 +185,8 @@ def test_a_late_worker_with_other_data_takes_no_step_also_after_its_restart(
     leave_run(run, a, b)
 
 
-def test_a_worker_that_comes_after_the_end_with_longer_data_fails_the_run(serve: Serve) -> None:
-    run = serve(run_config())
+def test_a_worker_that_comes_after_the_end_with_longer_data_fails_the_run(clock: Clock) -> None:
+    run = clock.serve(run_config())
     (a,) = make_replicas(run, 1)
     for _ in a.shard(list(range(2)), epoch=0):
         train_step(a, torch.ones(1))
@@ -198,8 +197,8 @@ def test_a_worker_that_comes_after_the_end_with_longer_data_fails_the_run(serve:
     leave_run(run, a, b)
 
 
-def test_a_data_set_is_sampled_once(serve: Serve) -> None:
-    run, read = serve(run_config(workers=1)), list[int]()
+def test_a_data_set_is_sampled_once(clock: Clock) -> None:
+    run, read = clock.serve(run_config(workers=1)), list[int]()
     (replica,), data = make_replicas(run, 1), Files(lambda k: read.append(k) or k)
     for _ in replica.epochs(3):
         for _ in replica.shard(DataLoader(data, 50)):
@@ -208,8 +207,8 @@ def test_a_data_set_is_sampled_once(serve: Serve) -> None:
     leave_run(run, replica)
 
 
-def test_data_that_are_made_anew_in_each_epoch_may_change(serve: Serve, caplog: Any) -> None:
-    run = serve(run_config())
+def test_data_that_are_made_anew_in_each_epoch_may_change(clock: Clock, caplog: Any) -> None:
+    run = clock.serve(run_config())
     replicas = make_replicas(run)
     for epoch in range(3):
         for replica in replicas[:: (-1) ** epoch]:

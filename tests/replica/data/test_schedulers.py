@@ -27,9 +27,8 @@ from tests.support.loaders import (
     train_by_turns,
     train_step,
 )
-from tests.support.runs import ServerThread
+from tests.support.virtual_runs import Clock, VirtualRun
 
-Serve = Callable[..., ServerThread]
 PASS_LENGTH = DATASET_SIZE // 2
 """The number of minibatches in a pass."""
 
@@ -49,9 +48,9 @@ def one_cycle(optimizer: Any) -> Any:
     return schedulers.OneCycleLR(optimizer, max_lr=0.1, total_steps=2 * PASS_LENGTH + 1, cycle_momentum=False)
 
 
-def test_two_workers_follow_one_schedule(serve: Serve) -> None:
+def test_two_workers_follow_one_schedule(clock: Clock) -> None:
     """A slow worker's learning rate also follows the steps of the fast one."""
-    run, rates = serve(run_config()), plain_rates(one_cycle, 2 * PASS_LENGTH)
+    run, rates = clock.serve(run_config()), plain_rates(one_cycle, 2 * PASS_LENGTH)
     replicas = make_replicas(run)
     progress: list[list[tuple[int, float]]] = [[], []]
 
@@ -95,9 +94,9 @@ def test_a_single_worker_has_the_learning_rates_of_a_plain_script() -> None:
         replica.leave()
 
 
-def test_a_scheduler_that_steps_after_passes_counts_passes(serve: Serve) -> None:
+def test_a_scheduler_that_steps_after_passes_counts_passes(clock: Clock) -> None:
     """Also at a worker that joins late."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     first, second = (r.schedule(schedulers.ExponentialLR(r, 0.5)) for r in (a, b))
     for epoch in a.epochs(3):
@@ -114,9 +113,9 @@ def test_a_scheduler_that_steps_after_passes_counts_passes(serve: Serve) -> None
     leave_run(run, a, b)
 
 
-def test_epochs_advances_the_scheduler_to_the_current_epoch(serve: Serve) -> None:
+def test_epochs_advances_the_scheduler_to_the_current_epoch(clock: Clock) -> None:
     """Also at a worker that joins late, and in a script that continues from its own checkpoint."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     first, second = (schedulers.ExponentialLR(r, 0.5) for r in (a, b))
     epochs = []
@@ -144,10 +143,11 @@ class Stream(IterableDataset[Tensor]):
         return iter(torch.arange(float(DATASET_SIZE))[:, None, None])
 
 
-def test_a_scheduler_counts_the_steps_of_streams_and_of_loops_without_passes(serve: Serve) -> None:
-    run = serve(run_config())
+def test_a_scheduler_counts_the_steps_of_streams_and_of_loops_without_passes(clock: Clock) -> None:
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     scheduler = b.schedule(schedulers.ExponentialLR(b, 0.9))
+    run.let_others_begin()
     for k, x in enumerate(b.shard(Stream()), 1):
         train_step(b, x)
         scheduler.step()
@@ -240,7 +240,7 @@ KINDS: dict[str, Callable[[Any], Any]] = {
 class Script:
     """A script of three epochs that gives its schedulers to the replica. Without a ``run`` it is the plain script."""
 
-    def __init__(self, make: Callable[[Any], Any], run: ServerThread | None = None, worker: int = 0) -> None:
+    def __init__(self, make: Callable[[Any], Any], run: VirtualRun | None = None, worker: int = 0) -> None:
         self.model = torch.nn.Linear(1, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), SGD.lr)
         self.scheduler = given = make(self.optimizer)
@@ -273,9 +273,9 @@ class Script:
     ("kind", "when"),
     [(kind, "step") for kind in KINDS] + [("list", when) for when in ("epoch", "later epochs", "before each epoch")],
 )
-def test_each_minibatch_has_the_rate_of_the_plain_script(kind: str, when: str, serve: Serve) -> None:
+def test_each_minibatch_has_the_rate_of_the_plain_script(kind: str, when: str, clock: Clock) -> None:
     """Worker 1 joins late, and worker 0 is restarted in the last epoch."""
-    plain, run = Script(KINDS[kind]), serve(run_config())
+    plain, run = Script(KINDS[kind]), clock.serve(run_config())
     list(plain.train(when))
     first = Script(KINDS[kind], run)
     loop = first.train(when)
@@ -292,9 +292,9 @@ def test_each_minibatch_has_the_rate_of_the_plain_script(kind: str, when: str, s
     assert first.rates | late.rates | again.rates == plain.rates
 
 
-def test_a_worker_that_has_no_step_of_an_epoch_does_not_count_it_twice(serve: Serve) -> None:
+def test_a_worker_that_has_no_step_of_an_epoch_does_not_count_it_twice(clock: Clock) -> None:
     """A restarted script without `epochs` goes through the earlier passes again."""
-    run = serve(run_config(workers=1))
+    run = clock.serve(run_config(workers=1))
     for steps in (2 * PASS_LENGTH + 1, 4):
         script, rates = Script(lambda o: schedulers.ExponentialLR(o, 0.5), run), []
         for _ in range(3):
@@ -328,8 +328,8 @@ def test_alone_a_given_scheduler_makes_the_weights_of_the_plain_loop(kind: str) 
 
 
 @pytest.mark.parametrize("kind", ["cosine", "sequential", "chained"])
-def test_a_given_scheduler_is_saved_and_copied_as_a_plain_one(kind: str, serve: Serve) -> None:
-    run = serve(run_config(workers=1))
+def test_a_given_scheduler_is_saved_and_copied_as_a_plain_one(kind: str, clock: Clock) -> None:
+    run = clock.serve(run_config(workers=1))
     plain, script = Script(KINDS[kind]), Script(KINDS[kind], run)
     for one in (plain, script):
         list(islice(one.train("step"), 5))
@@ -351,9 +351,9 @@ def test_a_given_scheduler_is_saved_and_copied_as_a_plain_one(kind: str, serve: 
     script.replica.leave()
 
 
-def test_one_cycle_is_not_stepped_beyond_its_end(serve: Serve) -> None:
+def test_one_cycle_is_not_stepped_beyond_its_end(clock: Clock) -> None:
     """The script's steps of five minibatches leave two of each pass over, which the run counts too."""
-    run = serve(run_config(workers=1))
+    run = clock.serve(run_config(workers=1))
     script = Script(lambda o: schedulers.OneCycleLR(o, 25 * SGD.lr, total_steps=6, cycle_momentum=False), run)
     for _ in range(3):
         for k, (x,) in enumerate(script.replica.shard(loader())):
@@ -381,8 +381,8 @@ def test_what_is_no_scheduler_of_the_optimizer_is_refused() -> None:
             ob.Replica(model, ob.methods.LocalSGD(), optimizer=given, scheduler=scheduler)
 
 
-def test_each_of_several_optimizers_may_have_a_scheduler(serve: Serve) -> None:
-    run, model = serve(run_config(ob.methods.LocalSGD(period=2), workers=1)), torch.nn.Linear(1, 1)
+def test_each_of_several_optimizers_may_have_a_scheduler(clock: Clock) -> None:
+    run, model = clock.serve(run_config(ob.methods.LocalSGD(period=2), workers=1)), torch.nn.Linear(1, 1)
     optimizers = [torch.optim.SGD([p], 0.1) for p in model.parameters()]
     given = [schedulers.ExponentialLR(optimizer, 0.5) for optimizer in optimizers]
     with ob.Replica(model, optimizer=optimizers, scheduler=given, rendezvous=run.rendezvous(0)) as replica:

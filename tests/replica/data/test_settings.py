@@ -1,6 +1,7 @@
 """The settings with which worker 0 begins are the run's. A worker with others takes them or is refused, and the host says so."""
 
 import math
+from dataclasses import replace
 
 import pytest
 import torch
@@ -9,7 +10,6 @@ from torch.optim.lr_scheduler import LambdaLR, MultiStepLR, StepLR
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from tests.support.runs import wait_until
 
 METHOD = ob.methods.AsyncLocalSGD(period=1)
 CONFIG = RunConfig(METHOD, workers=2, beat=0.05)
@@ -52,42 +52,42 @@ class Script:
 
 
 def said(run, text):
-    wait_until(lambda: any(text in notice for notice in run.notices()), f"the host to say {text!r}")
+    run.clock.wait_until(lambda: any(text in notice for notice in run.notices()), f"the host to say {text!r}")
 
 
-def test_a_worker_takes_the_rate_and_the_other_numbers(serve):
-    run = serve(CONFIG)
+def test_a_worker_takes_the_rate_and_the_other_numbers(clock):
+    run = clock.serve(CONFIG)
     main = Script(run, 0).one_step()
     guest = Script(run, 1, lr=0.5, betas=(0.5, 0.9), weight_decay=0.3).one_step()
     assert {key: guest.group[key] for key in main.group if key != "params"}.items() <= main.group.items()
     said(run, "worker 1: its settings differ from those that worker 0 began with, so it takes these: lr=0.1 for lr=0.5")
 
 
-def test_a_worker_that_is_there_before_the_main_one_takes_them_soon(serve):
-    run = serve(CONFIG)
+def test_a_worker_that_is_there_before_the_main_one_takes_them_soon(clock):
+    run = clock.serve(replace(CONFIG, linger=1.0))  # it begins when it has waited so long
     guest = Script(run, 1, lr=0.5).one_step()
     main = Script(run, 0).one_step()
     next(guest.loop)
     assert guest.group["lr"] == main.group["lr"] == 0.1
 
 
-def test_equal_settings_are_not_mentioned(serve):
-    run = serve(CONFIG)
+def test_equal_settings_are_not_mentioned(clock):
+    run = clock.serve(CONFIG)
     for worker in range(2):
         Script(run, worker, lambda optimizer: StepLR(optimizer, 2)).train(2 + worker)
     assert not run.notices()
 
 
-def test_a_worker_without_the_checkpoint_takes_the_position_of_the_scheduler(serve):
-    run, schedule = serve(CONFIG), lambda optimizer: StepLR(optimizer, 2, 0.5)
+def test_a_worker_without_the_checkpoint_takes_the_position_of_the_scheduler(clock):
+    run, schedule = clock.serve(CONFIG), lambda optimizer: StepLR(optimizer, 2, 0.5)
     main = Script(run, 0, schedule, steps_done=4).one_step(4)
     guest = Script(run, 1, schedule).one_step()
     assert (guest.scheduler.last_epoch, guest.group["lr"]) == (4, main.group["lr"])
     said(run, "step 4 of its StepLR for step 0")
 
 
-def test_a_worker_with_another_schedule_is_refused(serve):
-    run, schedule = serve(CONFIG), lambda optimizer: StepLR(optimizer, 2)
+def test_a_worker_with_another_schedule_is_refused(clock):
+    run, schedule = clock.serve(CONFIG), lambda optimizer: StepLR(optimizer, 2)
     main, guest = Script(run, 0, schedule).one_step(), Script(run, 1, schedule, lr=0.5)
     with pytest.raises(ValueError, match=r"it begins at lr=0\.5, and not at 0\.1"):
         guest.one_step()
@@ -96,16 +96,16 @@ def test_a_worker_with_another_schedule_is_refused(serve):
     main.replica.leave()
 
 
-def test_a_run_that_is_started_again_may_have_other_settings(serve):
-    run = serve(CONFIG)
+def test_a_run_that_is_started_again_may_have_other_settings(clock):
+    run = clock.serve(CONFIG)
     Script(run, 0).one_step().replica.leave(done=False)
     run.stop()
-    run = serve(CONFIG, resume=True, restarted=True)
+    run = clock.serve(CONFIG, resume=True, restarted=True)
     assert [Script(run, worker, lr=0.01).one_step().group["lr"] for worker in range(2)] == [0.01, 0.01]
 
 
-def test_a_late_worker_with_an_unregistered_scheduler_gets_the_rate_of_the_run_and_a_warning(serve):
-    run, schedule = serve(CONFIG), lambda optimizer: MultiStepLR(optimizer, [1, 2])
+def test_a_late_worker_with_an_unregistered_scheduler_gets_the_rate_of_the_run_and_a_warning(clock):
+    run, schedule = clock.serve(CONFIG), lambda optimizer: MultiStepLR(optimizer, [1, 2])
     Script(run, 0, schedule, is_given=False).train(4)
     late = Script(run, 1, schedule, is_given=False).one_step()
     assert late.group["lr"] == pytest.approx(0.001)
@@ -113,8 +113,8 @@ def test_a_late_worker_with_an_unregistered_scheduler_gets_the_rate_of_the_run_a
 
 
 @pytest.mark.parametrize(("epochs", "is_past"), [(4, False), (6, True)])
-def test_a_scheduler_past_its_end_is_reported(serve, epochs, is_past):
-    run = serve(CONFIG)
+def test_a_scheduler_past_its_end_is_reported(clock, epochs, is_past):
+    run = clock.serve(CONFIG)
     script = Script(run, 0, lambda optimizer: LambdaLR(optimizer, lambda k: (1 + math.cos(math.pi * k / 40)) / 2))
     for _ in script.replica.epochs(epochs):
         for _ in script.replica.shard(DATA):

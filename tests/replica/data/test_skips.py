@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -18,7 +17,8 @@ from offbeat.runtime.protocol.dispatcher import Dispatcher
 from offbeat.runtime.protocol.leases import KEPT, Leases
 from offbeat.runtime.protocol.minibatches import Lease, Opening
 from offbeat.runtime.protocol.requests import CheckIn, Handback, LeaseRequest
-from tests.support.loaders import SGD, Serve, flatten, leave_run, make_replicas, run_config, train_by_turns
+from tests.support.loaders import SGD, flatten, leave_run, make_replicas, run_config, train_by_turns
+from tests.support.virtual_runs import Clock
 
 SIZE = 2 * MAX_IDLE + 12
 DATA = [torch.tensor([float(k)]) for k in range(SIZE)]
@@ -56,15 +56,18 @@ def each(count: int, numbers: Iterable[int] = range(SIZE)) -> Counter[int]:
 
 
 @pytest.mark.parametrize("how", ["before backward", "after backward", "by an empty step"])
-def test_another_worker_trains_what_one_skips(how: str, serve: Serve) -> None:
-    run = serve(run_config())
+def test_another_worker_trains_what_one_skips(how: str, clock: Clock) -> None:
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     first = epochs(a, skipping(lambda k: k % 3 == 0, how))
     second = epochs(b, plain)
-    seen = flatten(itertools.islice(second, 1)) + flatten(first)
-    a.leave()
-    assert Counter(seen + flatten(second)) == each(2)
-    leave_run(run, b)
+    run.let_others_begin()
+    seen = flatten(itertools.islice(second, 1))
+    main = clock.start(flatten, first)
+    clock.sleep(10.0)
+    assert not main.done()  # it waits for the minibatches that the other one holds
+    assert Counter(seen + flatten(second) + main.result()) == each(2)
+    leave_run(run, a, b)
     assert (run.machine.leases.stepless, run.machine.leases.used) == (0, 2 * SIZE)
 
 
@@ -72,9 +75,9 @@ def test_another_worker_trains_what_one_skips(how: str, serve: Serve) -> None:
     "method", [None, ob.methods.LocalSGD(period=3), ob.methods.ASGD()], ids=["auto", "peers", "server"]
 )
 @pytest.mark.parametrize("healthy", [0, 5])
-def test_a_worker_that_skips_everything_does_not_use_up_the_run(method: Any, healthy: int, serve: Serve) -> None:
+def test_a_worker_that_skips_everything_does_not_use_up_the_run(method: Any, healthy: int, clock: Clock) -> None:
     """It fails after so many ``healthy`` steps, and the other worker joins only when it has left."""
-    run, calls = serve(run_config(None)), itertools.count()
+    run, calls = clock.serve(run_config(None)), itertools.count()
 
     def train(worker: int, loop: Loop) -> list[int]:
         model = nn.Linear(1, 1)
@@ -85,18 +88,19 @@ def test_a_worker_that_skips_everything_does_not_use_up_the_run(method: Any, hea
     def failing(replica: ob.Replica, minibatches: Iterable[Tensor]) -> Iterator[list[int]]:
         yield from plain(replica, (x for x in minibatches if next(calls) < healthy))
 
-    with ThreadPoolExecutor() as pool:
-        first = pool.submit(train, 0, failing)
-        if not isinstance(method, ob.methods.LocalSGD):  # a peer that is done waits for the others
-            first.result()
-        seen = train(1, plain) + first.result()
+    first = clock.start(train, 0, failing)
+    if isinstance(method, ob.methods.LocalSGD):  # a peer that is done waits for the others
+        clock.wait_until(lambda: run.machine.sessions, "worker 0")
+    else:
+        first.result()
+    seen = train(1, plain) + first.result()
     assert Counter(seen) == each(2)
     assert run.machine.leases.stepless == 0
 
 
 @pytest.mark.parametrize("data", [DATA, iter], ids=["leased", "stream"])
-def test_minibatches_that_all_workers_skip_are_counted(data: Any, serve: Serve, caplog: Any) -> None:
-    run, loop = serve(run_config()), skipping(lambda k: k % 5 == 0)
+def test_minibatches_that_all_workers_skip_are_counted(data: Any, clock: Clock, caplog: Any) -> None:
+    run, loop = clock.serve(run_config()), skipping(lambda k: k % 5 == 0)
     replicas = make_replicas(run)
     seen = train_by_turns(*(loop(one, one.shard(iter(DATA) if data is iter else data)) for one in replicas))
     leave_run(run, *replicas)
@@ -164,8 +168,8 @@ def evaluating_too(replica: ob.Replica, minibatches: Iterable[Tensor]) -> Iterat
 
 
 @pytest.mark.parametrize("loop", [accumulating, gathering, reading_ahead, reading_in_chunks, evaluating_too])
-def test_other_loops_skip_nothing(loop: Loop, serve: Serve, caplog: Any) -> None:
-    run = serve(run_config())
+def test_other_loops_skip_nothing(loop: Loop, clock: Clock, caplog: Any) -> None:
+    run = clock.serve(run_config())
     replicas = make_replicas(run)
     assert Counter(flatten(train_by_turns(*(epochs(replica, loop) for replica in replicas)))) == each(2)
     leave_run(run, *replicas)
@@ -187,8 +191,8 @@ def test_steps_of_the_scripts_own_between_exchanges_use_their_minibatches(caplog
 
 
 @pytest.mark.parametrize("switch", ["no_grad", "eval"])
-def test_an_evaluation_on_the_training_data_is_shared(switch: str, serve: Serve) -> None:
-    run = serve(run_config())
+def test_an_evaluation_on_the_training_data_is_shared(switch: str, clock: Clock) -> None:
+    run = clock.serve(run_config())
     replicas = make_replicas(run)
     train_by_turns(*(plain(replica, replica.shard(DATA)) for replica in replicas))
     for replica in replicas:

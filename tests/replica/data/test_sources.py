@@ -23,7 +23,6 @@ from torch.utils.data import (
 import offbeat as ob
 from tests.support.loaders import (
     DATASET_SIZE,
-    Serve,
     ShuffledBatches,
     flatten,
     leave_run,
@@ -36,6 +35,7 @@ from tests.support.loaders import (
     train_on,
     train_step,
 )
+from tests.support.virtual_runs import Clock
 
 
 class Scaled(DataLoader[Any]):
@@ -108,13 +108,14 @@ def read_ahead(items: Iterable[Any]) -> Iterator[Any]:
 @pytest.mark.parametrize(
     "data", [loader(22), [*range(11)], loader(22, num_workers=1)], ids=["loader", "list", "process"]
 )
-def test_the_minibatches_of_a_step_are_leased_together(serve: Serve, data: Any) -> None:
+def test_the_minibatches_of_a_step_are_leased_together(clock: Clock, data: Any) -> None:
     """A step has three minibatches, the last one two. A worker that leaves during a step returns all of them."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     shards = [replica.shard(data, accumulate=3) for replica in (a, b)]
     assert [len(shard) for shard in shards] == [4, 4]
     first, second = map(iter, shards)
+    run.let_others_begin()
     seen = [next(second), next(second)]
     for _ in seen:
         train_step(b, torch.ones(1, 1))
@@ -132,8 +133,8 @@ def test_the_minibatches_of_a_step_are_leased_together(serve: Serve, data: Any) 
     assert sorted(numbers) == [*range(11 if isinstance(data, list) else 22)]
 
 
-def test_streams_are_divided_by_steps_as_well(serve: Serve) -> None:
-    run = serve(run_config())
+def test_streams_are_divided_by_steps_as_well(clock: Clock) -> None:
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     assert [list(replica.shard(iter(range(7)), accumulate=2)) for replica in (a, b)] == [
         [[0, 1], [4, 5]],
@@ -142,12 +143,12 @@ def test_streams_are_divided_by_steps_as_well(serve: Serve) -> None:
     leave_run(run, a, b)
 
 
-def test_a_pass_continues_after_the_minibatches_of_a_checkpoint(serve: Serve) -> None:
+def test_a_pass_continues_after_the_minibatches_of_a_checkpoint(clock: Clock) -> None:
     """No worker gets the skipped minibatches. The others keep the order of a whole pass, and the next pass is whole."""
     whole = standalone_replica()
     order = [flatten(train_on(whole, whole.shard(loader(), epoch=epoch))) for epoch in (2, 3)]
     whole.leave()
-    run = serve(run_config())
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
     seen = train_by_turns(
         train_on(a, a.shard(loader(), epoch=2, skip=5)), train_on(b, b.shard(loader(), epoch=2, skip=5))
@@ -166,8 +167,8 @@ def test_a_pass_continues_after_the_minibatches_of_a_checkpoint(serve: Serve) ->
     leave_run(run, a)
 
 
-def test_one_worker_can_stop_the_run_for_all(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
-    run = serve(run_config())
+def test_one_worker_can_stop_the_run_for_all(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+    run = clock.serve(run_config())
     a, b = make_replicas(run)
 
     def epochs(replica: ob.Replica) -> Iterator[list[int]]:
@@ -282,8 +283,8 @@ class Squares(Dataset[Tensor]):
 @pytest.mark.parametrize(
     "data", [range(5), Squares(), [torch.tensor([1.0])] * 5, torch.arange(5.0)], ids=lambda d: type(d).__name__
 )
-def test_sequences_and_data_sets_are_shared_item_by_item(serve: Serve, data: Any) -> None:
-    run = serve(run_config())
+def test_sequences_and_data_sets_are_shared_item_by_item(clock: Clock, data: Any) -> None:
+    run = clock.serve(run_config())
     replicas = make_replicas(run)
     seen = [0, 0]
     walks = [iter(replica.shard(data)) for replica in replicas]
@@ -321,7 +322,7 @@ class Bar:
         return iter(self.iterable)
 
 
-def test_data_that_cannot_be_sharded_are_refused_with_a_cure(serve: Serve) -> None:
+def test_data_that_cannot_be_sharded_are_refused_with_a_cure(clock: Clock) -> None:
     replica = standalone_replica()
     with pytest.raises(ValueError, match=r"inside of a Bar \(its iterable\).*as in tqdm\(replica.shard\(loader\)\)"):
         replica.shard(Bar(loader()))
@@ -341,9 +342,9 @@ class Nested(ShuffledBatches):
         self.batch_sampler = inside
 
 
-def test_workers_take_turns_with_the_items_of_a_stream(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+def test_workers_take_turns_with_the_items_of_a_stream(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     """All workers see the same random numbers in a stream, even those that are drawn during the iteration."""
-    run = serve(run_config())
+    run = clock.serve(run_config())
     replicas = make_replicas(run)
 
     def drawn() -> Iterator[float]:
@@ -391,8 +392,8 @@ class Lasting(DataLoader):  # type: ignore[type-arg]
 
 
 @pytest.mark.parametrize("processes", [0, pytest.param(1, marks=pytest.mark.matrix)])
-def test_a_loader_with_an_endless_sampler_has_passes_of_its_own_length(serve: Serve, processes: int) -> None:
-    replicas = make_replicas(run := serve(run_config()))
+def test_a_loader_with_an_endless_sampler_has_passes_of_its_own_length(clock: Clock, processes: int) -> None:
+    replicas = make_replicas(run := clock.serve(run_config()))
     loaders = [Lasting(number_dataset(), 2, shuffle=True, num_workers=processes) for _ in replicas]
     for _ in range(3):
         loops = (train_on(replica, replica.shard(one)) for replica, one in zip(replicas, loaders, strict=True))

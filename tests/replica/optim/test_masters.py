@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import copy
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -14,9 +12,10 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.replica.optim.masters import MasterWeights
 from tests.support.cases import matrix_pairs
-from tests.support.loaders import Serve, run_config
+from tests.support.loaders import run_config
 from tests.support.optimizers import HiddenMasters, MastersInList, MastersInOptimizer, MastersInState, MastersInVector
 from tests.support.small import random_inputs, vector
+from tests.support.virtual_runs import Clock
 
 pytestmark = pytest.mark.usefixtures("each_size")
 KINDS = MastersInState, MastersInList, MastersInOptimizer, MastersInVector
@@ -26,7 +25,8 @@ METHODS = ob.methods.LocalSGD(period=3), ob.methods.DPSGD(), ob.methods.AllReduc
 def trained(run: Any, kind: Any, steps: int = 9) -> list[Tensor]:
     """The models of two workers with different data."""
 
-    def train(worker: int, model: nn.Module) -> Tensor:
+    def train(worker: int) -> Tensor:
+        model = copy.deepcopy(first)
         optimizer = kind(model.parameters(), 0.01)
         with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker)) as replica:
             for step in range(steps):
@@ -35,19 +35,20 @@ def trained(run: Any, kind: Any, steps: int = 9) -> list[Tensor]:
             return vector(model)
 
     torch.manual_seed(0)
-    model = nn.Linear(3, 4).double()
-    with ThreadPoolExecutor() as pool:
-        return list(pool.map(train, range(2), [model, copy.deepcopy(model)]))
+    first = nn.Linear(3, 4).double()
+    return run.clock.map(train, range(2))
 
 
 @pytest.mark.parametrize(("kind", "method"), matrix_pairs(KINDS, METHODS))
-def test_it_equals_the_optimizer_without_masters(kind: Any, method: ob.Method, serve: Serve) -> None:
-    ours, plain = (trained(serve(run_config(method), folder=one.__name__), one) for one in (kind, torch.optim.SGD))
+def test_it_equals_the_optimizer_without_masters(kind: Any, method: ob.Method, clock: Clock) -> None:
+    ours, plain = (
+        trained(clock.serve(run_config(method), folder=one.__name__), one) for one in (kind, torch.optim.SGD)
+    )
     torch.testing.assert_close(ours, plain, rtol=0, atol=1e-9)
 
 
-def test_masters_follow_a_round_that_the_end_of_a_pass_has_ended(serve: Serve) -> None:
-    run, opened = serve(run_config(ob.AddedMoves(seconds=1000.0))), threading.Barrier(2, timeout=60)
+def test_masters_follow_a_round_that_the_end_of_a_pass_has_ended(clock: Clock) -> None:
+    run, opened = clock.serve(run_config(ob.AddedMoves(seconds=1000.0))), clock.barrier(2)
 
     def train(worker: int) -> list[float]:
         model, distances = nn.Linear(3, 4).double(), []
@@ -56,15 +57,14 @@ def test_masters_follow_a_round_that_the_end_of_a_pass_has_ended(serve: Serve) -
             for _ in range(3):
                 for step, _ in enumerate(replica.shard(range(40))):
                     if not distances:  # in later passes, one worker may wait for the other's round
-                        opened.wait()
+                        opened()
                     (model(random_inputs(step)) - 4 * worker).square().mean().backward()
                     masters = torch.cat([master.reshape(-1) for master in optimizer.weights])
                     distances.append(float((vector(model) - masters).abs().max()))
                     replica.step()
         return distances[1:]  # before the first step, a script may still load its optimizer
 
-    with ThreadPoolExecutor() as pool:
-        assert max(distance for distances in pool.map(train, range(2)) for distance in distances) < 1e-9
+    assert max(distance for distances in clock.map(train, range(2)) for distance in distances) < 1e-9
 
 
 class NamedMasters(MastersInState):
@@ -73,9 +73,9 @@ class NamedMasters(MastersInState):
 
 @pytest.mark.parametrize("kind", [MastersInList, MastersInOptimizer, MastersInVector, NamedMasters])
 @pytest.mark.parametrize("method", [None, ob.methods.AllReduce()], ids=["auto", "all-reduce"])
-def test_a_restarted_worker_goes_on_from_the_runs_model(kind: Any, method: Any, serve: Serve) -> None:
+def test_a_restarted_worker_goes_on_from_the_runs_model(kind: Any, method: Any, clock: Clock) -> None:
     """Its masters are those of the first model, or of an old checkpoint."""
-    run, checkpoint = serve(run_config(None, workers=1)), None
+    run, checkpoint = clock.serve(run_config(None, workers=1)), None
     for expected in -3.0, -7.0:
         model = nn.Linear(16, 1, bias=False)
         nn.init.ones_(model.weight)
@@ -104,13 +104,16 @@ def test_masters_keep_what_bfloat16_rounds_off() -> None:
     assert model.weight.max() < 1
 
 
-def test_an_optimizer_that_hides_its_masters_is_refused(serve: Serve) -> None:
+def test_an_optimizer_that_hides_its_masters_is_refused(clock: Clock) -> None:
     with pytest.raises(RuntimeError, match=r"HiddenMasters undoes what the run puts into the model"):
-        trained(serve(run_config(ob.methods.LocalSGD(period=8))), HiddenMasters, steps=40)
+        trained(clock.serve(run_config(ob.methods.LocalSGD(period=8))), HiddenMasters, steps=40)
 
 
-def test_hidden_masters_do_not_replace_the_model_of_a_run(serve: Serve) -> None:
-    run, models = serve(run_config(ob.methods.AsyncLocalSGD(period=1), workers=1)), [nn.Linear(16, 1) for _ in range(2)]
+def test_hidden_masters_do_not_replace_the_model_of_a_run(clock: Clock) -> None:
+    run, models = (
+        clock.serve(run_config(ob.methods.AsyncLocalSGD(period=1), workers=1)),
+        [nn.Linear(16, 1) for _ in range(2)],
+    )
     ob.Replica(models[0], rendezvous=run.rendezvous(0)).leave(done=False)
     replica = ob.Replica(models[1], optimizer=HiddenMasters(models[1].parameters(), 1e-3), rendezvous=run.rendezvous(0))
     models[1](torch.ones(16)).sum().backward()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -16,7 +15,7 @@ from offbeat.replica.optim.combined import CombinedOptimizer
 from offbeat.replica.optim.naming import LONGEST, name_of
 from offbeat.replica.optim.optimizer import OptionalOptimizer
 from offbeat.runtime.protocol.config import RunConfig
-from tests.support.runs import ServerThread
+from tests.support.virtual_runs import Clock
 
 
 def weights() -> list[torch.Tensor]:
@@ -52,9 +51,9 @@ def test_several_optimizers_and_other_objects_have_short_names() -> None:
     ],
 )
 def test_the_trace_names_the_optimizer_if_it_decides_the_steps(
-    serve: Callable[..., ServerThread], method: ob.Method | None, kind: Any, name: str | None, shown: str
+    clock: Clock, method: ob.Method | None, kind: Any, name: str | None, shown: str
 ) -> None:
-    run, model = serve(RunConfig(method, workers=1)), torch.nn.Linear(2, 1)
+    run, model = clock.serve(RunConfig(method, workers=1)), torch.nn.Linear(2, 1)
     optimizer = OptionalOptimizer(kind(model.parameters(), lr=0.5))
     with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(0)) as replica:
         for _ in replica.steps(3):

@@ -22,11 +22,11 @@ from offbeat.runtime.worker.driver import Remarks
 from offbeat.runtime.worker.entry import join_server
 from offbeat.simulator.replay import replay
 from tests.support.cases import matrix_except_every
-from tests.support.runs import ServerThread, make_logger, remote_server, wait_until
+from tests.support.runs import make_logger, remote_server
+from tests.support.virtual_runs import Clock
 
 STEPS = 96
 PROBLEM = ob.tasks.Quadratic(d=11, noise=0.3)
-Serve = Callable[..., ServerThread]
 
 
 @dataclass(frozen=True)
@@ -114,22 +114,22 @@ def test_schedulers_work_as_with_a_plain_optimizer(
 @pytest.mark.parametrize(
     "method", [ob.methods.ASGD(0.05), ob.methods.LocalSGD(ob.Local(ob.SGD(0.05)), period=5)], ids=lambda m: m.name
 )
-def test_a_gradient_is_sent_with_its_learning_rate(serve: Serve, method: ob.Method) -> None:
+def test_a_gradient_is_sent_with_its_learning_rate(clock: Clock, method: ob.Method) -> None:
     """The server steps with it and records it, from the first gradient on for which the script has set one."""
-    run = serve(RunConfig(method, workers=1, beat=0.05))
+    run = clock.serve(RunConfig(method, workers=1, beat=0.05))
     model, plain = net(), net()
     actual = train(model, ob.Replica(model, rendezvous=run.rendezvous(0)), exponential)
     expected = train(plain, torch.optim.SGD(plain.parameters(), 0.05), exponential)
     torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-14)
-    wait_until(lambda: not run.server.machine.sessions, "the worker to leave")
+    clock.wait_until(lambda: not run.server.machine.sessions, "the worker to leave")
     rates = run.trace().column("lr").tolist()
     assert math.isnan(rates[0]), "a learning rate was recorded before the script had set one"
     assert rates[1:] == pytest.approx([0.05 * 0.97**k for k in range(1, STEPS)])
 
 
-def test_each_worker_has_its_own_learning_rate(serve: Serve) -> None:
+def test_each_worker_has_its_own_learning_rate(clock: Clock) -> None:
     """Even if only one of the two scripts has set one."""
-    run = serve(RunConfig(ob.methods.ASGD(0.5), workers=2, beat=0.05))
+    run = clock.serve(RunConfig(ob.methods.ASGD(0.5), workers=2, beat=0.05))
     models = [nn.Linear(1, 1, bias=False).double() for _ in range(2)]
     a, b = (ob.Replica(model, rendezvous=run.rendezvous(i)) for i, model in enumerate(models))
     a.param_groups[0]["lr"] = 0.125
@@ -144,8 +144,8 @@ def test_each_worker_has_its_own_learning_rate(serve: Serve) -> None:
     b.leave()
 
 
-def test_the_server_refuses_invalid_learning_rates(serve: Serve) -> None:
-    run = serve(RunConfig(ob.methods.ASGD(0.05), workers=1, beat=0.05))
+def test_the_server_refuses_invalid_learning_rates(clock: Clock) -> None:
+    run = clock.serve(RunConfig(ob.methods.ASGD(0.05), workers=1, beat=0.05))
     model = net()
     replica = ob.Replica(model, rendezvous=run.rendezvous(0))
     for wrong in (float("nan"), -1, True, "high", [0.1, None, []]):
@@ -325,8 +325,8 @@ def test_optional_optimizers_that_contradict_the_method_are_refused() -> None:
     [ob.methods.DanaZero(0.05), ob.methods.Downpour(0.05, period=3), ob.methods.SSP(ob.methods.ASGD(0.05))],
     ids=lambda m: m.name,
 )
-def test_a_replay_uses_the_learning_rate_of_each_gradient(serve: Serve, method: ob.Method) -> None:
-    run = serve(RunConfig(method, workers=1, beat=0.05))
+def test_a_replay_uses_the_learning_rate_of_each_gradient(clock: Clock, method: ob.Method) -> None:
+    run = clock.serve(RunConfig(method, workers=1, beat=0.05))
     dial = dial_of(method)
     assert dial is not None
     worker = join_server(
@@ -355,8 +355,8 @@ def one_cycle(optimizer: Any) -> Any:
 
 
 @pytest.mark.parametrize("servers", [0, 1, 2])
-def test_the_server_steps_with_the_groups_and_the_schedule_of_the_optimizer(serve: Serve, servers: int) -> None:
-    runs = [serve(RunConfig(ob.DanaGA(), beat=0.05, shard=(k, servers)), folder=f"{k}") for k in range(servers)]
+def test_the_server_steps_with_the_groups_and_the_schedule_of_the_optimizer(clock: Clock, servers: int) -> None:
+    runs = [clock.serve(RunConfig(ob.DanaGA(), beat=0.05, shard=(k, servers)), folder=f"{k}") for k in range(servers)]
     where = runs[0].rendezvous(0, servers=tuple(run.address for run in runs)) if runs else None
     model, plain = net(), net()
     own = adamw(model)
@@ -366,14 +366,14 @@ def test_the_server_steps_with_the_groups_and_the_schedule_of_the_optimizer(serv
     assert not own.state
 
 
-def test_a_run_keeps_its_optimizer_and_the_moments_when_it_resumes(serve: Serve) -> None:
+def test_a_run_keeps_its_optimizer_and_the_moments_when_it_resumes(clock: Clock) -> None:
     def step(model: nn.Module, optimizer: Any) -> None:
         model(torch.ones(4).double()).square().backward()
         optimizer.step()
         optimizer.zero_grad()
 
     plain = net()
-    run, expected = serve(RunConfig(ob.GapAware(), beat=0.05)), adamw(plain)
+    run, expected = clock.serve(RunConfig(ob.GapAware(), beat=0.05)), adamw(plain)
     for _ in range(2):
         model = net()
         replica = ob.Replica(model, optimizer=adamw(model), rendezvous=run.rendezvous(0))
@@ -383,14 +383,14 @@ def test_a_run_keeps_its_optimizer_and_the_moments_when_it_resumes(serve: Serve)
         torch.testing.assert_close(model.weight, plain.weight, rtol=0, atol=1e-9)
         replica.leave(done=False)
         run.stop()
-        run = serve(run.server.config, resume=True)
+        run = clock.serve(run.server.config, resume=True)
     for other, name in ((torch.optim.AdamW(model.parameters()), "AdamW"), (None, "none")):
         with pytest.raises(ValueError, match=f"optimizer is {name}, and the run's is AdamW in 2 groups"):
             ob.Replica(model, optimizer=other, rendezvous=run.rendezvous(0))
 
 
-def test_a_run_without_an_optimizer_takes_only_the_rate_of_an_optional_one(serve: Serve) -> None:
-    run, models = serve(RunConfig(ob.ASGD(), workers=2, beat=0.05)), [net(), net()]
+def test_a_run_without_an_optimizer_takes_only_the_rate_of_an_optional_one(clock: Clock) -> None:
+    run, models = clock.serve(RunConfig(ob.ASGD(), workers=2, beat=0.05)), [net(), net()]
     first, own = ob.Replica(models[0], rendezvous=run.rendezvous(0)), torch.optim.Adam(models[1].parameters(), 0.25)
     with pytest.raises(ValueError, match="the run has begun without the settings of this optimizer"):
         ob.Replica(models[1], optimizer=own, rendezvous=run.rendezvous(1))
@@ -403,9 +403,9 @@ def test_a_run_without_an_optimizer_takes_only_the_rate_of_an_optional_one(serve
 
 @pytest.mark.parametrize(("how", "move"), [("default", 0.25), ("scheduler", 0.125), ("by hand", 0.3)])
 def test_a_default_rate_follows_the_workers_and_a_rate_of_the_script_does_not(
-    serve: Serve, how: str, move: float
+    clock: Clock, how: str, move: float
 ) -> None:
-    run, models = serve(RunConfig(ob.ASGD(ob.ByWorkers(0.5, 1)), workers=2, beat=0.05)), [net(), net()]
+    run, models = clock.serve(RunConfig(ob.ASGD(ob.ByWorkers(0.5, 1)), workers=2, beat=0.05)), [net(), net()]
     replicas = [ob.Replica(model, rendezvous=run.rendezvous(i)) for i, model in enumerate(models)]
     if how == "scheduler":
         schedulers.ConstantLR(replicas[0], 0.5)

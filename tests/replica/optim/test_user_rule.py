@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -15,11 +15,11 @@ import offbeat as ob
 from offbeat.core.rates import with_rule
 from offbeat.core.server import ParameterServer
 from offbeat.core.tree import finite, leaves, rebuild
+from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from tests.support.peer_runs import Run, start_run
+from tests.support.virtual_runs import Clock
 
 pytestmark = pytest.mark.usefixtures("each_size")
-__all__ = ["start_run"]  # a fixture
 
 
 OPTIMIZERS: dict[str, tuple[Callable[..., Any], ob.Rule]] = {
@@ -139,17 +139,17 @@ def test_an_optimizer_that_cannot_take_the_steps_is_refused() -> None:
         ob.Replica(model, ob.methods.LocalSGD(), optimizer=torch.optim.SGD(other.parameters(), lr=0.1))
 
 
-def test_replicas_are_equal_after_an_average_even_if_a_scaler_skips_steps(start_run: Callable[..., Run]) -> None:
+def test_replicas_are_equal_after_an_average_even_if_a_scaler_skips_steps(clock: Clock) -> None:
     """In each block, one of the two workers has an overflow. It skips this step, but not the average."""
-    run = start_run(ob.methods.LocalSGD(period=3), 2, None)
+    run = clock.serve(RunConfig(ob.methods.LocalSGD(period=3), workers=2, seed=1))
     models: dict[int, list[Tensor]] = {0: [], 1: []}
 
     def train(worker: int) -> None:
         torch.manual_seed(0)
         model = nn.Linear(4, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        place = replace(run.rendezvous, worker=worker)
-        replica = ob.Replica(model, run.method, optimizer=optimizer, rendezvous=place)
+        place = run.rendezvous(worker)
+        replica = ob.Replica(model, run.server.config.method, optimizer=optimizer, rendezvous=place)
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=1000)
         for k in range(12):
             x = torch.full((3, 4), 0.1 * (k + 1) * (worker + 1))
@@ -161,9 +161,8 @@ def test_replicas_are_equal_after_an_average_even_if_a_scaler_skips_steps(start_
                 models[worker].append(replica.flat.held.clone())
         replica.leave()
 
-    for i in range(2):
-        run.start_thread(train, i)
-    run.wait()
+    clock.map(train, range(2))
+    run.join()
     assert len(models[0]) == len(models[1]) == 4
     for a, b in zip(models[0], models[1], strict=True):
         torch.testing.assert_close(a, b, rtol=0, atol=1e-7)
@@ -217,25 +216,26 @@ class ScheduledTraining:
         return rate
 
 
-def test_slowmo_uses_the_learning_rates_of_the_users_scheduler(start_run: Callable[..., Run]) -> None:
+def test_slowmo_uses_the_learning_rates_of_the_users_scheduler(clock: Clock) -> None:
     torch.manual_seed(0)
     model = nn.Linear(5, 3).double()
     data = 1 + torch.randn(WORKERS, PERIOD * BLOCKS, 2, 4, 5, dtype=torch.float64)  # two minibatches of 4 for each step
-    run = start_run(ob.methods.SlowMo(alpha=0.8, beta=0.5, period=PERIOD), WORKERS, None)
+    run = clock.serve(RunConfig(ob.methods.SlowMo(alpha=0.8, beta=0.5, period=PERIOD), workers=WORKERS, seed=1))
     ends: dict[int, Tensor] = {}
 
-    def train(worker: int, model: nn.Module) -> None:
-        training = ScheduledTraining(model)
-        place = replace(run.rendezvous, worker=worker)
-        replica = ob.Replica(model, run.method, optimizer=training.optimizer, rendezvous=place)
+    def train(worker: int) -> None:
+        own = copy.deepcopy(model)
+        training = ScheduledTraining(own)
+        replica = ob.Replica(
+            own, run.server.config.method, optimizer=training.optimizer, rendezvous=run.rendezvous(worker)
+        )
         for minibatches in data[worker]:
             training.step(minibatches, replica.step)
-        ends[worker] = nn.utils.parameters_to_vector(model.parameters()).detach().clone()
+        ends[worker] = nn.utils.parameters_to_vector(own.parameters()).detach().clone()
         replica.leave()
 
-    for i in range(WORKERS):
-        run.start_thread(train, i, copy.deepcopy(model))
-    run.wait()
+    clock.map(train, range(WORKERS))
+    run.join()
     expected = slowmo_reference(model, data, lambda rates: sum(rates) / len(rates))
     for i in range(WORKERS):
         torch.testing.assert_close(ends[i], expected, rtol=0, atol=1e-9)
@@ -246,16 +246,14 @@ def test_slowmo_uses_the_learning_rates_of_the_users_scheduler(start_run: Callab
 
 @pytest.mark.parametrize("alone", [True, False], ids=["alone", "remote"])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_the_users_optimizer_steps_between_visits_to_a_server(
-    name: str, alone: bool, start_run: Callable[..., Run]
-) -> None:
+def test_the_users_optimizer_steps_between_visits_to_a_server(name: str, alone: bool, clock: Clock) -> None:
     make, rule = OPTIMIZERS[name]
     torch.manual_seed(0)
     optimizer_model = nn.Linear(5, 3).double()
     rule_model = copy.deepcopy(optimizer_model)
     method = ob.methods.AsyncLocalSGD(rule, period=3)
-    run = None if alone else start_run(method, 1, None)
-    place = Rendezvous() if run is None else replace(run.rendezvous, worker=0)
+    run = None if alone else clock.serve(RunConfig(method, workers=1, seed=1))
+    place = Rendezvous() if run is None else run.rendezvous(0)
     optimizer = make(optimizer_model.parameters())
     a = ob.Replica(optimizer_model, method, optimizer=optimizer, rendezvous=place)
     b = ob.Replica(rule_model, method, rendezvous=Rendezvous())
@@ -266,6 +264,6 @@ def test_the_users_optimizer_steps_between_visits_to_a_server(
             replica.step()
     a.leave()
     if run is not None:
-        run.wait()
+        run.join()
     torch.testing.assert_close(optimizer_model.weight, rule_model.weight, rtol=0, atol=1e-12)
     assert optimizer.state, "the optimizer has taken no step"

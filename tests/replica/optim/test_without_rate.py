@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,7 +12,7 @@ import offbeat as ob
 from offbeat.replica.optim.optimizer import OptionalOptimizer
 from tests.support.loaders import run_config
 from tests.support.optimizers import WithoutRate
-from tests.support.runs import ServerThread
+from tests.support.virtual_runs import Clock
 
 
 def adafactor() -> tuple[torch.nn.Module, Any]:
@@ -36,8 +35,8 @@ def test_alone_it_takes_the_steps_of_the_plain_loop() -> None:
         assert train(model, replica) == train(*adafactor())
 
 
-def test_a_restarted_worker_goes_on_with_it(serve: Callable[..., ServerThread]) -> None:
-    run, losses = serve(run_config(ob.methods.SlowMo(period=5), workers=1)), []
+def test_a_restarted_worker_goes_on_with_it(clock: Clock) -> None:
+    run, losses = clock.serve(run_config(ob.methods.SlowMo(period=5), workers=1)), []
     for _ in range(2):
         model, optimizer = adafactor()
         replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(0))
@@ -57,9 +56,12 @@ def test_a_server_that_needs_its_rate_refuses_it() -> None:
     "method", [None, ob.methods.LocalSGD(), ob.methods.AllReduce(), ob.methods.AsyncLocalSGD(period=99)]
 )
 @pytest.mark.parametrize("is_launched", [False, True], ids=["alone", "launched"])
-def test_a_group_needs_no_rate(group: Any, method: Any, is_launched: bool, serve: Callable[..., ServerThread]) -> None:
+def test_a_group_needs_no_rate(group: Any, method: Any, is_launched: bool, clock: Clock) -> None:
     model = torch.nn.Linear(4, 2)
-    plain, rendezvous = copy.deepcopy(model), serve(run_config(None, workers=1)).rendezvous(0) if is_launched else None
+    plain, rendezvous = (
+        copy.deepcopy(model),
+        clock.serve(run_config(None, workers=1)).rendezvous(0) if is_launched else None,
+    )
     with ob.Replica(
         model, method, optimizer=WithoutRate(model.parameters(), **group), rendezvous=rendezvous
     ) as replica:

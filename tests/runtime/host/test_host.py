@@ -35,7 +35,7 @@ from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.worker import Worker
 from tests.support.peer_runs import PROBLEM as QUADRATIC
 from tests.support.peer_runs import Run, start_run  # noqa: F401
-from tests.support.runs import TOKEN, ServerThread, connect_worker, make_logger, remote_server, wait_until
+from tests.support.runs import TOKEN, ServerThread, connect_worker, join_thread, make_logger, remote_server, wait_until
 
 PROBLEM = ob.tasks.Quadratic(d=11)
 SGD = ob.methods.ASGD(lr=0.1)
@@ -514,7 +514,7 @@ def test_a_peer_is_refused_if_its_number_is_in_use(start_run: Callable[..., Run]
     first.step(QUADRATIC.grad(first.x, 0, 0)[0], 0.0)
     assert first.joins == 1
     first.leave(True)
-    run.threads[0].join(60)
+    join_thread(run.threads[0])
 
 
 # connections and threads
@@ -560,7 +560,7 @@ def test_a_failed_thread_of_the_host_ends_the_run(
     monkeypatch.setattr(CoordinatorMachine, "_log_long_waits", lambda *about: 1 / 0)
     run = start_run(ob.methods.AllReduce(ob.SGD(0.1)), 1, None)
     run.start_worker(0, lambda driver: None)
-    run.threads[0].join(60)
+    join_thread(run.threads[0])
     assert run.host.failure == "the connection thread failed (ZeroDivisionError('division by zero'))"
     assert "in <lambda>" in "".join(run.log_lines)
 

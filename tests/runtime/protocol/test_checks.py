@@ -1,7 +1,5 @@
 """The checks that a run makes of itself, and the merging of the reports that they read."""
 
-import threading
-
 import msgspec
 import pytest
 import torch
@@ -85,17 +83,18 @@ def test_minibatches_that_were_never_used_fail_a_run_if_they_are_many(lost, is_f
 METHODS = pytest.mark.parametrize("method", [None, ob.LocalSGD(period=2)], ids=["server", "peers"])
 
 
-def run_with(serve, method, prepare, epochs=2):
+def run_with(clock, method, prepare, epochs=2):
     """The trace of two workers. ``prepare`` gets a replica, and returns what it does in place of ``step``."""
-    run, barrier = serve(RunConfig(method, workers=2, beat=0.05)), threading.Barrier(2)
+    run, barrier = clock.serve(RunConfig(method, workers=2, beat=0.05)), clock.barrier(2)
 
     def work(worker):
         replica = make(run, worker)
         step = prepare(replica)
-        barrier.wait(60)
+        barrier()
         for _ in replica.epochs(epochs):
             for k in replica.shard(range(len(DATA))):
                 (replica.model(DATA[k][0]) - DATA[k][1]).square().mean().backward()
+                clock.sleep(0.005)
                 step(k)
         replica.leave()
 
@@ -104,7 +103,7 @@ def run_with(serve, method, prepare, epochs=2):
 
 
 @pytest.mark.parametrize("differs", [False, True])
-def test_all_reduce_fails_if_the_optimizers_of_its_peers_take_different_steps(serve, differs):
+def test_all_reduce_fails_if_the_optimizers_of_its_peers_take_different_steps(clock, differs):
     def prepare(replica):
         def step(_):
             replica.step()
@@ -112,26 +111,26 @@ def test_all_reduce_fails_if_the_optimizers_of_its_peers_take_different_steps(se
 
         return step
 
-    trace = run_with(serve, ob.AllReduce(), prepare)
+    trace = run_with(clock, ob.AllReduce(), prepare)
     assert [notice.what for notice in trace.notices] == ["alarm", "failed"] * differs
     assert ("workers 0 and 1 have different models in round 16" in trace.verdict) == differs
 
 
 @METHODS
-def test_a_run_says_how_many_minibatches_have_led_to_no_step(serve, method):
-    trace = run_with(serve, method, lambda replica: lambda k: replica.step() if k % 16 else replica.zero_grad())
+def test_a_run_says_how_many_minibatches_have_led_to_no_step(clock, method):
+    trace = run_with(clock, method, lambda replica: lambda k: replica.step() if k % 16 else replica.zero_grad())
     assert trace.shortfalls == ["8 of 128 minibatches have led to no step, because the script has skipped them"]
     assert not trace.verdict
 
 
 @METHODS
 @pytest.mark.parametrize("is_given", [False, True])
-def test_a_run_says_that_its_schedule_has_not_ended(serve, method, is_given):
+def test_a_run_says_that_its_schedule_has_not_ended(clock, method, is_given):
     def prepare(replica):
         scheduler = torch.optim.lr_scheduler.LinearLR(replica, 1.0, 0.0, 4 * len(DATA))
         if is_given:
             replica.schedule(scheduler)
         return lambda _: (replica.step(), scheduler.step())
 
-    trace = run_with(serve, method, prepare, 4)
+    trace = run_with(clock, method, prepare, 4)
     assert ["has not reached its end" in text for text in trace.shortfalls] == [True] * (not is_given)

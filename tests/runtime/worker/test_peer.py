@@ -187,8 +187,7 @@ def test_a_coordinator_starts_again_from_its_snapshot(start_run: Callable[..., R
         lambda: snapshot.list_snapshots(run.folder / "snapshots") and run.host.machine.leases.used > 20,
         "a snapshot in the middle of the run",
     )
-    run.host.stop()
-    run.threads[0].join(60)
+    run.stop()
     again = Host(run.host.config, TOKEN, run.folder, read, make_logger(run.log_lines), port=run.host.port)
     assert again.resume()
     assert 0 < again.machine.leases.used <= 100

@@ -28,6 +28,7 @@ from tests.support.runs import (
     Processes,
     ServerThread,
     connect_worker,
+    join_thread,
     load_model,
     make_logger,
     remote_server,
@@ -306,7 +307,7 @@ def test_a_message_of_an_ended_incarnation_is_dropped(serve: Serve) -> None:
         sender.start()
         wait_until(lambda: link.sent_bytes > sent and not link.pending, "the message")
         run.cut(0)
-    sender.join(30)
+    join_thread(sender)
     assert torch.equal(run.x(), PROBLEM.x0())
     assert worker.joins == 2
     assert "1 gradients of this worker are lost" in messages[0]
