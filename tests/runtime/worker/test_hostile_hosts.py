@@ -14,9 +14,15 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat.core.method import ServerMethod
+from offbeat.model.layout import ParameterEntry
 from offbeat.names import read
+from offbeat.runtime.host.export import export
 from offbeat.runtime.io.system import System
 from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.admission import Admission
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.description import ModelDescription
 from offbeat.runtime.protocol.requests import AskEpoch, Grant
 from offbeat.runtime.protocol.wire import AT_ONCE
 from offbeat.runtime.rendezvous import Rendezvous
@@ -137,3 +143,26 @@ def test_a_peer_joins_again_if_it_is_no_member_of_its_own_round() -> None:
 
     with pytest.raises(ob.LinkLost, match="list of members does not include this worker; 8 connections in a row"):
         run_worker(FakeNetwork(started_host(METHODS["rounds"]), change), METHODS["rounds"])
+
+
+PLANTED = [("../planted.py", "from the host")]
+
+
+@pytest.mark.parametrize("change", [{"code": PLANTED}, {"dtypes": ["os.system"]}, {"library": "../x"}, {"other": 1}])
+def test_a_description_from_a_snapshot_is_checked_like_one_from_a_worker(change: dict[str, Any]) -> None:
+    """A guest's copy of the run has whatever its host has sent. After a takeover, the next worker describes the model."""
+    old, new = (Admission(RunConfig(METHODS["server"]), read, ServerMethod) for _ in range(2))
+    hello = f.Hello("it", 5, 1, layout=[ParameterEntry("w", (5,))], description=ModelDescription(["torch.float32"]))
+    old.agree(hello)
+    content = old.content() | {"seed": 0}
+    new.resume(content | {"description": content["description"] | change}, "the copy")
+    assert new.description == ModelDescription()
+    new.agree(hello)
+    assert new.description == hello.description
+
+
+def test_no_file_of_a_model_is_written_outside_of_its_folder(tmp_path: Path) -> None:
+    (folder := tmp_path / "run").mkdir()
+    export(folder, {"w": torch.ones(5)}, ModelDescription(code=PLANTED), make_logger(lines := list[str]()))
+    assert list(tmp_path.rglob("*")) == [folder]
+    assert "'../planted.py', which is not the name of a Python file" in lines[0]

@@ -42,9 +42,11 @@ def export(folder: Path, model: Mapping[str, Tensor], description: ModelDescript
     says how to load them, or why there are none. Raises ``OSError``.
 
     If a tensor is missing, nothing but an adapter is written: ``from_pretrained`` would give it random values.
-    Files that offbeat has
-    not written are never replaced, such as those of a script that saves its model to the run's folder.
+    Files that offbeat has not written are never replaced, such as those of a script that saves to the run's folder.
     """
+    if defect := description._replace(dtypes=()).defect([]):
+        log.warning(f"no safetensors are written, because {defect}: the result is model.pt")
+        return
     convention = CONVENTIONS[description.library]
     texts = {convention.config: description.config, GENERATION_CONFIG: description.generation_config}
     texts = {name: text for name, text in texts.items() if name and text}

@@ -289,5 +289,5 @@ class Admission:
         self.dtype = torch.promote_types(DTYPES[content["dtype"]], torch.float32)  # format 2 may have half precision
         # Earlier releases stored no description, and had one dtype. The next worker to join tells the rest.
         earlier = ModelDescription([str(DTYPES[content["dtype"]])] * len(self.layout))
-        self.description = ModelDescription.restored(content.get("description") or earlier.content())
+        self.description = ModelDescription.restored(content.get("description") or earlier.content(), self.layout)
         return method

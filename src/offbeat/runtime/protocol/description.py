@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import re
 from collections.abc import Sequence
@@ -141,9 +142,13 @@ class ModelDescription(NamedTuple):
         return dict(zip(self._fields, msgspec.to_builtins(self), strict=True))
 
     @classmethod
-    def restored(cls, content: dict[str, Any]) -> ModelDescription:
-        """The description whose `content` this is."""
-        return msgspec.convert(list(cls(**content)), cls)
+    def restored(cls, content: dict[str, Any], layout: Layout | None = None) -> ModelDescription:
+        """The description whose `content` this is. A file may come from another machine: for one with a `defect` the
+        result is empty, so that the next worker tells it. Without a ``layout``, the dtypes are not checked."""
+        with contextlib.suppress(TypeError, msgspec.ValidationError):
+            read = msgspec.convert(list(cls(**content)), cls)
+            return cls() if (read._replace(dtypes=()) if layout is None else read).defect(layout or []) else read
+        return cls()
 
 
 def difference(worker_layout: Sequence[object], run_layout: Sequence[object], what: str = "parameter") -> str:
