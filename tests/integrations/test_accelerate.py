@@ -18,13 +18,16 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
-from offbeat.integrations.trainers import DATA_STATE, Steps
+from offbeat.integrations.trainers import DATA_STATE, IDENTITY, Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.runtime.protocol.config import RunConfig
+from tests.integrations.main_worker import begin_and_go
 from tests.support.loaders import Serve
+from tests.support.virtual_runs import Clock
 
 accelerate = pytest.importorskip("accelerate")
 from offbeat.integrations.accelerate import Accelerator  # noqa: E402
+from offbeat.integrations.accelerate_training import PLACE  # noqa: E402
 
 X = torch.randn(22, 4, generator=torch.Generator().manual_seed(0))
 LOCAL, SERVER = ob.methods.LocalSGD(period=1), ob.methods.AsyncLocalSGD(period=50)
@@ -170,10 +173,10 @@ def test_a_checkpoint_without_a_step_asks_for_it(tmp_path) -> None:
 
 def other_worker(run, worker, stop):
     """A function that lets this worker take all steps that it can get, and leave."""
-    other = ob.Replica(model := net(), rendezvous=run.rendezvous(worker))
 
     def overtake(seen) -> None:
         if len(seen.steps) == 2:
+            other = ob.Replica(model := net(), rendezvous=run.rendezvous(worker))
             for epoch in range(math.ceil(stop / 4)):
                 for step in Steps(other, DataLoader(X, 2), epoch, 3, PassPlan(stop=stop)):
                     loss_of(model, step[0]).backward()
@@ -197,6 +200,7 @@ def test_a_slow_main_worker_saves_each_checkpoint_and_the_result(serve: Serve, t
 
 def test_another_worker_saves_nothing_and_evaluates_on_all_data(serve: Serve, tmp_path) -> None:
     run = serve(config(SERVER, 2))
+    begin_and_go(run, net(), DataLoader(X, 2), 3, 10)
     ours = script(tmp_path / "out", run, 1, stream=False, after_step=other_worker(run, 0, 10))
     accelerator = ours.accelerator
     assert (accelerator.is_main_process, ours.saved, files(tmp_path / "out")) == (False, [], [])
@@ -218,6 +222,120 @@ def test_a_restarted_script_begins_at_its_first_epoch_and_ends_with_the_run(serv
     run.join()
     assert (again.steps, again.saved, again.rate) == (list(range(11, 21)), [12, 15, 18], 0)
     assert [json.loads((tmp_path / f"step-{k}" / DATA_STATE).read_text())["step"] for k in (3, 9, 12)] == [3, 9, 12]
+
+
+def main_worker(run, loader, first=0, stop=None):
+    """A function that trains as worker 0, with one minibatch a second, from the epoch ``first`` to the fourth."""
+
+    def train() -> None:
+        with ob.Replica(model := net(), rendezvous=(place := run.rendezvous(0))) as main:
+            main.passes.note(IDENTITY, "0" * 32)
+            if first:
+                state = {"series": 0, "passes": first, "start": first * 11, "step": first * 11, "pass": first}
+                main.passes.note(PLACE, json.dumps(state := state | {"first": first * 11}))
+                main.load_data_state(state)
+            for epoch in range(first, 4):
+                for (x,) in Steps(main, loader, epoch, 1, PassPlan(stop=stop)):
+                    loss_of(model, x).backward()
+                    place.system.sleep(1.0)
+                    main.step()
+
+    return train
+
+
+def guest_script(run, folder, first):
+    """Loads the checkpoint in ``folder``, and goes on at the epoch ``first``. Returns the rates of its steps."""
+    reset()
+    accelerator, model, rates = Accelerator(cpu=True, rendezvous=(place := run.rendezvous(1))), net(), {}
+    optimizer = torch.optim.AdamW(model.parameters(), 0.02)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: 1 - k / 44)
+    model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, DataLoader(X, 2), scheduler)
+    accelerator.load_state(folder)
+    for _ in range(first, 4):
+        for x in loader:
+            accelerator.backward(loss_of(model, x))
+            rates[accelerator.replica.passes.position] = optimizer.param_groups[0]["lr"]
+            place.system.sleep(1.0)
+            optimizer.step()
+            scheduler.step()
+    accelerator.end_training()
+    return rates
+
+
+def test_a_guest_without_the_checkpoint_begins_where_worker_0_has(clock: Clock, tmp_path) -> None:
+    run = clock.serve(config(SERVER, 2))
+    _, rates = clock.together(main_worker(run, DataLoader(X, 2), 2), lambda: guest_script(run, tmp_path / "none", 2))
+    assert len(rates) > 5
+    assert min(rates) > 22
+    assert len(run.trace()) == 22
+
+
+def test_a_guests_leftover_checkpoint_moves_neither_the_run_nor_its_schedule(clock: Clock, tmp_path) -> None:
+    script(tmp_path, steps=24, accumulate=1)
+    run = clock.serve(config(SERVER, 2))
+    _, rates = clock.together(main_worker(run, DataLoader(X, 2)), lambda: guest_script(run, tmp_path / "step-24", 2))
+    assert min(rates) < 11
+    assert list(rates.values())[1:] == pytest.approx([0.02 * (45 - step) / 44 for step in list(rates)[1:]])
+    assert len(run.trace()) == 44
+
+
+def test_a_restarted_script_saves_no_epoch_that_it_has_missed(clock: Clock, tmp_path) -> None:
+    run = clock.serve(config(SERVER, 2))
+
+    def main(last=None) -> None:
+        reset()
+        accelerator, step, loader = prepared(run, loader=DataLoader(X, 2))
+        accelerator.max_steps = 44
+        for epoch in range(4):
+            for x in loader:
+                step(x)
+            accelerator.save_state(tmp_path / f"out/epoch-{epoch}")
+            if epoch == last:
+                accelerator.replica.leave(done=False)
+                return
+        accelerator.end_training()
+
+    main(last=0)
+    other = ob.Replica(model := net(), rendezvous=run.rendezvous(1))
+    for epoch in 1, 2, 3:
+        for (x,) in Steps(other, DataLoader(X, 2), epoch, 1, PassPlan(stop=44)):
+            loss_of(model, x).backward()
+            other.step()
+    other.leave()
+    main()
+    saved = {path.parent.name: json.loads(path.read_text())["step"] for path in tmp_path.glob(f"out/*/{DATA_STATE}")}
+    assert saved == {"epoch-0": 11, "epoch-3": 44}
+    assert any("does not save" in text and "epoch-1" in text for text in run.notices())
+
+
+def test_reading_the_step_changes_nothing_and_accumulate_ends_the_training(clock: Clock) -> None:
+    accelerator, step, loader = prepared(clock.serve(config(SERVER)), loader=DataLoader(X))
+    accelerator.max_steps = 3
+    for k, x in enumerate(loader, 1):
+        with accelerator.accumulate():
+            step(x)
+            assert (accelerator.global_step, accelerator.replica.worker.left) == (k, False)
+        assert accelerator.replica.worker.left == (k == 3)
+
+
+def test_a_script_without_accumulate_has_the_final_model_when_it_reads_the_last_step(clock: Clock) -> None:
+    accelerator, step, loader = prepared(clock.serve(config(SERVER)), loader=DataLoader(X))
+    accelerator.max_steps = 3
+    for x in loader:
+        step(x)
+        if accelerator.global_step == 3:
+            break
+    assert accelerator.replica.worker.left
+
+
+@pytest.mark.parametrize("optimizers", [1, 2])
+def test_a_loss_that_is_never_finite_under_a_scaler_uses_no_minibatch(
+    clock: Clock, tmp_path, monkeypatch, optimizers
+) -> None:
+    monkeypatch.setitem(globals(), "loss_of", lambda model, x: model(x).sum() * math.nan)
+    with pytest.raises(ob.Diverged):
+        script(tmp_path, run := clock.serve(config(SERVER, 2)), steps=20, scaler=True, optimizers=optimizers > 1)
+    assert run.machine.leases.used == 0
 
 
 def prepared(run, size=1, **loaders):
@@ -292,7 +410,8 @@ def test_a_loop_that_the_run_cannot_share_or_count_is_refused(serve: Serve, size
 def test_a_replica_refuses_a_step_that_accelerates_own_optimizer_would_ignore(serve: Serve, caplog) -> None:
     accelerator, model = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), net()
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
-    with ob.Replica(model, optimizer=optimizer, rendezvous=serve(config(SERVER, 2)).rendezvous(1)) as replica:
+    begin_and_go(run := serve(config(SERVER, 2)), net(), DataLoader(X), 1)
+    with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(1)) as replica:
         assert "is_main_process is true at every worker" in caplog.text
         with accelerator.accumulate(model), pytest.raises(RuntimeError, match="while accelerate accumulates gradients"):
             replica.step(lambda: loss_of(model, X))

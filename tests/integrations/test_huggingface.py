@@ -24,6 +24,7 @@ from offbeat.integrations.trainers import DATA_STATE, Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.leases import Pass
+from tests.integrations.main_worker import begin_and_go
 from tests.support.cases import matrix_except
 from tests.support.runs import ServerThread
 
@@ -310,11 +311,10 @@ def test_a_slow_worker_0_evaluates_and_saves_the_result(name: str, serve: Serve,
     """During its third step, another worker takes all that it can get."""
     run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=50), workers=2, beat=0.05, timeout=20.0))
     args = OPTIONS[name] | {"max_steps": 10}
-    model = Net()
-    other = ob.Replica(model, rendezvous=run.rendezvous(1))
-    loader = trainer(tmp_path, **args).get_train_dataloader()
+    model, loader = Net(), trainer(tmp_path, **args).get_train_dataloader()
 
     def overtake() -> None:
+        other = ob.Replica(model, rendezvous=run.rendezvous(1))
         for step in Steps(other, loader, 0, 2, PassPlan(stop=10)):
             model(**step[0])["loss"].backward()
             other.step()
@@ -336,9 +336,10 @@ def test_logs_and_checkpoints_are_those_of_the_run(serve: Serve, tmp_path: Path)
     """After worker 0's third step, another worker takes 13, each with the loss 100 and with 7 tokens."""
     run, model = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0)), Net()
     args = STEPS | {"max_steps": 22, "gradient_accumulation_steps": 1, "include_num_input_tokens_seen": "all"}
-    other, loader = ob.Replica(model, rendezvous=run.rendezvous(1)), trainer(tmp_path, **args).get_train_dataloader()
+    loader = trainer(tmp_path, **args).get_train_dataloader()
 
     def overtake() -> None:
+        other = ob.Replica(model, rendezvous=run.rendezvous(1))
         steps = Steps(other, loader, 0, 1, PassPlan(stop=22))
         for step in islice(steps, 13):
             model(**step[0])["loss"].backward()
@@ -378,6 +379,7 @@ def test_the_totals_of_a_resumed_run_have_the_steps_since_its_last_checkpoint(se
 def test_a_worker_0_that_comes_after_the_last_step_logs_and_saves_the_end(serve: Serve, tmp_path: Path) -> None:
     run, model = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0)), Net()
     ours = trainer(tmp_path, **STEPS, max_steps=12)
+    begin_and_go(run, Net(), ours.get_train_dataloader(), 2, 12)
     with ob.Replica(model, rendezvous=run.rendezvous(1)) as other:
         for step in Steps(other, ours.get_train_dataloader(), 0, 2, PassPlan(stop=12)):
             model(**step[0])["loss"].backward()
@@ -390,6 +392,7 @@ def test_a_worker_0_that_comes_after_the_last_step_logs_and_saves_the_end(serve:
 def test_a_new_run_trains_what_a_slow_worker_held_at_the_checkpoint(serve: Serve, tmp_path: Path) -> None:
     config = RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0)
     run, args = serve(config), STEPS | {"num_train_epochs": 2}
+    begin_and_go(run, Net(), trainer(tmp_path).get_train_dataloader(), 2, 26)
     slow = ob.Replica(Net(), rendezvous=run.rendezvous(1))
     next(held := Steps(slow, trainer(tmp_path).get_train_dataloader(), 0, 2, PassPlan(stop=26)))
     first = distribute(trainer(tmp_path, callbacks=[At(16, interrupt)], **args), rendezvous=run.rendezvous(0))
@@ -411,12 +414,12 @@ def test_a_new_run_trains_what_a_slow_worker_held_at_the_checkpoint(serve: Serve
 
 def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serve, tmp_path: Path) -> None:
     run, model, factors = serve(RunConfig(workers=2, beat=0.05, timeout=20.0)), Net(), []
-    other = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.01), rendezvous=run.rendezvous(1))
     args = {"num_train_epochs": 8, "eval_strategy": "no"}
     loader, begun = trainer(tmp_path, **args).get_train_dataloader(), threading.Event()
 
     def help_out() -> None:
-        begun.wait(60)
+        assert begun.wait(60), "worker 0 has not begun"
+        other = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.01), rendezvous=run.rendezvous(1))
         for epoch in range(8):
             for step in Steps(other, loader, epoch, 2, PassPlan()):
                 model(**step[0])["loss"].backward()
@@ -465,6 +468,7 @@ def test_a_restarted_worker_0_continues_the_state_of_the_trainer(serve: Serve, t
 def test_a_worker_without_a_number_knows_that_it_is_not_the_first(serve: Serve, tmp_path: Path) -> None:
     """Trackers ask at the beginning of the training."""
     run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2, beat=0.05, timeout=20.0))
+    begin_and_go(run, Net(), trainer(tmp_path).get_train_dataloader(), 2, 26)
     with ob.Replica(Net(), rendezvous=run.rendezvous(0)):
         ours = distribute(trainer(tmp_path, callbacks=[At(1, interrupt)]), rendezvous=run.rendezvous())
         with pytest.raises(KeyboardInterrupt):

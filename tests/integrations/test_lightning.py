@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import math
 import runpy
+import shutil
 import sys
 import threading
 import time
@@ -23,8 +26,10 @@ from offbeat.integrations.trainers import Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
+from tests.integrations.main_worker import begin_and_go
 from tests.support.cases import matrix_except
 from tests.support.runs import ServerThread
+from tests.support.virtual_runs import Clock
 
 L = pytest.importorskip("lightning")
 from lightning.pytorch.callbacks import (  # noqa: E402
@@ -386,8 +391,9 @@ def test_only_worker_0_steps_a_plateau_scheduler_and_the_run_gets_its_rate(
     worker: int, serve: Serve, tmp_path: Path
 ) -> None:
     run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0))
-    other = ob.Replica(Module(), rendezvous=run.rendezvous(1 - worker))
-    other.leave()
+    if worker == 0:
+        begin_and_go(run, Module(), loader(4), 1)
+    ob.Replica(Module(), rendezvous=run.rendezvous(1 - worker)).leave()
     never_better = partial(torch.optim.lr_scheduler.ReduceLROnPlateau, factor=0.5, patience=0, threshold=0.999)
     module = Module(scheduler=never_better, interval="epoch")
     strategy = OffbeatStrategy(rendezvous=run.rendezvous(worker))
@@ -422,11 +428,11 @@ class Overtake(Callback):  # type: ignore[misc]
     """After the third step, worker 1 takes all steps that it can get."""
 
     def __init__(self, run: ServerThread, data: Any, epochs: int, stop: int | None) -> None:
-        self.data, self.epochs, self.stop = data, epochs, stop
-        self.other = ob.Replica(Module(), rendezvous=run.rendezvous(1))
+        self.run, self.data, self.epochs, self.stop = run, data, epochs, stop
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         if trainer.global_step == 3:
+            self.other = ob.Replica(Module(), rendezvous=self.run.rendezvous(1))
             for epoch in range(self.epochs):
                 for ((x,),) in Steps(self.other, self.data, epoch, 1, PassPlan(stop=self.stop)):
                     self.other.model.net(x).square().mean().backward()
@@ -464,13 +470,12 @@ def test_a_slow_worker_0_validates_and_saves_the_result(
 
 def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
     run, module, rates = serve(RunConfig(workers=2, beat=0.05, timeout=20.0)), Module(), []
-    other = ob.Replica(
-        helper := Module(), optimizer=torch.optim.SGD(helper.parameters(), 0.01), rendezvous=run.rendezvous(1)
-    )
+    helper = Module()
     begun = threading.Event()
 
     def help_out() -> None:
-        begun.wait(60)
+        assert begun.wait(60), "worker 0 has not begun"
+        other = ob.Replica(helper, optimizer=torch.optim.SGD(helper.parameters(), 0.01), rendezvous=run.rendezvous(1))
         for epoch in range(4):
             for ((x,),) in Steps(other, loader(), epoch, 1, PassPlan()):
                 helper.net(x).square().mean().backward()
@@ -522,6 +527,63 @@ def test_a_restarted_worker_0_continues_its_callbacks_and_steps(serve: Serve, tm
     assert (trainer.current_epoch, trainer.global_step) == (4, 100)
     assert [str(path) for path in tmp_path.rglob("*.ckpt")] == [trainer.checkpoint_callback.best_model_path]
     assert trainer.checkpoint_callback.best_model_path.endswith("epoch=0-step=25.ckpt")
+
+
+class CrashAt(Callback):  # type: ignore[misc]
+    def __init__(self, step: int) -> None:
+        self.step = step
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        if trainer.global_step == self.step:
+            raise ConnectionAbortedError
+
+
+def saving_trainer(folder: Path, strategy: Any, *callbacks: Any, epochs: int = 4) -> Any:
+    """Its best checkpoint is the first one."""
+    callbacks += (ModelCheckpoint(folder, monitor="loss", mode="max"),)
+    return make_trainer(folder, strategy, max_epochs=epochs, enable_checkpointing=True, callbacks=list(callbacks))
+
+
+def test_a_takeover_names_the_best_checkpoint_and_takes_no_other_file_for_it(clock: Clock, tmp_path: Path) -> None:
+    """The new host has a checkpoint of another experiment under the same name."""
+    run, out = clock.serve(RunConfig(method=ob.methods.AsyncAdam(), beat=0.05, timeout=20.0)), tmp_path / "out"
+    with pytest.raises(ConnectionAbortedError):
+        saving_trainer(out, OffbeatStrategy(rendezvous=run.rendezvous(0)), CrashAt(60)).fit(
+            Module(), loader(), loader()
+        )
+    shutil.rmtree(out)
+    saving_trainer(out, "auto", epochs=1).fit(Module(), loader(), loader())
+    other = (out / "epoch=0-step=25.ckpt").read_bytes()
+    (trainer := saving_trainer(out, OffbeatStrategy(rendezvous=run.rendezvous(0)))).fit(Module(), loader(), loader())
+    assert trainer.checkpoint_callback.best_model_path == str(out / "epoch=2-step=75.ckpt")
+    assert (out / "epoch=0-step=25.ckpt").read_bytes() == other
+    assert any("epoch=0-step=25.ckpt on " in text and "is not on this machine" in text for text in run.notices())
+
+
+def test_a_note_cannot_make_a_trainer_write_or_delete_in_another_folder(clock: Clock, tmp_path: Path) -> None:
+    run, victim = clock.serve(RunConfig(method=ob.methods.AsyncAdam(), beat=0.05, timeout=20.0)), tmp_path / "own/file"
+    victim.parent.mkdir()
+    victim.touch()
+    trainer = saving_trainer(tmp_path / "out", OffbeatStrategy(rendezvous=run.rendezvous(0)), epochs=1)
+    path, score, callback = str(victim), {"tensor": -1.0}, trainer.checkpoint_callback
+    state = callback.state_dict() | {"dirpath": str(victim.parent), "best_k_models": {path: score}, "kth_value": score}
+    state |= {"best_model_path": path, "kth_best_model_path": path, "best_model_score": score}
+    run.machine.dispatcher.notes.texts["callbacks"] = json.dumps({callback.state_key: state})
+    trainer.fit(Module(), loader(), loader())
+    assert list(victim.parent.iterdir()) == [victim]
+    assert Path(callback.best_model_path).parent == tmp_path / "out"
+
+
+def test_a_loss_that_is_never_finite_under_a_scaler_uses_no_minibatch(clock: Clock, tmp_path: Path) -> None:
+    class Spoilt(Module):
+        def training_step(self, batch: list[Tensor], index: int) -> Tensor:
+            return super().training_step(batch, index) * math.nan
+
+    run = clock.serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0))
+    plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))
+    with pytest.raises(ob.Diverged):
+        make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(0)), plugins=[plugin]).fit(Spoilt(), loader())
+    assert run.machine.leases.used == 0
 
 
 def test_a_search_is_left_to_a_script_alone(serve: Serve, tmp_path: Path) -> None:

@@ -16,12 +16,11 @@ import functools
 import json
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from .._base.json import dumps
-from .._base.log import WORKER
 from ..core.method import Method
 from ..replica.first import main_process_first
 from ..replica.replica import Replica
@@ -243,7 +242,8 @@ class _Worker:
     def global_step(self) -> int:
         this: Any = super()
         self._training.is_counted = True
-        self._training.end_if_due(ends_step=True)
+        if self._training.is_step_open:  # the script may leave its loop next, and save without telling the accelerator
+            self._training.end_if_due(ends_step=True)
         return int(this.global_step)
 
     @global_step.setter
@@ -253,6 +253,12 @@ class _Worker:
 
     def every(self, steps: int) -> list[int]:
         return self._training.every(_count("every: steps", steps, 1))
+
+    @contextlib.contextmanager
+    def accumulate(self, *models: Any) -> Iterator[None]:
+        this: Any = super()
+        with self._training.accumulating(), this.accumulate(*models):
+            yield
 
     def backward(self, loss: Any, **kwargs: Any) -> None:
         this: Any = super()
@@ -328,11 +334,11 @@ class _Worker:
             return this.save_state(output_dir, *args, **kwargs)
 
     def _is_saved(self, folder: Any) -> bool:
-        """Whether a restarted script repeats a checkpoint, in an epoch that the run has left behind. If accelerate
-        numbers the checkpoints, this also lets it count on from those before the restart."""
+        """Whether a restarted script repeats a checkpoint, or has missed it, in an epoch that the run has left behind. If
+        accelerate numbers the checkpoints, this also lets it count on from those before the restart."""
         config, training = self.project_configuration, self._training
         if not config.automatic_checkpoint_naming:
-            return training.is_behind and Path(folder, DATA_STATE).exists()
+            return training.is_past(Path(folder, DATA_STATE))
         if training.replica is not None and training.replica.worker.terms.step:
             found = (
                 re.fullmatch(r"checkpoint_(\d+)", path.name) for path in Path(self.project_dir).glob("checkpoints/*")
@@ -350,9 +356,10 @@ class _Worker:
         self._training.end_if_due()
         folder = Path(self.project_dir or "", "checkpoints") if input_dir is None else Path(input_dir).expanduser()
         if self.is_main_process or folder.is_dir():
+            self._training.before_loading()
             this.load_state(input_dir, *args, **kwargs)
         else:
-            WORKER.warning(f"{folder} is only on worker 0's machine: this worker continues with the run's model")
+            self._training.go_without(folder)
 
     def _continue_at(self, place: dict[str, Any]) -> None:
         this: Any = super()

@@ -8,20 +8,30 @@ of the pass, so that each script sees the run's last step, and leaves its loop a
 from __future__ import annotations
 
 import contextlib
+import copy
+import json
 import math
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler
 
+from .._base.json import dumps_note
+from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
+from ..replica.intervals import is_near
 from ..replica.replica import Replica
-from .trainers import Steps, replica_of
+from .trainers import Steps, exchange, noted, replica_of, run_identity
 
+PLACE = "place of the loaded checkpoint"
+"""The note with the place at which the script of worker 0 has begun."""
 HABIT = 3
 """After this many steps in a row, what a script does is taken for its habit."""
+MAX_NAMED = 5
+"""How many missed checkpoints a worker names."""
 MAX_EMPTY = 100_000
 """How many loops a script may begin after the end of the training."""
 OWN_COUNT = (
@@ -89,13 +99,19 @@ class AccelerateTraining:
         """Whether the script takes its step count from the run."""
         self.is_behind = False
         """Whether the script's last loop was over a pass that the run had left behind."""
+        self.is_step_open = False
+        """Whether no exit of ``accumulate`` will complete the last step: it was outside, or other optimizers may follow."""
         self.saved_place: dict[str, Any] | None = None
         """Inside of `saving`, what the checkpoint must know to continue."""
         self._loaders: list[Any] = []  # as accelerate has prepared them, in order
         self._beside: list[Any] = []  # those in loops that are not shared, and that do not evaluate
         self._loaded: dict[str, Any] | None = None  # the place of a checkpoint, until the first loop
+        self._unloaded: list[tuple[Any, dict[str, Any]]] = []  # what that has changed, with the states before
+        self._identity = ""  # see `run_identity`
+        self._depth = 0  # of calls of ``accumulate``
+        self._missed = 0  # checkpoints
         self._number = self._first = 0  # of the present or the next pass, and the run's steps before it
-        self._joined_in = 0  # the run's epoch when the worker joined
+        self._joined_in: int | None = None  # the run's epoch at the first loop
         self._steps: Steps | None = None  # of the present pass
         self._loader: Any = None  # of that pass
         self._losses: list[Tensor] = []  # since the last step
@@ -118,6 +134,23 @@ class AccelerateTraining:
             self._loaded = place
         return self._loaded is place
 
+    def before_loading(self) -> None:
+        """Keep what a checkpoint is about to replace. Only the run can tell whether it is one of its own."""
+        if not (self._taken or self._is_over or self._unloaded):
+            accelerator = self.accelerator
+            parts = [
+                *(one.optimizer for one in accelerator._optimizers),
+                *(one.scheduler for one in accelerator._schedulers),
+            ]
+            self._unloaded = [(part, copy.deepcopy(part.state_dict())) for part in parts]
+
+    def go_without(self, folder: Path) -> None:
+        """Begin where worker 0 has, although this machine lacks its checkpoint in ``folder``."""
+        WORKER.warning(f"{folder} is only on worker 0's machine: this worker continues with the run's model")
+        may_join = self.accelerator._optimizers and not (self._taken or self._is_over)
+        if may_join and (place := noted(self._join().passes.first_note(PLACE, None), dict)):
+            self.accelerator._continue_at(place)
+
     def _join(self) -> Replica:
         if self.replica is not None:
             return self.replica
@@ -127,6 +160,7 @@ class AccelerateTraining:
         replica = replica_of(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
         self.replica = accelerator.replica = replica
         self.numbered(replica.id)
+        self._identity = run_identity(replica.passes)
         replica._rates.reports = True  # of a scheduler that was not prepared
         for prepared in accelerator._schedulers:
             replica.schedule(prepared.scheduler)
@@ -143,8 +177,11 @@ class AccelerateTraining:
         ]
 
     def _resume(self, replica: Replica, length: int | None) -> None:
-        """Go to the pass in which a script continues from the loaded checkpoint. A pass has ``length`` steps."""
-        place, self._loaded = self._loaded, None
+        """Go to the pass in which a script continues from the loaded checkpoint. A pass has ``length`` steps.
+
+        Only that of worker 0 starts a new run. No other one takes the worker beyond the run, or changes its schedule.
+        """
+        place, self._loaded, passes = self._loaded, None, replica.passes
         assert place is not None
         step = self.accelerator._steps if place["step"] is not None else self.accelerator.global_step
         self._number, self._first = place.get("pass", 0), place.get("first", 0)
@@ -152,7 +189,23 @@ class AccelerateTraining:
             self._number, self._first = self._number + 1, self._first + length
         whole = {"series": 0, "passes": self._number, "start": step}  # without a run, steps are taken in order
         own = {"step": step, "pass": self._number, "first": self._first}
-        replica.load_data_state((place if "series" in place else whole) | own)
+        text = dumps_note(state := (place if "series" in place else whole) | own)
+        is_start = passes.first_note(PLACE, text if replica.main else None) == text
+        if is_own := is_start or place.get("run") == self._identity:
+            replica.load_data_state(state)
+            if not passes.was_ahead:
+                passes.note(PLACE, text if replica.main else None)
+                return
+        else:
+            passes.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
+        if self._number > (epoch := passes.run_epoch()):
+            self._number, self._first = epoch, epoch * (length or 0)
+        self.accelerator._steps = self.accelerator._listed = passes.origin = self._first
+        for part, before in self._unloaded:
+            if is_own and isinstance(part, torch.optim.Optimizer):  # its state is as good as any, unlike its rates
+                before = before | {"state": part.state_dict()["state"]}
+            part.load_state_dict(before)
+        replica._share_groups()
 
     # loops
 
@@ -192,15 +245,18 @@ class AccelerateTraining:
         if self._is_over:
             self._count_empty_loop()
             return
-        accelerator, prepared, is_first, replica = self.accelerator, loader.prepared, self.replica is None, self._join()
+        accelerator, prepared, replica = self.accelerator, loader.prepared, self._join()
         size, passes, skipped = accelerator.gradient_accumulation_steps, replica.passes, 0
         length = None if (minibatches := _length(prepared)) is None else math.ceil(minibatches / size)
         start = self._first + loader.skip // size
         if self._loaded is not None:
             self._resume(replica, length)
             start, skipped = 0, minibatches or 0
+        elif self._joined_in is None and replica.main:
+            passes.first_note(PLACE, "{}")
+        self._unloaded = []
         passes.max_steps = stop = accelerator.max_steps
-        if is_first:
+        if self._joined_in is None:
             self._joined_in = passes.run_epoch(math.ceil(stop / length) if stop and length else 0)
         plan = PassPlan(None if length is None else self._first, start, stop, set_epoch=prepared.set_epoch)
         steps = self._steps = Steps(replica, prepared.base_dataloader, self._number, size, plan)
@@ -224,6 +280,9 @@ class AccelerateTraining:
             raise ValueError(NO_STEP)
         if not self._is_over:
             self._reach_end(steps)
+            self.is_behind |= not is_near(
+                passes.global_step, steps.end, steps.end - steps.first
+            )  # after a long absence
             self.end_if_due()
 
     def _close(self, steps: Steps, length: int | None, is_used: bool) -> None:
@@ -249,6 +308,17 @@ class AccelerateTraining:
 
     # steps
 
+    @contextlib.contextmanager
+    def accumulating(self) -> Iterator[None]:
+        """The context of ``accumulate``. After the worker's last step, its exit ends the training."""
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+        if self._has_stepped and not self._depth:
+            self.end_if_due()
+
     def add_loss(self, loss: Tensor) -> None:
         """Record a call of ``backward``."""
         self._gradients, self._minibatches, self._is_new = self._gradients + 1, self._minibatches + self._is_new, False
@@ -263,6 +333,7 @@ class AccelerateTraining:
         if len(optimizers) > 1:
             own_step(closure)
             self._stepped.add(id(optimizer))
+            self.is_step_open = True
             if len(self._stepped) == len(optimizers):
                 self._exchange()
             return
@@ -294,16 +365,15 @@ class AccelerateTraining:
             )
 
     def _exchange(self) -> None:
-        """Pass on the steps of several optimizers. Their losses may be those of rivals, so none is reported."""
         assert self.replica is not None
         self._stepped.clear()
-        self.replica.exchange()
+        exchange(self.replica, self._losses if self.accelerator.scaler is not None else ())
         self._after_step()
 
     def _after_step(self) -> None:
         assert self.replica is not None
         self._losses, self._has_stepped, self._taken = [], True, self._taken + 1
-        self.accelerator._steps = self.replica.global_step
+        self.accelerator._steps, self.is_step_open = self.replica.global_step, not self._depth
         if self._steps is not None and not self._steps.has_more():
             self._reach_end(self._steps)
         if self.accelerator.max_steps is None:
@@ -344,12 +414,30 @@ class AccelerateTraining:
         """A context in which the models have the parameters of the run's current model."""
         return contextlib.nullcontext() if self.replica is None else self.replica.shipped()
 
+    def is_past(self, file: Path) -> bool:
+        """Whether a checkpoint would get the name of an epoch that the run has left behind, or replace an earlier one
+        there. ``file`` is that for its place."""
+        if self.replica is None or not self.is_behind:
+            return False
+        is_saved = False
+        with contextlib.suppress(OSError, ValueError):
+            is_saved = json.loads(file.read_bytes()).get("run", self._identity) == self._identity
+        if is_saved or self._steps is not None or self._is_over:
+            return is_saved
+        self._missed += 1
+        if self._missed <= MAX_NAMED:
+            text = f"it does not save {file.parent}, because the run's model has moved on from epoch {self._number - 1}"
+            self.replica.passes.warn_host(
+                str(file), text + ", nor any further such checkpoint" * (self._missed == MAX_NAMED)
+            )
+        return True
+
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:
         """`shipped`, with the `saved_place` of that model."""
         if self.replica is not None:
             own = {"step": self.accelerator._steps, "pass": self._number, "first": self._first}
-            self.saved_place = self.replica.data_state() | own
+            self.saved_place = self.replica.data_state() | own | {"run": self._identity}
         try:
             with self.shipped():
                 yield
@@ -381,7 +469,7 @@ class AccelerateTraining:
             self._exchange()
         if replica.main and not self._is_last and (self._is_broken or self.accelerator.max_steps is not None):
             replica.stop()  # the script has ended the training early
-        self._is_over, self._loaded = True, None
+        self._is_over, self._loaded, self._unloaded = True, None, []
         if self._steps is not None:
             self._steps.close()
         replica.finish()

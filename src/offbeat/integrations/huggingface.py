@@ -14,6 +14,7 @@ Scripts prepare their data before they have a trainer. So importing this module 
 from __future__ import annotations
 
 import contextlib
+import copy
 import json
 import re
 import sys
@@ -28,14 +29,25 @@ from torch import Tensor
 
 from .._base.json import dumps, dumps_note
 from ..core.method import Method
-from ..replica.data.following import advance, follows
+from ..launcher.hosting import worker_folder
+from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
 from ..replica.first import main_process_first
+from ..replica.intervals import is_near
 from ..replica.replica import Replica
 from ..replica.result import Result
 from ..runtime.rendezvous import Rendezvous
+from .huggingface_checkpoints import (
+    EvaluatedCopies,
+    RunCheckpoints,
+    Start,
+    checkpoints_in,
+    digest_of,
+    is_leftover,
+    remember_run,
+)
 from .huggingface_logs import RunLogs
-from .trainers import DATA_STATE, Steps, extend, join
+from .trainers import DATA_STATE, Steps, extend, join, report_skipped_step
 
 try:
     import transformers
@@ -50,6 +62,9 @@ OLDEST = (5, 8)
 SHORT_STEP = (5, 27, 1)
 """The first version that takes a step on the last minibatches of a stream. Earlier ones add them to the next step."""
 ACTIONS = "should_save", "should_evaluate", "should_log"
+BEST = "best_metric", "best_global_step", "best_model_checkpoint"
+RATES = "lr", "initial_lr", "max_lr", "min_lr"
+"""The entries of a parameter group that follow from the program's learning rate."""
 FILLER: Any = object()
 """Stands for a minibatch that a short step lacks. The trainer steps after a fixed number of them."""
 
@@ -133,7 +148,10 @@ transformers.TrainingArguments.main_process_first = _main_process_first  # type:
 class _Distributed:
     """The mixin that `distribute` adds to a trainer."""
 
-    _added = "replica", "_join", "_finish", "_shipped", "_start_of", "_saving"
+    _added = (
+        "replica", "_join", "_finish", "_shipped", "_saving", "_resumable", "_begin_in_run", "_continue_progress",
+        "_keep_copy", "_own_rotation", "_limit", "_replace_lost_best", "_record", "_asked_checkpoint",
+    )  # fmt: skip
     args: Any
     state: Any
     control: Any
@@ -146,7 +164,13 @@ class _Distributed:
     """None until ``train`` is called."""
     _replica_options: dict[str, Any]
     _own_optimizer: Any
-    _own_checkpoint: str | None  # the newest one of this run, if this is worker 0 and was restarted
+    _asked_for: Any  # the script's ``resume_from_checkpoint``
+    _origin: str | None  # that checkpoint, if the run has begun at it and this is worker 0
+    _resumed: str | None  # the checkpoint whose state this process continues: the run's newest one, or the origin
+    _start: Start
+    _checkpoints: RunCheckpoints | None  # None if the script runs alone
+    _copies: EvaluatedCopies | None  # None unless the best model is needed, and the worker has a folder
+    _limit: int | None = None  # inside of `_own_rotation`, the script's ``save_total_limit``
     _flow: _RunFlow
     _logs: RunLogs
     _data_state: dict[str, Any] | None  # inside of `_saving`, if the run has several workers
@@ -162,36 +186,101 @@ class _Distributed:
     def train(self, *args: Any, **kwargs: Any) -> Any:
         this: Any = super()
         self._result = None
+        self._asked_for = args[0] if args else kwargs.get("resume_from_checkpoint")
+        if self._asked_for and self._replica_options["rendezvous"].servers:
+            if args:
+                args = self._resumable(), *args[1:]
+            else:
+                kwargs["resume_from_checkpoint"] = self._resumable()
         with contextlib.ExitStack() as self._ending:
             return this.train(*args, **kwargs)
 
     # the beginning
+
+    def _asked_checkpoint(self) -> str | None:
+        """The path that the script's ``resume_from_checkpoint`` stands for."""
+        if self._asked_for is not True:
+            return str(self._asked_for)
+        return next(map(str, reversed(checkpoints_in(Path(self.args.output_dir)))), None)
+
+    def _resumable(self) -> str | None:
+        """What the trainer may load before it joins. Only worker 0 of a new run needs the script's checkpoint."""
+        rendezvous = self._replica_options["rendezvous"]
+        if rendezvous.worker or not (checkpoint := self._asked_checkpoint()) or not digest_of(Path(checkpoint)):
+            return None
+        folder = worker_folder(rendezvous)
+        return None if folder and is_leftover(Path(checkpoint), folder) else checkpoint
 
     def _init_training_state(
         self, max_steps: int, steps_per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
     ) -> tuple[int, int]:
         """Join the run. ``checkpoint`` says where a new run starts; a run in progress keeps its own position."""
         this: Any = super()
-        replica = self._join()
-        self._own_checkpoint = _own_checkpoint(replica, Path(self.args.output_dir))
-        this._init_training_state(max_steps, steps_per_epoch, epochs, self._own_checkpoint or checkpoint, trial)
-        if self._own_checkpoint is not None:
-            _restore_callbacks(self.callback_handler.callbacks, self.state.stateful_callbacks)
-        epoch, start = (0, 0) if checkpoint is None else self._start_of(Path(checkpoint), steps_per_epoch)
-        self._plan = PassPlan(start=start, stop=max_steps, short_step=_version() >= SHORT_STEP)
+        replica, self._checkpoints, self._copies = self._join(), None, None
+        self._origin = self._resumed = checkpoint
+        if not replica.passes.alone:
+            self._checkpoints = RunCheckpoints(replica.passes, Path(this._get_output_dir(trial)))
+            self._begin_in_run(self._checkpoints, steps_per_epoch)
+        else:
+            self._start = (
+                Start.at(Path(checkpoint), steps_per_epoch, self.args.ignore_data_skip) if checkpoint else Start()
+            )
+        this._init_training_state(max_steps, steps_per_epoch, epochs, self._resumed, trial)
+        if self._start.data is not None:
+            replica.load_data_state(self._start.data)
+        self._plan = PassPlan(start=self._start.skipped, stop=max_steps, short_step=_version() >= SHORT_STEP)
+        if self._checkpoints is not None:
+            self._continue_progress(self._checkpoints)
         self._logs = RunLogs(replica, self.state)
-        return epoch, 0
+        return self._start.epoch, 0
 
-    def _start_of(self, checkpoint: Path, steps_per_epoch: int) -> tuple[int, int]:
-        """The epoch in which a new run continues from ``checkpoint``, and the step up to which it skips all data."""
+    def _begin_in_run(self, checkpoints: RunCheckpoints, steps_per_epoch: int) -> None:
+        """Take the run's start, which worker 0 sets in a new run, and choose the checkpoint to continue from."""
+        this: Any = super()
+        replica, given, own = self.replica, self._origin, None
+        assert replica is not None
+        if replica.main and self._asked_for and given is None and not checkpoints.has_begun:
+            if not (given := self._asked_checkpoint()) or not digest_of(Path(given)):
+                raise ValueError(
+                    f"resume_from_checkpoint = {self._asked_for!r}: there is no complete checkpoint in "
+                    f"{given or self.args.output_dir}: name one, or leave the argument out"
+                )
+            this._load_from_checkpoint(given)  # the worker's folder was of an earlier run
+        if replica.main:
+            is_other = given and not checkpoints.is_own(Path(given))
+            own = Start.at(Path(given), steps_per_epoch, self.args.ignore_data_skip) if given and is_other else Start()
+        self._start = checkpoints.agree_on_start(own)
+        self._origin = given if own is not None and own.digest and own.digest == self._start.digest else None
+        self._resumed = (
+            next(map(str, reversed(checkpoints.complete().values())), self._origin) if replica.main else None
+        )
+        if replica.main and self._asked_for and not (self._origin or (given and checkpoints.is_own(Path(given)))):
+            replica.passes.warn_host("resume", "it ignores resume_from_checkpoint, and continues where the run is")
+        if folder := worker_folder(self._replica_options["rendezvous"]):
+            remember_run(folder, checkpoints.identity, self._start)
+            if self.args.load_best_model_at_end:
+                self._copies = EvaluatedCopies(folder, checkpoints.identity, replica.passes)
+
+    def _continue_progress(self, checkpoints: RunCheckpoints) -> None:
+        """Give the trainer's state what the run knows, whichever checkpoints this machine has."""
         assert self.replica is not None
-        step = _saved_step(checkpoint) or 0
-        if self.args.ignore_data_skip or not (checkpoint / DATA_STATE).exists():
-            return step // steps_per_epoch, step
-        state = json.loads((checkpoint / DATA_STATE).read_bytes())
-        epoch = max(state["pass"], step // steps_per_epoch)
-        self.replica.load_data_state(state | {"pass": epoch})
-        return epoch, 0
+        state, progress, best = self.state, checkpoints.progress, checkpoints.progress.best
+        state.global_step = max(state.global_step, self._start.step, progress.step * self.replica.main)
+        if not self.replica.main:
+            return
+        if not progress.step:
+            if self._origin is not None:  # its best checkpoint is now the run's
+                self._record(0)
+            return
+        _restore_callbacks(self.callback_handler.callbacks, progress.callbacks)
+        state.best_metric, state.best_global_step = best.metric, best.step
+        state.best_model_checkpoint = best.path if best.is_here else None
+        if best.place and not best.is_here:
+            text = f"the best model so far, of step {best.step} with the metric {best.metric:.6g}, was saved as {best.place}"
+            text += ", and is not on this machine"
+            if self._copies is not None and (step := self._copies.nearest(best.step)) is not None:
+                text += f". Unless a better one follows, this machine's copy of step {step} is evaluated in its place"
+            self.replica.passes.warn_host("best", text)
 
     def _join(self) -> Replica:
         if self.replica is not None and self.replica.worker.left:
@@ -219,13 +308,38 @@ class _Distributed:
         several = self.replica.worker.terms.has_several
         if several:
             _refuse_repeats(self.args)
-        prepared = this._prepare_for_training(max_steps, loader, self._own_checkpoint or checkpoint)
+        prepared = this._prepare_for_training(max_steps, loader, self._resumed)
         name = type(self.lr_scheduler).__name__
         # these two step after the evaluations of worker 0, whose new learning rate becomes that of all workers
         if not (isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR"):
             passes = self.replica.passes
             self.replica._schedulers.follow(self.lr_scheduler, lambda: passes.position)
         return prepared
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        """In a run the program's settings win over the checkpoint's, because the other workers have only those."""
+        this: Any = super()
+        if checkpoint is None or self.replica is None or self.replica.passes.alone:
+            this._load_optimizer_and_scheduler(checkpoint)
+            return
+        scheduler, program = self.lr_scheduler, [_settings(group) for group in self.optimizer.param_groups]
+        fresh = copy.deepcopy(scheduler.state_dict())
+        this._load_optimizer_and_scheduler(checkpoint)
+        groups, changes = self.optimizer.param_groups, dict[str, None]()
+        for group, own in zip(groups, program, strict=True):
+            for key in (key for key in own if key in group and key not in set(RATES) - {"initial_lr"}):
+                if own[key] != group[key]:
+                    changes[f"{key.removeprefix('initial_')}={own[key]} for {group[key]}"] = None
+        has_other_rate = any(a.get("initial_lr") != b.get("initial_lr") for a, b in zip(groups, program, strict=True))
+        for group, own in zip(groups, program, strict=True):
+            group.update({key: value for key, value in own.items() if has_other_rate or key not in RATES})
+        if has_other_rate and can_advance(scheduler):
+            steps = steps_taken(scheduler)
+            scheduler.load_state_dict(fresh)
+            advance(scheduler, steps)
+        if changes:
+            text = f"it takes its program's settings, and not those of {checkpoint}: {', '.join(list(changes)[:6])}"
+            self.replica.passes.warn_host("program", text)
 
     # one epoch
 
@@ -244,7 +358,7 @@ class _Distributed:
         self._steps = Steps(replica, loader, epoch, self.args.gradient_accumulation_steps, plan)
         with contextlib.closing(self._steps) as steps:
             # as in the trainer, random states are loaded before the epoch, or after the minibatches that are skipped
-            resumed = kwargs["resume_from_checkpoint"] if is_first and replica.main else None
+            resumed = self._origin if is_first else None
             is_within = plan.start % kwargs["num_update_steps_per_epoch"] > 0
             this._load_rng_state(None if is_within else resumed)
             head = list(islice(steps, 1))
@@ -306,17 +420,46 @@ class _Distributed:
         if control.should_training_stop:
             self._finish()
         if not replica.main:
+            if control.should_evaluate and self._result is None:
+                self._keep_copy()
             control.should_log = control.should_evaluate = control.should_save = False
+        elif self._checkpoints is not None and 0 < self.state.global_step <= self._checkpoints.done:
+            control.should_evaluate = control.should_save = False  # an earlier process has, with the model of that step
         self._logs.before_log(self.state.global_step - vars(self)["_globalstep_last_logged"])
+        is_due = control.should_evaluate or control.should_save
         # once for both, so that a checkpoint has the parameters that were evaluated
-        with self._saving() if control.should_evaluate or control.should_save else contextlib.nullcontext():
-            for _ in self._flow.at_missed_checkpoints():
-                self._save_checkpoint(*args[2:4])
-                self.callback_handler.on_save(self.args, self.state, control)
-            with self._flow.at_due_step():
+        with self._saving() if is_due else contextlib.nullcontext():
+            step = self.state.global_step
+            if is_due and replica.worker.terms.has_several and not replica.worker.left:  # this one may have been away
+                step = max(step, min(self._start.step + self._logs.run_steps(replica), self.state.max_steps - 1))
+            *earlier, last = self._flow.take_due(step)
+            for number in earlier:
+                with self._flow.at(number):
+                    self._save_checkpoint(*args[2:4])
+                    self.callback_handler.on_save(self.args, self.state, control)
+                control.should_save = True
+            with self._flow.at(last):
                 if control.should_log and (loss := self._logs.loss_without_own_step()) is not None:
                     self.log({"loss": loss, "learning_rate": this._get_learning_rate()})
                 this._maybe_log_save_evaluate(*args, **kwargs)
+            if is_due:
+                self._record(last)
+
+    def _record(self, step: int) -> None:
+        """Keep in the run that worker 0 has evaluated or saved at ``step``."""
+        if self._checkpoints is None or self.replica is None:
+            return
+        callbacks = dict[str, list[Any]]()
+        for callback in (one for one in self.callback_handler.callbacks if isinstance(one, ExportableState)):
+            callbacks.setdefault(type(callback).__name__, []).append(callback.state())
+        note = self.replica.passes.note if self._result is None else self._result.share
+        self._checkpoints.record(step, self.state, callbacks, note)
+
+    def _keep_copy(self) -> None:
+        """At a worker that may take over the run, keep the model of a step that worker 0 evaluates."""
+        if self._copies is not None and self._checkpoints is not None and self._replica_options["rendezvous"].copy_to:
+            self._copies.add(self.state.global_step, self.model)
+            self._copies.prune(self._checkpoints.read_progress())
 
     @contextlib.contextmanager
     def _saving(self) -> Iterator[None]:
@@ -332,11 +475,26 @@ class _Distributed:
 
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         this: Any = super()
-        if self._data_state is not None:  # first, because a checkpoint counts as complete with the trainer's state
-            folder = Path(this._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
-            folder.mkdir(parents=True, exist_ok=True)
+        checkpoints, state = self._checkpoints, self.state
+        if checkpoints is None:
+            this._save_checkpoint(model, trial, *args, **kwargs)
+            return
+        # these files come first, because a checkpoint counts as complete with the trainer's state
+        folder = checkpoints.begin(state.global_step, state.best_global_step)
+        if self._data_state is not None:
             (folder / DATA_STATE).write_text(dumps(self._data_state), encoding="utf-8")
-        this._save_checkpoint(model, trial, *args, **kwargs)
+        with self._own_rotation():
+            this._save_checkpoint(model, trial, *args, **kwargs)
+        checkpoints.rotate(self.args.save_total_limit, state.global_step, state.best_model_checkpoint)
+
+    @contextlib.contextmanager
+    def _own_rotation(self) -> Iterator[None]:
+        """Inside of ``with``, the trainer deletes no checkpoint. It would count and delete those of any run."""
+        self._limit, self.args.save_total_limit = self.args.save_total_limit, None
+        try:
+            yield
+        finally:
+            self._limit, self.args.save_total_limit = None, self._limit
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         this: Any = super()
@@ -358,21 +516,54 @@ class _Distributed:
 
     def _finalize_training(self, *args: Any) -> Any:
         this: Any = super()
-        best = {
-            name: getattr(self.state, name) for name in ("best_metric", "best_global_step", "best_model_checkpoint")
-        }
-        result = self._finish()
-        if text := result.share("best checkpoint", dumps_note(best, float)):
-            vars(self.state).update(json.loads(text))
+        result, checkpoints, state = self._finish(), self._checkpoints, self.state
+        is_main = checkpoints is not None and self.is_world_process_zero()
+        if checkpoints and is_main and self.args.load_best_model_at_end and state.best_model_checkpoint is None:
+            self._replace_lost_best(checkpoints)
+        if text := result.share("best checkpoint", dumps_note({name: getattr(state, name) for name in BEST}, float)):
+            vars(state).update({name: value for name, value in json.loads(text).items() if name in BEST})
         own_loss = vars(self)["_total_loss_scalar"] + vars(self)["_tr_loss"].item()
         self._logs.before_end(result.ending.others if result.ending else None, own_loss, examples=args[1])
-        output = this._finalize_training(*args)
+        with self._own_rotation() if is_main else contextlib.nullcontext():
+            output = this._finalize_training(*args)
+        if checkpoints and is_main and self.args.save_total_limit == 1 and state.best_model_checkpoint is not None:
+            checkpoints.rotate(1, 0, state.best_model_checkpoint)
+        if self._copies is not None and not is_main and result.ending is not None:  # else the host is lost
+            self._copies.prune(None)
         return output._replace(training_loss=output.metrics.get("train_loss", output.training_loss))
+
+    def _replace_lost_best(self, checkpoints: RunCheckpoints) -> None:
+        """If the run's best checkpoint is not here, name the best model that is, with its own metric and step."""
+        assert self.replica is not None
+        args, state, best, copies = self.args, self.state, checkpoints.progress.best, self._copies
+        if not best.place:
+            return
+        name, saved = f"eval_{args.metric_for_best_model.removeprefix('eval_')}", checkpoints.complete()
+        lines = (line for line in state.log_history if name in line and line["step"] in saved)
+        found = {saved[line["step"]]: (line[name], line["step"]) for line in lines}
+        step = copies and copies.nearest(best.step)
+        if copies and step and (weights := copies.read(step)) is not None:
+            last = {key: value.to("cpu", copy=True) for key, value in self.model.state_dict().items() if key in weights}
+            self.model.load_state_dict(weights, strict=False)
+            with self._flow.at(step):
+                found[folder := checkpoints.claim(checkpoints.folder / f"copy-of-step-{step}")] = (
+                    self.evaluate()[name],
+                    step,
+                )
+                self.save_model(str(folder), _internal_call=True)
+            self.model.load_state_dict(last, strict=False)
+        text = f"the run's best model, with the metric {best.metric:.6g}, was saved as {best.place}. In its place, it keeps "
+        if found:
+            path = (max if args.greater_is_better else min)(found, key=found.__getitem__)
+            state.best_model_checkpoint, (state.best_metric, state.best_global_step) = str(path), found[path]
+            text += f"{path}, of step {state.best_global_step}, with the metric {state.best_metric:.6g}"
+        self.replica.worker.log.warning(f"worker 0: {text}{'the last model' * (not found)}")
 
     def _load_best_model(self) -> None:
         """The checkpoint may be only on the disk of worker 0, so its parameters travel through the run."""
         this: Any = super()
-        if self._result is None or self.is_world_process_zero() or Path(self.state.best_model_checkpoint).exists():
+        is_here = self._checkpoints is not None and self._checkpoints.is_own(Path(self.state.best_model_checkpoint))
+        if self._result is None or self.is_world_process_zero() or is_here:
             this._load_best_model()
         if self._result is not None:
             self._result.share_model()
@@ -404,8 +595,13 @@ class _Distributed:
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         this: Any = super()
         if self.is_world_process_zero():
-            with self._shipped():
-                this.save_model(*args, **kwargs)
+            hidden = self.args.save_total_limit
+            self.args.save_total_limit = self._limit or hidden  # the arguments are saved too
+            try:
+                with self._shipped():
+                    this.save_model(*args, **kwargs)
+            finally:
+                self.args.save_total_limit = hidden
 
 
 class _NotSaving:
@@ -438,25 +634,33 @@ class _RunFlow(DefaultFlowCallback):
         self.trainer, self.last_step = trainer, 0
         self._due: dict[str, list[int]] = {name: [] for name in ACTIONS}  # the steps that have asked for each
 
-    def at_missed_checkpoints(self) -> Iterator[None]:
-        """Yields with the trainer at each step whose checkpoint is due, except the last one."""
-        control, steps = self.trainer.control, self._due["should_save"]
-        for step in steps[:-1][-(self.trainer.args.save_total_limit or 0) :] if control.should_save else ():
-            with self._at(step):
-                yield
-            control.should_save = True
+    def take_due(self, step: int) -> list[int]:
+        """The numbers under which the trainer now acts, with the model of ``step``. All but the last only get checkpoints.
 
-    def at_due_step(self) -> contextlib.AbstractContextManager[None]:
-        """A context in which the trainer is at the step that has asked it to save, or else to evaluate or log.
-
-        That step may have gone to another worker. Checkpoints and logs then still have the numbers that they have alone.
+        They are the steps that have asked it to save, or else to evaluate or log. These may have gone to other workers,
+        so checkpoints and logs have the numbers that they have alone. But a model never gets a number that is long past.
         """
-        due, self._due = self._due, {name: [] for name in ACTIONS}
-        steps = next((due[name] for name in ACTIONS if getattr(self.trainer.control, name)), [])
-        return self._at(steps[-1] if steps else self.trainer.state.global_step)
+        trainer, due, self._due = self.trainer, self._due, {name: [] for name in ACTIONS}
+        state, name = trainer.state, next((name for name in ACTIONS if getattr(trainer.control, name)), "should_log")
+        steps = due[name] if getattr(trainer.control, name) and due[name] else [state.global_step]
+        if name == "should_log":
+            return steps[-1:]
+        interval = state.save_steps if name == "should_save" else state.eval_steps
+        if not due[name]:  # the end of an epoch, or a callback's wish
+            interval = trainer._steps.end - trainer._steps.first if trainer._steps.exhausted else 0
+        near = [number for number in steps if is_near(step, number, interval)]
+        if name == "should_evaluate":
+            return near[-1:] or [step]
+        if missed := steps[: len(steps) - len(near)]:
+            named = f"step {missed[0]}" if len(missed) == 1 else f"the steps {missed[0]} to {missed[-1]}"
+            trainer.replica.passes.warn_host(
+                named, f"it has missed the checkpoints of {named}: the run is at step {step}"
+            )
+        return near[-(trainer.args.save_total_limit or 0) :] or [step]
 
     @contextlib.contextmanager
-    def _at(self, step: int) -> Iterator[None]:
+    def at(self, step: int) -> Iterator[None]:
+        """A context in which the trainer is at ``step``."""
         trainer, shift = self.trainer, step - self.trainer.state.global_step
         trainer.state.global_step += shift
         trainer._globalstep_last_logged += shift
@@ -469,8 +673,12 @@ class _RunFlow(DefaultFlowCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self.last_step = state.global_step
 
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self.trainer.accelerator.optimizer_step_was_skipped:
+            report_skipped_step(self.trainer.replica)
+
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        self.trainer._losses.clear()  # also if a scaler has skipped the step
+        self.trainer._losses.clear()
         self.trainer._logs.add_step()
         step = self.trainer.replica.passes.position
         if step >= state.max_steps and self.trainer._steps.has_more():  # one that another worker has returned
@@ -537,28 +745,10 @@ def _refuse_repeats(args: Any) -> None:
         )
 
 
-def _saved_step(checkpoint: Path) -> int | None:
-    """The step of a checkpoint; None if it is incomplete. Its state is written last."""
-    try:
-        return int(json.loads((checkpoint / "trainer_state.json").read_bytes())["global_step"])
-    except (OSError, ValueError):
-        return None
-
-
-def _own_checkpoint(replica: Replica, folder: Path) -> str | None:
-    """For worker 0, the newest complete checkpoint in ``folder`` that it has saved in this run before a restart.
-
-    Its first incarnation notes the time of the newest one that is there already, by the clock of the file system.
-    """
-    if not replica.main or replica.passes.alone:
-        return None
-    saved = sorted((state.stat().st_mtime_ns, state.parent) for state in folder.glob("checkpoint-*/trainer_state.json"))
-    name = "time of the checkpoints before the run"
-    if not (before := replica.passes.note(name)):
-        is_new = saved and not replica.worker.terms.step  # else the run is of a release without notes
-        before = replica.passes.note(name, str(saved[-1][0] if is_new else 0))
-    own = (path for time, path in reversed(saved) if time > int(before) and _saved_step(path) is not None)
-    return next(map(str, own), None)
+def _settings(group: dict[str, Any]) -> dict[str, Any]:
+    """The entries of a parameter group that a program's arguments set. A scheduler may cycle the betas."""
+    keys = *RATES, "weight_decay", "eps", *["betas"] * ("max_momentum" not in group)
+    return {key: copy.deepcopy(group[key]) for key in keys if key in group}
 
 
 def _restore_callbacks(callbacks: list[Any], states: dict[str, Any]) -> None:
@@ -566,4 +756,5 @@ def _restore_callbacks(callbacks: list[Any], states: dict[str, Any]) -> None:
     for name, saved in states.items():
         alike = [one for one in callbacks if isinstance(one, ExportableState) and type(one).__name__ == name]
         for callback, state in zip(alike, saved[-len(alike) :] if isinstance(saved, list) else [saved], strict=False):
-            vars(callback).update(state.get("attributes", {}))
+            known = callback.state().get("attributes", {})
+            vars(callback).update({key: value for key, value in state.get("attributes", {}).items() if key in known})

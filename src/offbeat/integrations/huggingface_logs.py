@@ -42,6 +42,12 @@ class RunLogs:
         """Count a step of this worker."""
         self._steps += 1
 
+    @staticmethod
+    def run_steps(replica: Replica) -> int:
+        """The steps of all workers that the run has now."""
+        answer = replica.passes.request(AskTally())
+        return round(answer.tally.steps + answer.bulletin.others.steps)
+
     def before_log(self, steps: int) -> None:
         """Prepare to log the mean loss of this worker's last ``steps`` steps."""
         self._unlogged_steps = steps

@@ -21,8 +21,9 @@ from ..replica.data.following import can_advance
 from ..replica.first import main_process_first
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
+from .lightning_callbacks import KEY, CallbackStates
 from .lightning_loops import LightningFit, attach
-from .trainers import extend, join
+from .trainers import exchange, extend, join, report_skipped_step
 
 if TYPE_CHECKING:
     from lightning.fabric.plugins.environments.lightning import LightningEnvironment
@@ -90,6 +91,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
             "watchdog": watchdog,
         }
         self._is_searching = False
+        self._states: CallbackStates | None = None  # of the last call of ``fit``
         self.fit: LightningFit | None = None
         """This worker's part in the present call of ``fit``."""
         self.replica: Replica | None = None
@@ -149,6 +151,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         self.replica = replica = join(self.lightning_module, self.optimizers, self._replica_options)
         self.global_rank = rank_zero_only.rank = replica.id
         self.fit = fit = LightningFit(trainer, replica)
+        self._states = fit.states
         for config in self.lr_scheduler_configs:
             if config.reduce_on_plateau:  # worker 0 steps it, and its new learning rate becomes that of all workers
                 replica.register_for_checkpointing(config.scheduler)
@@ -167,9 +170,30 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         output = super().training_step(*args, **kwargs)
-        if self.fit is not None and self.fit.is_training and len(self.optimizers) > 1:
-            self.fit.replica.exchange()
+        if (fit := self.fit) is not None and fit.is_training and len(self.optimizers) > 1:
+            losses, fit.losses = fit.losses, []
+            exchange(fit.replica, losses)
         return output
+
+    def backward(self, closure_loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+        if self.fit is not None and self.fit.is_training and getattr(self.precision_plugin, "scaler", None):
+            self.fit.losses.append(closure_loss.detach().float().sum())
+        return super().backward(closure_loss, *args, **kwargs)
+
+    def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        if (fit := self.fit) is None or optimizer is not fit.replica:
+            return super().optimizer_step(optimizer, *args, **kwargs)
+        steps = list[None]()
+        with fit.replica.register_step_pre_hook(lambda *_: steps.append(None)):
+            output = super().optimizer_step(optimizer, *args, **kwargs)
+        losses, fit.losses = fit.losses, []
+        if losses and not steps:
+            report_skipped_step(fit.replica, torch.stack(losses).sum())
+        return output
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        identity = "" if self._states is None else self._states.identity
+        super().save_checkpoint(checkpoint | {KEY: identity} if identity else checkpoint, *args, **kwargs)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         fit = self.fit
@@ -186,7 +210,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         trainer, path = self._trainer, str(checkpoint_path)
         names = "best_model_path", "last_model_path"
         is_named = any(getattr(one, name, None) == path for one in trainer.checkpoint_callbacks for name in names)
-        is_missing = is_named and "://" not in path and not os.path.exists(path)
+        is_missing = is_named and "://" not in path and self._states is not None and not self._states.has(path)
         if not is_missing or self.replica is None or self.replica.main or trainer.state.fn == "fit":
             return super().load_checkpoint(checkpoint_path, *args, **kwargs)
         self.replica.passes.warn_once(

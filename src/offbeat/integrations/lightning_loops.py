@@ -11,12 +11,14 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from torch import Tensor
+
 from ..replica.data.following import advance
 from ..replica.data.passes import PassPlan
 from ..replica.replica import Replica
 from ..replica.result import Result
-from .lightning_callbacks import dump_states, load_states
-from .trainers import Steps, extend
+from .lightning_callbacks import CallbackStates
+from .trainers import Steps, extend, run_identity
 
 NOTE = "callbacks"
 
@@ -49,6 +51,9 @@ class LightningFit:
         self.place = FitPlace(0, 0, 0)
         self.is_over = False
         """Whether the run has taken its ``max_steps``, or was stopped."""
+        self.states = CallbackStates(trainer, "" if replica.passes.alone else run_identity(replica.passes))
+        self.losses: list[Tensor] = []
+        """With a scaler, those of the calls of ``backward`` since the last step."""
         self._result: Result | None = None
         self._schedulers: list[tuple[Any, Callable[[bool], int]]] = []
         self._noted = ""  # the states of the callbacks, as the run has them
@@ -106,13 +111,14 @@ class LightningFit:
     def restore_callbacks(self) -> None:
         """Let a restarted worker 0 know its best checkpoints, and its patience."""
         if self.replica.main and not self.replica.passes.alone:
-            load_states(self.trainer, self.replica.passes.note(NOTE))
+            for text in self.states.load(self.replica.passes.note(NOTE), saves=True):
+                self.replica.passes.warn_host(text, text)
 
     def note_callbacks(self) -> None:
         """Keep the states of worker 0's callbacks in the run, if they have changed."""
         passes = self.replica.passes
         if self.replica.main and self.is_training and not passes.alone:
-            noted, self._noted = self._noted, dump_states(self.trainer)
+            noted, self._noted = self._noted, self.states.dump()
             if noted != self._noted:
                 passes.note(NOTE, self._noted)
 
@@ -243,9 +249,9 @@ class _FitLoop:
                 callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
                 callback._save_last_checkpoint(trainer, metrics)
         this.on_run_end()
-        states = result.share(NOTE, dump_states(trainer))
+        states = result.share(NOTE, fit.states.dump())
         if not fit.replica.main:
-            load_states(trainer, states)
+            fit.states.load(states, saves=False)
 
 
 class _Epoch:

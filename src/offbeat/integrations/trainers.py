@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import json
+import re
+import secrets
 import sys
 from collections.abc import Generator, Sequence
 from typing import Any, TypeVar, cast
 
-from torch import nn
+import msgspec
+import torch
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ..replica.data.passes import PassPlan
+from ..replica.data.passes import Passes, PassPlan
 from ..replica.data.shard import Shard
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
@@ -17,6 +22,7 @@ from ..replica.replica import Replica
 T = TypeVar("T")
 DATA_STATE = "offbeat_data_state.json"
 """The file with the `Replica.data_state` in the folder of a library's checkpoint."""
+IDENTITY = "identity of the run"
 
 
 def extend(instance: T, mixin: type) -> T:
@@ -72,6 +78,46 @@ def replica_of(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[
             f"as {left_out[0]}: to keep them as they are, call their requires_grad_(False)",
         )
     return replica
+
+
+def run_identity(passes: Passes) -> str:
+    """A random text that marks the checkpoints of a launched run. Worker 0 draws it, and resumes and takeovers keep it."""
+    if passes.worker.terms.worker:
+        passes.run_epoch()  # waits until worker 0 has begun, and so has written its notes
+    text = passes.first_note(IDENTITY, None if passes.worker.terms.worker else secrets.token_hex(16))
+    if not re.fullmatch(r"[0-9a-f]{0,32}", text):  # it becomes a part of file names
+        raise ValueError(f"the run's identity is {text[:50]!r}, which offbeat has not drawn: start another run")
+    return text or secrets.token_hex(16)  # worker 0 is no trainer, so no checkpoint is the run's
+
+
+def noted(text: str, kind: type[T]) -> T:
+    """The value in the ``text`` of a note, or the default of its ``kind``. Another machine may have written anything."""
+    try:
+        return msgspec.convert(json.loads(text), kind) if text else kind()
+    except (ValueError, msgspec.MsgspecError) as error:
+        raise ValueError(
+            f"the run has a note that offbeat has not written ({str(error)[:200]}): start another run"
+        ) from None
+
+
+def report_skipped_step(replica: Replica, loss: Tensor | None = None) -> None:
+    """Take the step that a library's scaler has skipped, with no update. The replica then judges whether that was an
+    ordinary overflow, or whether another worker must train the minibatch."""
+    if not replica.passes.alone:
+        replica.found_inf = torch.ones(())
+        try:
+            replica.step(loss)
+        finally:
+            del replica.found_inf
+
+
+def exchange(replica: Replica, scaled: Sequence[Tensor]) -> None:
+    """Pass on the steps of several optimizers. ``scaled`` are their losses if a scaler may have skipped them. These may be
+    the losses of rivals, so they are reported only if no optimizer has stepped."""
+    if scaled and replica._binding.monitor.seen is None and not replica.passes.alone:
+        report_skipped_step(replica, torch.stack(list(scaled)).sum())
+    else:
+        replica.exchange()
 
 
 class Steps:

@@ -1,0 +1,285 @@
+"""Tells the checkpoints of this run from all others in a Trainer's output folder, and keeps in the run what they are.
+
+A folder may have checkpoints of another experiment, and own ones of steps that the run has lost since its last snapshot.
+The best one may be on a machine that is gone. Only the run knows, so its notes decide, and never the folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import re
+import shutil
+import socket
+from collections.abc import Callable
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+from torch import nn
+
+from .._base import formats
+from .._base.files import remove, replace_text, whole_file
+from .._base.json import dumps, dumps_note
+from ..replica.data.passes import Passes
+from .trainers import DATA_STATE, IDENTITY, noted, run_identity
+
+STATE = "trainer_state.json"
+RUN = "offbeat_run.txt"
+"""The file, in each checkpoint of a run, with the `run_identity`."""
+KNOWN = "trainer.json"
+"""The file, in a worker's folder, with the identity of its run and the digest of that run's `Start`."""
+ASIDE = "other-checkpoints"
+"""The folder that gets a checkpoint of another experiment when this run needs its name."""
+START, PROGRESS = "start of the trainer", "checkpoints of the trainer"
+EARLIER = "time of the checkpoints before the run"
+"""The note of releases whose checkpoints have no identity: those of their run are the newer ones."""
+PENDING = 2
+"""How many copies a guest keeps of steps that worker 0 has yet to evaluate."""
+
+
+class Start(msgspec.Struct):
+    """Where the run has begun: at 0, or at the checkpoint that worker 0 was given."""
+
+    step: int = 0
+    epoch: int = 0
+    skipped: int = 0  # the step up to which all data are skipped
+    data: dict[str, Any] | None = None  # a `Replica.data_state`
+    digest: str = ""
+
+    @classmethod
+    def at(cls, checkpoint: Path, steps_per_epoch: int, ignores_data: bool) -> Start:
+        step, digest = saved_step(checkpoint) or 0, digest_of(checkpoint)
+        if ignores_data or not (checkpoint / DATA_STATE).exists():
+            return cls(step, step // steps_per_epoch, step, None, digest)
+        data = json.loads((checkpoint / DATA_STATE).read_bytes())
+        epoch = max(data["pass"], step // steps_per_epoch)
+        return cls(step, epoch, 0, data | {"pass": epoch}, digest)
+
+
+class Best(msgspec.Struct):
+    """The best evaluation of the run, and the checkpoint that the trainer names for it."""
+
+    metric: float | None = None
+    step: int | None = None
+    path: str = ""  # as the trainer names it
+    digest: str = ""
+    place: str = ""  # the absolute path and the machine, for the user
+
+    @property
+    def is_here(self) -> bool:
+        return bool(self.digest) and digest_of(Path(self.path)) == self.digest
+
+
+class Progress(msgspec.Struct):
+    """What worker 0 knew after its last evaluation or checkpoint."""
+
+    step: int = 0
+    best: Best = msgspec.field(default_factory=Best)
+    callbacks: dict[str, Any] = {}  # as `TrainerState.stateful_callbacks`
+
+
+class RunCheckpoints:
+    """The checkpoints in the output ``folder`` of a worker that has joined a launched run."""
+
+    def __init__(self, passes: Passes, folder: Path) -> None:
+        self.passes, self.folder = passes, folder
+        is_main = not passes.worker.terms.worker
+        is_earlier = is_main and not passes.note(IDENTITY)
+        self.identity = run_identity(passes)
+        if is_earlier and ((before := passes.note(EARLIER)) or passes.worker.terms.step):
+            self._adopt(int(before or 0))
+        self.has_begun = not is_main or bool(passes.note(START) or passes.worker.terms.step)
+        """Whether it is too late to choose the run's `Start`."""
+        self.progress = self.read_progress()
+        self.done = self.progress.step
+        """The step up to which earlier processes have evaluated and saved."""
+
+    def _adopt(self, before: int) -> None:
+        """Mark the checkpoints that an earlier release has written in this run, after the time ``before``."""
+        found = {path: saved_step(path) for path in checkpoints_in(self.folder)}
+        own = {path: step for path, step in found.items() if step and (path / STATE).stat().st_mtime_ns > before}
+        for path in own:
+            replace_text(path / RUN, self.identity)
+        if newest := max(own, key=lambda path: (path / STATE).stat().st_mtime_ns, default=None):
+            state = json.loads((newest / STATE).read_bytes())
+            best = _best(state["best_metric"], state.get("best_global_step"), state["best_model_checkpoint"])
+            self.passes.note(PROGRESS, _text(Progress(own[newest], best, state["stateful_callbacks"])))
+
+    def read_progress(self) -> Progress:
+        return noted(self.passes.note(PROGRESS), Progress)
+
+    def agree_on_start(self, own: Start | None) -> Start:
+        """The run's start. Worker 0 passes its ``own``, which counts only in a new run."""
+        return noted(self.passes.first_note(START, None if own is None else _text(own)), Start)
+
+    def is_own(self, checkpoint: Path) -> bool:
+        return _identity_of(checkpoint) == self.identity
+
+    def _own(self) -> dict[Path, int]:
+        """This run's checkpoints with their numbers, in rising order."""
+        return {path: step for path, step in checkpoints_in(self.folder).items() if self.is_own(path)}
+
+    def complete(self) -> dict[int, Path]:
+        """This run's complete checkpoints by step, in rising order, except those of steps that it has to repeat."""
+        return {step: path for path, step in self._own().items() if saved_step(path) and step <= self.progress.step}
+
+    def begin(self, step: int, best_step: int | None) -> Path:
+        """Make the empty folder of a checkpoint. The trainer will take whatever has the number ``best_step`` for the best."""
+        path, best = self.folder / f"checkpoint-{step}", self.folder / f"checkpoint-{best_step}"
+        if not self.is_own(best) and digest_of(best) != (self.progress.best.digest or None):
+            self.vacate(best)
+        return self.claim(path)
+
+    def claim(self, path: Path) -> Path:
+        """Make ``path`` an empty folder of this run."""
+        self.vacate(path)
+        path.mkdir(parents=True)
+        replace_text(path / RUN, self.identity)
+        return path
+
+    def vacate(self, path: Path) -> None:
+        """Delete a checkpoint of this run, and move any other one aside."""
+        if self.is_own(path):
+            shutil.rmtree(path)
+        elif path.exists():
+            (self.folder / ASIDE).mkdir(exist_ok=True)
+            names = (self.folder / ASIDE / (path.name + f"-{k}" * (k > 1)) for k in count(1))
+            path.rename(next(name for name in names if not name.exists()))
+            text = f"{path} is not of this run. Such checkpoints move to {self.folder / ASIDE} if it needs their names"
+            self.passes.warn_host("aside", text)
+
+    def rotate(self, limit: int | None, newest: int, best: str | None) -> None:
+        """Delete this run's checkpoints beyond ``limit``, but neither the ``newest`` nor the ``best``. Those of steps that
+        it has to repeat go first, and then the oldest."""
+        own = self._own()
+        spare = [path for path, step in own.items() if step != newest and not (best and _is_same(path, best))]
+        spare.sort(key=lambda path: own[path] < newest)
+        for path in spare[: max(0, len(own) - limit)] if limit and limit > 0 else ():
+            shutil.rmtree(path, ignore_errors=True)
+
+    def record(self, step: int, state: Any, callbacks: dict[str, Any], note: Callable[[str, str], object]) -> None:
+        """Let ``note`` keep in the run that the trainer has evaluated or saved at ``step``, and has this ``state``."""
+        best = self.progress.best
+        if state.best_model_checkpoint is not None or state.best_metric != best.metric:
+            best = _best(state.best_metric, state.best_global_step, state.best_model_checkpoint)
+        self.progress = Progress(max(self.progress.step, step), best, callbacks)
+        note(PROGRESS, _text(self.progress))
+
+
+class EvaluatedCopies:
+    """A guest's own weights at the steps that worker 0 evaluates. After a takeover, one stands in for the best model.
+
+    They cost no traffic, but each is only about the model that was evaluated. So none has a metric.
+    """
+
+    def __init__(self, folder: Path, identity: str, passes: Passes) -> None:
+        self.folder, self.prefix, self.passes = folder, f"evaluated-{identity}-", passes
+
+    def _files(self) -> dict[int, Path]:
+        numbers = {path.stem.removeprefix(self.prefix): path for path in self.folder.glob(f"{self.prefix}*.pt")}
+        return {int(number): path for number, path in numbers.items() if number.isdecimal()}
+
+    def nearest(self, step: int | None) -> int | None:
+        """The step of the copy that is nearest to ``step``."""
+        return None if step is None else min(self._files(), key=lambda own: abs(own - step), default=None)
+
+    def add(self, step: int, model: nn.Module) -> None:
+        """Keep the trained parameters and the buffers of ``model``."""
+        state = {
+            name: value.detach().to("cpu", copy=True)
+            for name, value in model.state_dict(keep_vars=True).items()
+            if isinstance(value, torch.Tensor) and (value.requires_grad or not isinstance(value, nn.Parameter))
+        }
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            with whole_file(self.folder / f"{self.prefix}{step}.pt") as file:
+                torch.save({"format": formats.WORKER, "step": step, "state": state}, file)
+        except (OSError, RuntimeError) as error:
+            text = f"the model cannot be written to {self.folder} ({error}): a takeover may lack the best one"
+            self.passes.warn_once("evaluated", text)
+
+    def read(self, step: int) -> dict[str, Any] | None:
+        """What `add` has kept; None if the file is damaged."""
+        path = self._files()[step]
+        try:
+            content = torch.load(path, "cpu", weights_only=True)
+            return dict(content["state"]) if formats.check(content["format"], formats.WORKER, path.name) else None
+        except Exception as error:  # a damaged file may raise anything
+            self.passes.warn_once("evaluated", f"{path} cannot be read ({str(error)[:200]})")
+            return None
+
+    def prune(self, progress: Progress | None) -> None:
+        """Delete the copies that cannot be the best after this ``progress``, and those of other runs. None: all."""
+        files, kept = self._files(), list[int | None]()
+        if progress is not None:
+            kept = [
+                self.nearest(progress.best.step),
+                *sorted(step for step in files if step > progress.step)[-PENDING:],
+            ]
+        for path in set(self.folder.glob("evaluated-*.pt")) - {path for step, path in files.items() if step in kept}:
+            with contextlib.suppress(OSError):
+                remove(path)
+
+
+def remember_run(worker_folder: Path, identity: str, start: Start) -> None:
+    """Record for `is_leftover` which run a worker is in."""
+    with contextlib.suppress(OSError):
+        worker_folder.mkdir(parents=True, exist_ok=True)
+        replace_text(worker_folder / KNOWN, dumps([identity, start.digest]))
+
+
+def is_leftover(checkpoint: Path, worker_folder: Path) -> bool:
+    """Whether the worker has been in a run to which ``checkpoint`` does not belong. This needs no connection."""
+    with contextlib.suppress(OSError, ValueError):
+        identity, start = json.loads((worker_folder / KNOWN).read_bytes())
+        return bool(_identity_of(checkpoint) != identity and digest_of(checkpoint) != (start or None))
+    return False
+
+
+def saved_step(checkpoint: Path) -> int | None:
+    """The step of a checkpoint; None if it is incomplete. Its state is written last."""
+    try:
+        return int(json.loads((checkpoint / STATE).read_bytes())["global_step"])
+    except (OSError, ValueError):
+        return None
+
+
+def digest_of(checkpoint: Path) -> str:
+    """Identifies a complete checkpoint, also one of another run; empty for any other path."""
+    with contextlib.suppress(OSError, ValueError):
+        if (checkpoint / STATE).is_file():
+            return hashlib.sha256(_identity_of(checkpoint).encode() + (checkpoint / STATE).read_bytes()).hexdigest()
+    return ""
+
+
+def _identity_of(checkpoint: Path) -> str:
+    with contextlib.suppress(OSError, ValueError):
+        if (checkpoint / RUN).is_file():
+            return (checkpoint / RUN).read_text("utf-8")
+    return ""
+
+
+def checkpoints_in(folder: Path) -> dict[Path, int]:
+    """The folders that are named like checkpoints, with their numbers, in rising order."""
+    names = (re.fullmatch(r"checkpoint-([0-9]+)", path.name) for path in folder.glob("checkpoint-*"))
+    return {folder / name[0]: int(name[1]) for name in sorted(filter(None, names), key=lambda name: int(name[1]))}
+
+
+def _is_same(path: Path, other: str) -> bool:
+    return path.resolve() == Path(other).resolve()
+
+
+def _best(metric: float | None, step: int | None, path: str | None) -> Best:
+    best = Best(None if metric is None else float(metric), step)
+    if path is not None:
+        best.path, best.digest = path, digest_of(Path(path))
+        best.place = f"{Path(path).resolve()} on {socket.gethostname()}"
+    return best
+
+
+def _text(content: msgspec.Struct) -> str:
+    return dumps_note(msgspec.to_builtins(content, enc_hook=float))

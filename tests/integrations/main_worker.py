@@ -1,0 +1,19 @@
+"""Other workers wait until worker 0 has begun. A test in which they train without it lets it begin and go first."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+import offbeat as ob
+from offbeat.integrations.trainers import Steps
+from offbeat.replica.data.passes import PassPlan
+
+
+def begin_and_go(run: Any, model: nn.Module, loader: Any, accumulate: int, stop: int | None = None) -> None:
+    """Let worker 0 ask for the first minibatch, and leave without a step."""
+    main = ob.Replica(model, rendezvous=run.rendezvous(0))
+    next(steps := Steps(main, loader, 0, accumulate, PassPlan(stop=stop)))
+    steps.close()
+    main.leave(done=False)
