@@ -329,7 +329,8 @@ class _Distributed:
         for group, own in zip(groups, program, strict=True):
             for key in (key for key in own if key in group and key not in set(RATES) - {"initial_lr"}):
                 if own[key] != group[key]:
-                    changes[f"{key.removeprefix('initial_')}={own[key]} for {group[key]}"] = None
+                    new, old = (f"{one[key]:g}" if isinstance(one[key], float) else one[key] for one in (own, group))
+                    changes[f"{key.removeprefix('initial_')}={new} for {old}"] = None
         has_other_rate = any(a.get("initial_lr") != b.get("initial_lr") for a, b in zip(groups, program, strict=True))
         for group, own in zip(groups, program, strict=True):
             group.update({key: value for key, value in own.items() if has_other_rate or key not in RATES})
