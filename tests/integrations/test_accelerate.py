@@ -420,3 +420,17 @@ def test_a_replica_refuses_a_step_that_accelerates_own_optimizer_would_ignore(se
             accelerator.backward(loss_of(model, X))
             replica.step()
         assert not torch.equal(model[0].weight, before)
+
+
+def test_a_guest_may_wait_long_for_worker_0_of_a_run_without_a_method(clock: Clock, tmp_path) -> None:
+    """The host says so before it knows the method, with which a trace begins."""
+    run = clock.serve(config(None, 2, has_launcher=True))
+
+    def main() -> None:
+        clock.sleep(50)
+        model = net()
+        ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=run.rendezvous(0)).leave()
+
+    clock.together(main, lambda: guest_script(run, tmp_path / "none", 3))
+    assert any("wait for worker 0" in line for line in run.log_lines)
+    assert len(run.trace()) == 11

@@ -389,6 +389,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
 
     def perform_other(self, effect: Effect) -> None:
         match effect:
+            case Record(Notice() as notice) if self.archive.trace is None and not self.machine.running:
+                self.board.post(notice.text)  # a trace begins with the method and the model
             case Record(entry):
                 if self.archive.trace is None:
                     self.archive.open(0, self._header())
