@@ -29,7 +29,6 @@ from torch import Tensor
 
 from .._base.json import dumps, dumps_note
 from ..core.method import Method
-from ..launcher.hosting import worker_folder
 from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
 from ..replica.first import main_process_first
@@ -40,7 +39,7 @@ from ..runtime.rendezvous import Rendezvous
 from .huggingface_checkpoints import (
     EvaluatedCopies,
     RunCheckpoints,
-    Start,
+    TrainerStart,
     checkpoints_in,
     digest_of,
     is_leftover,
@@ -167,7 +166,7 @@ class _Distributed:
     _asked_for: Any  # the script's ``resume_from_checkpoint``
     _origin: str | None  # that checkpoint, if the run has begun at it and this is worker 0
     _resumed: str | None  # the checkpoint whose state this process continues: the run's newest one, or the origin
-    _start: Start
+    _start: TrainerStart
     _checkpoints: RunCheckpoints | None  # None if the script runs alone
     _copies: EvaluatedCopies | None  # None unless the best model is needed, and the worker has a folder
     _limit: int | None = None  # inside of `_own_rotation`, the script's ``save_total_limit``
@@ -208,8 +207,8 @@ class _Distributed:
         rendezvous = self._replica_options["rendezvous"]
         if rendezvous.worker or not (checkpoint := self._asked_checkpoint()) or not digest_of(Path(checkpoint)):
             return None
-        folder = worker_folder(rendezvous)
-        return None if folder and is_leftover(Path(checkpoint), folder) else checkpoint
+        folder = rendezvous.worker_folder
+        return None if folder and is_leftover(Path(checkpoint), Path(folder)) else checkpoint
 
     def _init_training_state(
         self, max_steps: int, steps_per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
@@ -223,7 +222,9 @@ class _Distributed:
             self._begin_in_run(self._checkpoints, steps_per_epoch)
         else:
             self._start = (
-                Start.at(Path(checkpoint), steps_per_epoch, self.args.ignore_data_skip) if checkpoint else Start()
+                TrainerStart.at(Path(checkpoint), steps_per_epoch, self.args.ignore_data_skip)
+                if checkpoint
+                else TrainerStart()
             )
         this._init_training_state(max_steps, steps_per_epoch, epochs, self._resumed, trial)
         if self._start.data is not None:
@@ -248,7 +249,11 @@ class _Distributed:
             this._load_from_checkpoint(given)  # the worker's folder was of an earlier run
         if replica.main:
             is_other = given and not checkpoints.is_own(Path(given))
-            own = Start.at(Path(given), steps_per_epoch, self.args.ignore_data_skip) if given and is_other else Start()
+            own = (
+                TrainerStart.at(Path(given), steps_per_epoch, self.args.ignore_data_skip)
+                if given and is_other
+                else TrainerStart()
+            )
         self._start = checkpoints.agree_on_start(own)
         self._origin = given if own is not None and own.digest and own.digest == self._start.digest else None
         self._resumed = (
@@ -256,10 +261,10 @@ class _Distributed:
         )
         if replica.main and self._asked_for and not (self._origin or (given and checkpoints.is_own(Path(given)))):
             replica.passes.warn_host("resume", "it ignores resume_from_checkpoint, and continues where the run is")
-        if folder := worker_folder(self._replica_options["rendezvous"]):
-            remember_run(folder, checkpoints.identity, self._start)
+        if folder := self._replica_options["rendezvous"].worker_folder:
+            remember_run(Path(folder), checkpoints.identity, self._start)
             if self.args.load_best_model_at_end:
-                self._copies = EvaluatedCopies(folder, checkpoints.identity, replica.passes)
+                self._copies = EvaluatedCopies(Path(folder), checkpoints.identity, replica.passes)
 
     def _continue_progress(self, checkpoints: RunCheckpoints) -> None:
         """Give the trainer's state what the run knows, whichever checkpoints this machine has."""

@@ -13,11 +13,11 @@ import re
 import shutil
 import socket
 from collections.abc import Callable
+from dataclasses import asdict, dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import torch
 from torch import nn
 
@@ -31,7 +31,7 @@ STATE = "trainer_state.json"
 RUN = "offbeat_run.txt"
 """The file, in each checkpoint of a run, with the `run_identity`."""
 KNOWN = "trainer.json"
-"""The file, in a worker's folder, with the identity of its run and the digest of that run's `Start`."""
+"""The file, in a worker's folder, with the identity of its run and the digest of that run's `TrainerStart`."""
 ASIDE = "other-checkpoints"
 """The folder that gets a checkpoint of another experiment when this run needs its name."""
 START, PROGRESS = "start of the trainer", "checkpoints of the trainer"
@@ -41,7 +41,8 @@ PENDING = 2
 """How many copies a guest keeps of steps that worker 0 has yet to evaluate."""
 
 
-class Start(msgspec.Struct):
+@dataclass
+class TrainerStart:
     """Where the run has begun: at 0, or at the checkpoint that worker 0 was given."""
 
     step: int = 0
@@ -51,7 +52,7 @@ class Start(msgspec.Struct):
     digest: str = ""
 
     @classmethod
-    def at(cls, checkpoint: Path, steps_per_epoch: int, ignores_data: bool) -> Start:
+    def at(cls, checkpoint: Path, steps_per_epoch: int, ignores_data: bool) -> TrainerStart:
         step, digest = saved_step(checkpoint) or 0, digest_of(checkpoint)
         if ignores_data or not (checkpoint / DATA_STATE).exists():
             return cls(step, step // steps_per_epoch, step, None, digest)
@@ -60,7 +61,8 @@ class Start(msgspec.Struct):
         return cls(step, epoch, 0, data | {"pass": epoch}, digest)
 
 
-class Best(msgspec.Struct):
+@dataclass
+class Best:
     """The best evaluation of the run, and the checkpoint that the trainer names for it."""
 
     metric: float | None = None
@@ -74,12 +76,13 @@ class Best(msgspec.Struct):
         return bool(self.digest) and digest_of(Path(self.path)) == self.digest
 
 
-class Progress(msgspec.Struct):
+@dataclass
+class TrainerProgress:
     """What worker 0 knew after its last evaluation or checkpoint."""
 
     step: int = 0
-    best: Best = msgspec.field(default_factory=Best)
-    callbacks: dict[str, Any] = {}  # as `TrainerState.stateful_callbacks`
+    best: Best = field(default_factory=Best)
+    callbacks: dict[str, Any] = field(default_factory=dict)  # as `TrainerState.stateful_callbacks`
 
 
 class RunCheckpoints:
@@ -93,7 +96,7 @@ class RunCheckpoints:
         if is_earlier and ((before := passes.note(EARLIER)) or passes.worker.terms.step):
             self._adopt(int(before or 0))
         self.has_begun = not is_main or bool(passes.note(START) or passes.worker.terms.step)
-        """Whether it is too late to choose the run's `Start`."""
+        """Whether it is too late to choose the run's `TrainerStart`."""
         self.progress = self.read_progress()
         self.done = self.progress.step
         """The step up to which earlier processes have evaluated and saved."""
@@ -107,14 +110,14 @@ class RunCheckpoints:
         if newest := max(own, key=lambda path: (path / STATE).stat().st_mtime_ns, default=None):
             state = json.loads((newest / STATE).read_bytes())
             best = _best(state["best_metric"], state.get("best_global_step"), state["best_model_checkpoint"])
-            self.passes.note(PROGRESS, _text(Progress(own[newest], best, state["stateful_callbacks"])))
+            self.passes.note(PROGRESS, _text(TrainerProgress(own[newest], best, state["stateful_callbacks"])))
 
-    def read_progress(self) -> Progress:
-        return noted(self.passes.note(PROGRESS), Progress)
+    def read_progress(self) -> TrainerProgress:
+        return noted(self.passes.note(PROGRESS), TrainerProgress)
 
-    def agree_on_start(self, own: Start | None) -> Start:
+    def agree_on_start(self, own: TrainerStart | None) -> TrainerStart:
         """The run's start. Worker 0 passes its ``own``, which counts only in a new run."""
-        return noted(self.passes.first_note(START, None if own is None else _text(own)), Start)
+        return noted(self.passes.first_note(START, None if own is None else _text(own)), TrainerStart)
 
     def is_own(self, checkpoint: Path) -> bool:
         return _identity_of(checkpoint) == self.identity
@@ -166,7 +169,7 @@ class RunCheckpoints:
         best = self.progress.best
         if state.best_model_checkpoint is not None or state.best_metric != best.metric:
             best = _best(state.best_metric, state.best_global_step, state.best_model_checkpoint)
-        self.progress = Progress(max(self.progress.step, step), best, callbacks)
+        self.progress = TrainerProgress(max(self.progress.step, step), best, callbacks)
         note(PROGRESS, _text(self.progress))
 
 
@@ -212,7 +215,7 @@ class EvaluatedCopies:
             self.passes.warn_once("evaluated", f"{path} cannot be read ({str(error)[:200]})")
             return None
 
-    def prune(self, progress: Progress | None) -> None:
+    def prune(self, progress: TrainerProgress | None) -> None:
         """Delete the copies that cannot be the best after this ``progress``, and those of other runs. None: all."""
         files, kept = self._files(), list[int | None]()
         if progress is not None:
@@ -225,7 +228,7 @@ class EvaluatedCopies:
                 remove(path)
 
 
-def remember_run(worker_folder: Path, identity: str, start: Start) -> None:
+def remember_run(worker_folder: Path, identity: str, start: TrainerStart) -> None:
     """Record for `is_leftover` which run a worker is in."""
     with contextlib.suppress(OSError):
         worker_folder.mkdir(parents=True, exist_ok=True)
@@ -281,5 +284,5 @@ def _best(metric: float | None, step: int | None, path: str | None) -> Best:
     return best
 
 
-def _text(content: msgspec.Struct) -> str:
-    return dumps_note(msgspec.to_builtins(content, enc_hook=float))
+def _text(content: TrainerStart | TrainerProgress) -> str:
+    return dumps_note(asdict(content), float)

@@ -7,9 +7,10 @@ import re
 import secrets
 import sys
 from collections.abc import Generator, Sequence
-from typing import Any, TypeVar, cast
+from dataclasses import is_dataclass
+from types import UnionType
+from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 
-import msgspec
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -93,11 +94,22 @@ def run_identity(passes: Passes) -> str:
 def noted(text: str, kind: type[T]) -> T:
     """The value in the ``text`` of a note, or the default of its ``kind``. Another machine may have written anything."""
     try:
-        return msgspec.convert(json.loads(text), kind) if text else kind()
-    except (ValueError, msgspec.MsgspecError) as error:
+        return cast(T, _converted(json.loads(text), kind)) if text else kind()
+    except (ValueError, TypeError, KeyError) as error:
         raise ValueError(
             f"the run has a note that offbeat has not written ({str(error)[:200]}): start another run"
         ) from None
+
+
+def _converted(value: Any, kind: Any) -> Any:
+    """A ``value`` of JSON as a dataclass or a plain type. Raises ``TypeError`` or ``KeyError`` if it is none."""
+    if isinstance(kind, type) and is_dataclass(kind):
+        fields = get_type_hints(kind)
+        return kind(**{name: _converted(part, fields[name]) for name, part in _converted(value, dict).items()})
+    kinds = get_args(kind) if isinstance(kind, UnionType) else [kind]
+    if not any(isinstance(value, get_origin(one) or one) for one in kinds):
+        raise TypeError(f"{value!r} is no {kind}")
+    return value
 
 
 def report_skipped_step(replica: Replica, loss: Tensor | None = None) -> None:
