@@ -171,7 +171,7 @@ class _Distributed:
     _copies: EvaluatedCopies | None  # None unless the best model is needed, and the worker has a folder
     _limit: int | None = None  # inside of `_own_rotation`, the script's ``save_total_limit``
     _flow: _RunFlow
-    _logs: RunLogs
+    _run_logs: RunLogs
     _data_state: dict[str, Any] | None  # inside of `_saving`, if the run has several workers
     _plan: PassPlan
     _steps: Steps  # of the present epoch
@@ -232,7 +232,7 @@ class _Distributed:
         self._plan = PassPlan(start=self._start.skipped, stop=max_steps, short_step=_version() >= SHORT_STEP)
         if self._checkpoints is not None:
             self._continue_progress(self._checkpoints)
-        self._logs = RunLogs(replica, self.state)
+        self._run_logs = RunLogs(replica, self.state)
         return self._start.epoch, 0
 
     def _begin_in_run(self, checkpoints: RunCheckpoints, steps_per_epoch: int) -> None:
@@ -409,7 +409,7 @@ class _Distributed:
         this: Any = super()
         operations = 0 if inputs is FILLER else this.floating_point_ops(inputs)
         if self.replica is not None:
-            self._logs.add_work(operations=operations)
+            self._run_logs.add_work(operations=operations)
         return operations
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
@@ -417,7 +417,7 @@ class _Distributed:
         if inputs is not FILLER:
             before = self.state.num_input_tokens_seen
             this._track_num_input_tokens(inputs)
-            self._logs.add_work(tokens=self.state.num_input_tokens_seen - before)
+            self._run_logs.add_work(tokens=self.state.num_input_tokens_seen - before)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         this: Any = super()
@@ -431,13 +431,13 @@ class _Distributed:
             control.should_log = control.should_evaluate = control.should_save = False
         elif self._checkpoints is not None and 0 < self.state.global_step <= self._checkpoints.done:
             control.should_evaluate = control.should_save = False  # an earlier process has, with the model of that step
-        self._logs.before_log(self.state.global_step - vars(self)["_globalstep_last_logged"])
+        self._run_logs.before_log(self.state.global_step - vars(self)["_globalstep_last_logged"])
         is_due = control.should_evaluate or control.should_save
         # once for both, so that a checkpoint has the parameters that were evaluated
         with self._saving() if is_due else contextlib.nullcontext():
             step = self.state.global_step
             if is_due and replica.worker.terms.has_several and not replica.worker.left:  # this one may have been away
-                step = max(step, min(self._start.step + self._logs.run_steps(replica), self.state.max_steps - 1))
+                step = max(step, min(self._start.step + self._run_logs.run_steps(replica), self.state.max_steps - 1))
             *earlier, last = self._flow.take_due(step)
             for number in earlier:
                 with self._flow.at(number):
@@ -445,7 +445,7 @@ class _Distributed:
                     self.callback_handler.on_save(self.args, self.state, control)
                 control.should_save = True
             with self._flow.at(last):
-                if control.should_log and (loss := self._logs.loss_without_own_step()) is not None:
+                if control.should_log and (loss := self._run_logs.loss_without_own_step()) is not None:
                     self.log({"loss": loss, "learning_rate": this._get_learning_rate()})
                 this._maybe_log_save_evaluate(*args, **kwargs)
             if is_due:
@@ -505,7 +505,7 @@ class _Distributed:
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         this: Any = super()
         if self.replica is not None:
-            self._logs.complete(logs)
+            self._run_logs.complete(logs)
         this.log(logs, *args, **kwargs)
 
     # the end
@@ -529,7 +529,7 @@ class _Distributed:
         if text := result.share("best checkpoint", dumps_note({name: getattr(state, name) for name in BEST}, float)):
             vars(state).update({name: value for name, value in json.loads(text).items() if name in BEST})
         own_loss = vars(self)["_total_loss_scalar"] + vars(self)["_tr_loss"].item()
-        self._logs.before_end(result.ending.others if result.ending else None, own_loss, examples=args[1])
+        self._run_logs.before_end(result.ending.others if result.ending else None, own_loss, examples=args[1])
         with self._own_rotation() if is_main else contextlib.nullcontext():
             output = this._finalize_training(*args)
         if checkpoints and is_main and self.args.save_total_limit == 1 and state.best_model_checkpoint is not None:
@@ -685,7 +685,7 @@ class _RunFlow(DefaultFlowCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         self.trainer._losses.clear()
-        self.trainer._logs.add_step()
+        self.trainer._run_logs.add_step()
         step = self.trainer.replica.passes.position
         if step >= state.max_steps and self.trainer._steps.has_more():  # one that another worker has returned
             step = state.max_steps - 1
