@@ -7,6 +7,7 @@ import torch
 import offbeat as ob
 from offbeat.runtime.protocol.checks import Checks
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.course import Course
 from offbeat.runtime.protocol.dispatcher import Dispatcher
 from offbeat.runtime.protocol.frames import Progress
 from offbeat.runtime.protocol.leases import Leases
@@ -59,9 +60,13 @@ def test_a_merged_report_has_every_field():
     assert (total.objective, total.load) == ("fixed", FULL.load)
 
 
+def checks_of(leases):
+    return Checks(Course(RunConfig(), leases, (), 0.0, False))
+
+
 @pytest.mark.parametrize(("other", "differ"), [([1.0, 2.0001], False), ([1.0, 2.2], True), ([1.0], True)])
 def test_models_differ_by_the_way_that_they_have_come(other, differ):
-    checks = Checks(Leases())
+    checks = checks_of(Leases())
     assert not checks.observe(0, Progress(marks=[(0, [1.0, 1.0]), (16, [1.0, 2.0])]))
     assert bool(checks.observe(1, Progress(marks=[(16, other)]))) == differ
     assert [shortfall.is_failure for shortfall in checks.shortfalls()] == [True] * differ
@@ -76,7 +81,7 @@ def test_minibatches_that_were_never_used_fail_a_run_if_they_are_many(lost, is_f
     leases.use(1, grant.leases)
     Dispatcher(leases).answer(1, LeaseRequest(minibatches=1))
     leases.leave(0)
-    (shortfall,) = Checks(leases).shortfalls()
+    (shortfall,) = checks_of(leases).shortfalls()
     assert (f"never used: {lost}." in shortfall.text, shortfall.is_failure) == (True, is_failure)
 
 

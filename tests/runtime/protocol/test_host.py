@@ -91,7 +91,9 @@ def test_a_restarted_host_waits_for_all_workers_although_the_first_one_does_the_
 
 def test_a_restarted_host_waits_for_a_launched_worker_that_its_snapshot_lacks() -> None:
     host = Invited()
+    host.machine.course.begin()  # as when worker 0 is late
     host.enter(1)
+    host.lease(1, 1)
     host = restarted(host.snapshot())
     host.enter(1)
     host.finish(1)

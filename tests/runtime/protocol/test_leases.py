@@ -14,7 +14,6 @@ from offbeat.runtime.protocol.leases import KEPT, Leases
 from offbeat.runtime.protocol.minibatches import COUNTED, TASK, Lease, Opening
 from offbeat.runtime.protocol.requests import (
     AskEpoch,
-    CheckIn,
     EndPass,
     Grant,
     Handback,
@@ -147,7 +146,7 @@ def test_workers_that_are_ahead_of_a_snapshot_complete_its_passes() -> None:
     resumed = Leases()
     resumed.load(leases.state())  # the worker has gone through two passes meanwhile
     resumed.join(0)
-    Dispatcher(resumed).answer(0, CheckIn(handback=Handback(finished=[pass_(0), pass_(1)])))
+    resumed.repeat(0, [pass_(0), pass_(1)])
     taken = [draw(resumed, 0, pass_(2), 4) for _ in range(3)]
     assert taken == [[(2, k) for k in range(4)], [(0, 1), (0, 2), (0, 3)], [(1, k) for k in range(4)]]
 
@@ -206,7 +205,7 @@ def test_a_pass_ends_for_all_workers_where_one_has_found_its_end() -> None:
     assert draw(leases, 1, pass_(0, None), 3) == [(0, 3), (0, 4), (0, 5)]
     Dispatcher(leases).answer(1, EndPass(pass_(0, None), 4))
     leases.give_back(1, [Lease(COUNTED, 0, 4), Lease(COUNTED, 0, 5)])
-    assert Dispatcher(leases).answer(0, LeaseRequest(pass_(0, None), minibatches=5)) == Grant([])
+    assert Dispatcher(leases).answer(0, LeaseRequest(pass_(0, None), minibatches=5)).leases == []
     resumed = Leases()
     resumed.load(leases.state())
     assert resumed.passes[COUNTED, 0].end == 4
@@ -247,7 +246,7 @@ def test_the_epoch_advances_when_all_its_passes_are_over() -> None:
     leases.open(0, pass_(3, series=1))
     assert leases.epoch() == 3
     leases.open(0, pass_(9))  # which belongs to no epoch
-    assert Dispatcher(leases).answer(0, AskEpoch()) == RunEpoch(epoch=3)
+    assert Dispatcher(leases).answer(0, AskEpoch()).epoch == 3
 
 
 @pytest.mark.parametrize("opening", [pass_(-1), pass_(0, -1)])
@@ -323,7 +322,7 @@ def schedule(seed: int, breaks: float) -> Counter[tuple[int, int]]:
                 leases.load(saved[0])
                 for living in pass_of:
                     leases.join(living)
-                    Dispatcher(leases).answer(living, CheckIn(handback=Handback(finished=completed[living])))
+                    leases.repeat(living, completed[living])
             case "break":
                 leases.give_back(worker, held)
                 pass_of[worker], served[worker] = pass_of[worker] + 1, False
@@ -377,7 +376,8 @@ def test_a_run_whose_minibatches_are_used_up_stays_in_its_epoch() -> None:
         assert not Dispatcher(leases).answer(0, AskEpoch()).complete
         draw(leases, 0, pass_(epoch, series=0), 4)
         use(leases, 0)
-    assert Dispatcher(leases).answer(0, AskEpoch()) == RunEpoch(epoch=1, complete=True)
+    answer = Dispatcher(leases).answer(0, AskEpoch())
+    assert (answer.epoch, answer.stopped, answer.complete) == (1, False, True)
     for epoch in range(2, 5):
         assert draw(leases, 0, pass_(epoch, series=0)) == []
     assert leases.epoch() == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from typing import Any, get_args
+from unittest.mock import Mock
 
 import pytest
 
@@ -24,7 +25,7 @@ REQUESTS = (
     r.CheckIn(), r.LeaseRequest(PASS, 2), r.AskPlace(PASS), r.EndPass(PASS, 3), r.SkipFirst(PASS, 1), r.KeepLast(PASS),
     r.CompareData(PASS, [Column(0, 0.0, [1.0])]), r.AskEpoch(2), r.StopRun(), r.AskDone(0), r.ContinueFrom(Done(0, 1, 4, [])),
     r.ReadNote("best"), r.WriteNote("best", "a"), r.ShareRates(SharedRates(1, 0, 1, 0, (0.1,), (1.0,))),
-    r.AddPart(Part((0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(),
+    r.AddPart(Part((0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(), r.Tell("it is late"),
 )  # fmt: skip
 each_request = pytest.mark.parametrize("asked", REQUESTS, ids=lambda asked: type(asked).__name__)
 
@@ -64,7 +65,9 @@ def test_any_request_returns_leases(asked: r.HostRequest[Any]) -> None:
 
 @each_request
 def test_a_refusal_is_an_answer_of_the_same_class(asked: r.HostRequest[Any]) -> None:
-    answer = joined().answer(0, asked.carrying(r.Handback(finished=[PASS._replace(number=-1)])))
+    run = joined()
+    run.leases.take_back = Mock(side_effect=ValueError("it must be at least 0"))
+    answer = run.answer(0, asked)
     assert type(answer) is asked.answer_kind
     assert "must be at least 0" in answer.bulletin.refused
 

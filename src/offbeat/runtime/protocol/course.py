@@ -6,6 +6,7 @@ Worker 0 is the *main* worker of a run of scripts. Its script gives the run its 
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from enum import StrEnum, auto
 
 from .config import RunConfig
@@ -27,10 +28,11 @@ class End(StrEnum):
 
 
 class Course:
-    """Of a run with these ``leases``, from the time ``now`` on. ``resumed``: an earlier process has hosted it."""
+    """Of a run with these ``leases`` and ``joined`` workers, from the time ``now`` on. ``resumed``: an earlier process
+    has hosted it."""
 
-    def __init__(self, config: RunConfig, leases: Leases, now: float, resumed: bool) -> None:
-        self.config, self.leases = config, leases
+    def __init__(self, config: RunConfig, leases: Leases, joined: Collection[int], now: float, resumed: bool) -> None:
+        self.config, self.leases, self.joined = config, leases, joined
         self.has_main = False  # whether its workers are scripts. Those of a task are all alike.
         self.has_begun = False  # whether the main worker has, since the workers were last started
         self.waiting: dict[int, float] = {}  # since when each worker has waited for that
@@ -57,7 +59,7 @@ class Course:
     @property
     def patience(self) -> float:
         """The seconds for which workers wait for the start."""
-        return MAIN_PATIENCE if self.config.has_launcher or 0 in self.leases.held else self.config.linger
+        return MAIN_PATIENCE if self.config.has_launcher or 0 in self.joined else self.config.linger
 
     def finish(self, worker: int) -> None:
         """Record that a worker's training loop has ended."""
@@ -69,7 +71,7 @@ class Course:
 
     def idle(self, now: float) -> float:
         """Seconds since the last worker left; 0 while a worker is joined."""
-        return 0.0 if self.leases.held else now - self.idle_since
+        return 0.0 if self.joined else now - self.idle_since
 
     def end(self, now: float, gradients: int) -> End:
         """The state of a run that has had so many ``gradients``."""
@@ -77,7 +79,7 @@ class Course:
         has_lingered = self.idle(now) >= config.linger
         if self.waiting:
             return End.AWAITS_START
-        if leases.held:
+        if self.joined:
             return End.TRAINING
         is_used = leases.used >= (config.gradients or math.inf)
         has_ended, is_trained = is_used or len(self.finished) >= config.workers, self.is_trained(gradients)

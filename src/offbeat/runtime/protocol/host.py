@@ -91,12 +91,12 @@ class HostMachine(ABC, Generic[S]):
         self._effects: list[Effect] = []
         self.leases = Leases(config.gradients, config.workers)
         self.dispatcher = Dispatcher(self.leases)
-        self.course = Course(config, self.leases, now, resumed)
+        self.sessions: dict[int, S] = {}  # workers that have joined
+        self.course = Course(config, self.leases, self.sessions, now, resumed)
         self.dispatcher.holds_back = lambda worker: self.course.holds_back(worker, self.now)
         self.records = Records(self.course, self.dispatcher, self._emit, lambda: self.seconds)
         self.admission = Admission(config, parse, self.kind)
         self.links: dict[Link, S] = {}  # all open connections
-        self.sessions: dict[int, S] = {}  # workers that have joined
         self.transfers = StateTransfers(
             config,
             self.links,
@@ -831,7 +831,7 @@ class HostMachine(ABC, Generic[S]):
             self.dispatcher.notes.texts.pop(START, None)
         course = self.course
         course.finished = set() if restarted else set(content["finished"])
-        course.has_begun = not restarted and bool(self.gradients)
+        course.has_begun = not restarted and bool(self.gradients or self.leases.passes)
         # guests outlive a launcher
         course.stranded = course.launched_with_guests.union(
             joined if self.config.has_invitation or not restarted else ()

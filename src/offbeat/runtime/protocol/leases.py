@@ -328,7 +328,7 @@ class Leases:
         """Let any worker have what is left of passes that one has ``finished``. Raises ``ValueError`` as `open`."""
         for opening in finished:
             if opening.series == COUNTED:  # those in between were evaluations
-                self.came[worker, COUNTED] = opening.number
+                self.came[worker, COUNTED] = max(opening.number, self.came.get((worker, COUNTED), 0))
             self._lead_to(worker, opening)
             self._register(opening)
             if (pass_ := self.passes.get(opening.key)) is not None:
