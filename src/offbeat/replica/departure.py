@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from ..runtime.protocol.values import Values
 from .data.passes import Passes
 from .exit import Duties
+from .intervals import Intervals
 from .kept import KeptObjects
 from .model_sync import ModelSync
 from .stepper import Stepper
@@ -21,6 +22,7 @@ class Departure(Duties):
     passes: Passes
     stepper: Stepper
     kept: KeptObjects
+    intervals: Intervals
     files: WorkerFiles | None
 
     def may_hand_in(self, done: bool) -> bool:
@@ -31,6 +33,7 @@ class Departure(Duties):
 
     def close_passes(self) -> None:
         self.passes.skips.close()
+        self.intervals.close()
 
     @property
     def values(self) -> Values | None:

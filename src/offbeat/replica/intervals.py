@@ -28,6 +28,7 @@ class Intervals:
         self._answers: dict[int, tuple[object, list[int]]] = {}  # by interval: when the last call was, and its result
         if not passes.worker.terms.worker:  # now, because the script may first ask when the worker has left
             kept.add("intervals", self._reached)
+            passes.keeps_last = bool(self._reached)  # after a restart, before the script's first step
 
     def new_steps(self) -> range:
         """See `Replica.new_steps`."""
@@ -57,3 +58,11 @@ class Intervals:
                 passes.report_missed(f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}")
             self._answers[interval] = now, steps[len(missed) :]
         return [] if passes.ranks.rank else list(self._answers[interval][1])
+
+    def close(self) -> None:
+        """Name the run's last step if the script has not had it, as when it was stopped in that step."""
+        passes = self.passes
+        if passes.alone or not passes.is_at_end or passes.has_plain_epochs:
+            return
+        if any(last < passes.global_step for last in self._reached.values()):
+            passes.warn_host("last step", passes.missed(f"step {passes.global_step}"))

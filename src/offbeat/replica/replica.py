@@ -210,7 +210,7 @@ class Replica(Optimizer):
         self._kept = KeptObjects(passes)
         self._intervals = Intervals(passes, self._kept)
         self._stepper = Stepper(passes, self._sync, self._rates, watchdog, restored)
-        guard.take_on(Departure(self._sync, passes, self._stepper, self._kept, self._files))
+        guard.take_on(Departure(self._sync, passes, self._stepper, self._kept, self._intervals, self._files))
 
         register(worker, rendezvous)
         if self.id and is_prepared(module) and not binding.optional:  # an integration passes an optional one

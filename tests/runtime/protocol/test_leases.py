@@ -148,7 +148,7 @@ def test_workers_that_are_ahead_of_a_snapshot_complete_its_passes() -> None:
     resumed.join(0)
     resumed.repeat(0, [pass_(0), pass_(1)])
     taken = [draw(resumed, 0, pass_(2), 4) for _ in range(3)]
-    assert taken == [[(2, k) for k in range(4)], [(0, 1), (0, 2), (0, 3)], [(1, k) for k in range(4)]]
+    assert taken == [[(0, 1), (0, 2), (0, 3)], [(1, k) for k in range(4)], [(2, k) for k in range(4)]]
 
 
 def test_a_late_worker_gets_one_minibatch_of_the_current_pass_for_each_that_is_over() -> None:
@@ -327,7 +327,10 @@ def schedule(seed: int, breaks: float) -> Counter[tuple[int, int]]:
                 leases.give_back(worker, held)
                 pass_of[worker], served[worker] = pass_of[worker] + 1, False
         assert leases.leased == sum(map(len, leases.held.values()))
-    return counts
+    # one that has failed once is owed, and the run says so, if only workers with failures have come for it since
+    owed = [(number, index) for (_, number), left in leases.passes.items() for index in left.retries]
+    assert breaks or leases.unused == len(owed)
+    return counts + Counter(owed)
 
 
 @given(st.integers(0, 2**32))

@@ -328,9 +328,14 @@ class Passes:
             self.worker.report.warnings.append(text[:2000])
         self.warn_once(kind, f"worker {self.worker.terms.worker}: {text}")
 
+    @staticmethod
+    def missed(what: str) -> str:
+        """The warning that the main worker has not been there for ``what``."""
+        return f"it has missed {what}, and with it what its script does there, such as saving"
+
     def report_missed(self, what: str) -> None:
-        """Tell the terminals that the main worker has not been there for ``what``."""
-        text = f"it has missed {what}, and with it what its script does there, such as saving"
+        """Tell the terminals at once that the main worker has `missed` something."""
+        text = self.missed(what)
         self.warn_once(text, f"worker 0: {text}")
         if not self.worker.left:
             self.request(Tell(text))

@@ -290,7 +290,9 @@ class Leases:
 
     @property
     def has_begun(self) -> bool:
-        return bool(self.used or self.leased) or any(any(pass_.streamed.values()) for pass_ in self.passes.values())
+        """Whether the run has its start: a minibatch was leased, here or before the snapshot."""
+        was_leased = (any(p.streamed.values()) or p.returned for p in self.passes.values())
+        return bool(self.used or self.leased) or any(was_leased)
 
     def is_ahead(self, worker: int, key: Key) -> bool:
         """Whether the run has yet to come to a pass, and the script of ``worker`` has not gone through the newest one."""
@@ -461,17 +463,23 @@ class Leases:
         count = int(min(count, self.left))
         if self.stopped or opening is None or worker not in self.held or count < 1:
             return Grant([])
+        others = sorted(
+            number
+            for (series, number), pass_ in self.passes.items()
+            if series == opening.series and number != opening.number and pass_.length == opening.length is not None
+        )
+        for number in [] if this_pass_only else others:  # a run that has gone back repeats its passes in their order
+            key, pass_ = (opening.series, number), self.passes[opening.series, number]
+            is_owed = number < opening.number and pass_.drained and pass_.new > max(self.workers, len(self.held))
+            if is_owed and (leases := self._draw(worker, key, count)):
+                self.starved.discard(worker)
+                return Grant(leases, pass_.order)
         own = self.passes.get(opening.key)
         if own is not None and (leases := self._draw(worker, opening.key, count, stride)):
             self.starved.discard(worker)
             return Grant(leases, own.order)
         if own is not None:
             own.drained = True
-        others = sorted(
-            number
-            for (series, number), pass_ in self.passes.items()
-            if series == opening.series and number != opening.number and pass_.length == opening.length is not None
-        )
         for number in [] if this_pass_only else others:
             key, pass_ = (opening.series, number), self.passes[opening.series, number]
             later = number > opening.number
@@ -531,9 +539,9 @@ class Leases:
 
     def _is_sound(self, worker: int, default: bool) -> bool:
         """Whether a worker has used a minibatch since one last failed there. If not, its card may be to blame, so second
-        attempts are left to other workers, if the run has any."""
-        is_alone = self.workers == 1 and not worker and all(other == worker for other, _ in self.came)
-        return is_alone or self._sound.get(worker, default)
+        attempts are left to other workers, if the run has any that may be sound."""
+        others = {*range(self.workers), *(other for other, _ in self.came)} - {worker}
+        return self._sound.get(worker, default) or not any(self._sound.get(other, True) for other in others)
 
     def offer(self, worker: int, leases: Sequence[Lease], trained: Iterable[Opening] = ()) -> None:
         """Record that a worker's script has skipped minibatches or items of a stream, and has ``trained`` in passes."""
