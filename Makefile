@@ -33,8 +33,8 @@ demo: .venv/demo
 QUICK := tests/base tests/core tests/kernels tests/model tests/simulator tests/runtime/protocol tests/auto/test_watchdog.py \
 	tests/methods/test_conformance.py tests/methods/test_laws.py tests/replica/test_replica.py tests/system/test_examples.py \
 	tests/system/test_ledger.py tests/replica/test_custody.py
-# The default method, and how a worker leaves. They would take too long under Wine, or need signals.
-DEFAULT := tests/methods/added_moves tests/replica/test_exit.py
+# The default method, how a worker leaves, and scripts on unreliable PCs. They would take too long under Wine, or need signals.
+DEFAULT := tests/methods/added_moves tests/replica/test_exit.py tests/system/test_home.py tests/system/test_world.py
 test: .venv/test
 	$(BIN)/python -m pytest $(PARALLEL) $(QUICK) $(DEFAULT) tests/project/test_matrix.py -m "not matrix and not further"
 

@@ -6,6 +6,7 @@ save the result, and tell the others by a note what it has saved.
 
 from __future__ import annotations
 
+import contextlib
 from typing import Literal
 
 import torch
@@ -17,10 +18,13 @@ from ..protocol import frames as f
 from ..protocol.done import Tally
 from ..protocol.form import Form
 from ..protocol.requests import note_request
-from ..rendezvous import Rendezvous
+from ..rendezvous import Address, Rendezvous
 from .driver import Driver
 from .host_link import HostLink
 from .own_model import OwnModel
+
+PAUSES = 0.1, 0.4
+"""Seconds between attempts to connect. A link that fails for a moment must not cost the script the run's result."""
 
 
 class Ending:
@@ -32,12 +36,19 @@ class Ending:
         self._has_values = False  # see `EndReached.has_values`
         self.network = run.system.network(run.token, run.timeout)
         try:
-            self.hosts += (HostLink(self.network, server, "the host") for server in run.servers)
+            self.hosts += (self._connect(run, server) for server in run.servers)
             self.wait("now")
         except BaseException:
             self.close()
             raise
         self.network.background()
+
+    def _connect(self, run: Rendezvous, server: Address) -> HostLink:
+        for pause in PAUSES:
+            with contextlib.suppress(LinkLost):
+                return HostLink(self.network, server, "the host")
+            run.system.sleep(pause)
+        return HostLink(self.network, server, "the host")
 
     def wait(self, stage: Literal["now", "trained", "saved"]) -> None:
         """Wait for a stage of the end: see `frames.AwaitEnd`."""
