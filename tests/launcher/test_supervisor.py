@@ -34,6 +34,7 @@ from offbeat.launcher.supervisor import (
     RunOutcome,
     Supervisor,
 )
+from offbeat.runtime.protocol.course import End
 from offbeat.runtime.shutdown import GRACE, INCOMPLETE
 
 KILLED = -signal.SIGKILL
@@ -717,6 +718,32 @@ def test_paused_workers_are_started_again_when_the_pause_is_over(is_guest: bool,
             run.exit("worker 0")
             run.exit("worker 1")
         assert (run.start_count("worker 1"), run.machine.phase) == (starts + 1, Phase.RUNNING)
+
+
+@pytest.mark.parametrize("how", ["paused", "stopped"])
+def test_worker_0_runs_once_more_if_it_is_away_when_the_others_have_finished(how: str) -> None:
+    run = FakeRun.with_joined_workers(workers=1, has_others=True)
+    if how == "paused":
+        run(Paused(True))
+        run.exit_terminated()
+    else:
+        stop_worker(run, 0)
+    run.wait(60)
+    assert run.start_count("worker 0") == 1
+    run.more["end"] = End.AWAITS_MAIN
+    for _ in range(3):
+        run.send_status()
+        run.wait(1)
+    assert (run.start_count("worker 0"), run.effects.count(Terminate("worker 0"))) == (2, how == "paused")
+    assert run.messages().count("worker 0 runs once more") == 1
+
+
+def test_a_run_fails_if_others_wait_for_a_worker_0_that_has_ended() -> None:
+    run = FakeRun(more={"end": End.AWAITS_START})
+    run(Listening("server 0"))
+    run.exit("worker 0")
+    expect_end(run, RunOutcome.FAILED)
+    assert "the run begins where the script of worker 0 says" in run.machine.why
 
 
 def test_a_run_can_end_while_this_machine_is_paused() -> None:

@@ -12,7 +12,7 @@ import pytest
 from offbeat.runtime.protocol import checks, dispatcher, epoch_sums, leases, records, screen
 from offbeat.runtime.worker import pass_history
 from offbeat.runtime.worker.driver import Driver
-from tests.system.disaster.schedule import Run, Slope, unmeasured
+from tests.system.disaster.schedule import Run, Slope
 
 CONTAINERS = list, dict, set, frozenset, tuple, deque
 LENGTH, YOUNG, OLD = 6, 30, 90
@@ -72,9 +72,8 @@ def test_nothing_grows_with_the_age_of_a_run(kind: str, monkeypatch: pytest.Monk
     for module in checks, dispatcher, epoch_sums, leases, pass_history, records, screen:
         monkeypatch.setattr(module, "KEPT", 4)
     monkeypatch.setattr("offbeat.auto.watchdog.WINDOW", 4)
-    with unmeasured():
-        run = AgingRun(1, kinds=[kind])
-        run.age()
+    run = AgingRun(1, kinds=[kind])
+    run.age()
     young, old = run.measured[YOUNG], run.measured[OLD]
     assert sum(young.values()) > 100
     assert not {name: (young[name], size) for name, size in old.items() if size > 1.2 * young[name] + (OLD - YOUNG) / 8}

@@ -30,6 +30,12 @@ MEETINGS = {
         Traits(ema=True), ((30, "cut", 0), (30, "cut", 1))
     ),
     "a guest dies with the last minibatches": Schedule(Traits(), ((117, "leave for good", 1),), (0.3, 1.5)),
+    "the only snapshot is older than the script's checkpoint": Schedule(
+        Traits(checkpoints=True), ((75, "power cut", 0),), snapshots=600
+    ),
+    "the host goes back by epochs, and its worker does not": Schedule(
+        Traits(every=True), ((73, "host crash", 0),), (0.3, 1.5), method="gradients", snapshots=600
+    ),
     "a spare takes over": Schedule(Traits(6, 20), ((0, "stand by", 1), (100, "takeover", 1)), (0.3, 0.9), seed=1),
 }
 

@@ -24,7 +24,6 @@ from offbeat.runtime.worker.worker import Worker
 from tests.support import fake_device
 from tests.support.runs import ForkServer, Processes, time_limit, wait_until
 from tests.system.disaster import accounted
-from tests.system.disaster.schedule import unmeasured
 from tests.system.ledger import threads
 from tests.system.ledger.accounts import SIZE, STRIDE
 from tests.system.ledger.audit import Fault
@@ -150,11 +149,10 @@ def test_the_steps_before_ctrl_c_are_in_the_model(machine: Machine, bits: float)
 def faults_in_dense_schedules() -> Iterator[Fault]:
     """The faults in schedules with several workers, and with small models and no code."""
     for seed in range(100):
-        with unmeasured():
-            run = accounted.AccountedRun(seed)
-            if run.workers > 1 and not (run.is_lossy or run.in_blocks):
-                run.play()
-                yield from run.audit.findings()
+        run = accounted.AccountedRun(seed)
+        if run.workers > 1 and not (run.is_lossy or run.in_blocks):
+            run.play()
+            yield from run.audit.findings()
 
 
 @pytest.mark.parametrize(

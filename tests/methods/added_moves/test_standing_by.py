@@ -1,8 +1,5 @@
 """A real worker stands by: its steps are in the model, its script keeps up with the run, and it takes over."""
 
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -16,7 +13,8 @@ from offbeat.methods.added_moves.fleet import Fleet
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.simulator.replay import replay
 from tests.support.census import use_small_blocks
-from tests.support.runs import connect_worker, wait_until
+from tests.support.runs import connect_worker
+from tests.support.virtual_runs import compute
 
 COPIES, STEPS = 192, 64
 METHOD = ob.AddedMoves(bits=2)
@@ -37,6 +35,11 @@ def _harmful_guests(monkeypatch):
 
 
 @pytest.fixture
+def serve(clock):
+    return clock.serve
+
+
+@pytest.fixture
 def run(serve):
     return serve(RunConfig(METHOD, workers=2, beat=0.05, transport="tcp"))
 
@@ -49,12 +52,12 @@ def join(run, worker, dtype=torch.float32, **place):
 
 def step(replica, column):
     (-replica.model["w"][:, column].sum()).backward()
-    time.sleep(0.004)
+    compute(replica, 0.004)
     replica.step()
 
 
 def is_standing_by(run):
-    return 1 in run.machine._standing_by and 1 in run.machine._benched and not run.machine.leases.held[1]
+    return 1 in run.machine.leases.standing_by and 1 in run.machine._benched and not run.machine.leases.held[1]
 
 
 def train(replica, before_step=lambda replica, taken: None):
@@ -71,20 +74,20 @@ def train(replica, before_step=lambda replica, taken: None):
 
 
 def together(run, main, guest):
-    with ThreadPoolExecutor(2) as pool:
-        results = [future.result() for future in [pool.submit(main), pool.submit(guest)]]
+    results = run.clock.together(main, guest)
     run.join()
     return results
 
 
 def held_until(condition, run):
-    """A `before_step` that keeps the main worker from using up a pass before ``condition`` holds, unless the guest
-    has left. Its rounds go on."""
+    """A `before_step` that slows the main worker down until ``condition`` holds, so that it does not use up a pass
+    before, unless the guest has left. Its rounds go on."""
 
     def before_step(replica, taken):
-        end = time.perf_counter() + (0.0 if taken < 8 else 1.0)
-        while 1 in run.machine.sessions and not condition(run) and time.perf_counter() < end:
-            time.sleep(0.01)
+        if taken >= 8 and 1 in run.machine.sessions and not condition(run):
+            end = run.clock.now() + 1.0
+            while not condition(run) and run.clock.now() < end:
+                run.clock.sleep(0.01)
 
     return before_step
 
@@ -139,18 +142,18 @@ def test_it_takes_over_when_the_other_worker_leaves(serve):
 def test_it_takes_over_while_the_other_worker_hangs(run, monkeypatch):
     monkeypatch.setattr(timetable, "STALLED", 0.1)
     main, guest, hold = join(run, 0), join(run, 1), held_until(is_standing_by, run)
-    has_hung = threading.Event()
+    has_hung = []
 
     def hang(replica, taken):
-        if not has_hung.is_set():
+        if not has_hung:
             hold(replica, taken)
-        if is_standing_by(run) and not has_hung.is_set():
+        if is_standing_by(run) and not has_hung:
             before = run.machine.records.steps[1]
-            wait_until(lambda: run.machine.records.steps[1] > before + 5, "steps of the guest")
-            has_hung.set()
+            run.wait_until(lambda: run.machine.records.steps[1] > before + 5, "steps of the guest")
+            has_hung.append(True)
 
     together(run, lambda: train(main, hang), lambda: train(guest))
-    assert has_hung.is_set()
+    assert has_hung
     assert is_whole(torch.load(run.folder / "model.pt")["w"])
 
 
@@ -172,21 +175,22 @@ def test_a_worker_that_must_take_part_never_stands_by(run, reason):
 
 def test_a_run_in_which_a_worker_has_stood_by_and_returned_is_replayed(serve, monkeypatch):
     method, problem = ob.AddedMoves(ob.SGD(0.02 * ob.Cosine(300)), bits=2), ob.tasks.Quadratic(d=400)
-    run, joined = serve(RunConfig(method, workers=2, beat=0.05, gradients=300, transport="tcp")), threading.Barrier(2)
-    hold, is_called = held_until(is_standing_by, run), threading.Event()
+    run = serve(RunConfig(method, workers=2, beat=0.05, gradients=300, transport="tcp"))
+    joined = run.clock.barrier(2)
+    hold, is_called = held_until(is_standing_by, run), []
 
     def work(number):
         worker = connect_worker(run.rendezvous(number), problem)
-        joined.wait(60)
-        while (lease := worker.draw()) is not None:
-            worker.book.begin(lease)
-            if number == 0 and not is_called.is_set():
+        joined()
+        while (ticket := worker.draw()) is not None:
+            worker.use(ticket)
+            if number == 0 and not is_called:
                 hold(None, worker.node.step)
                 if is_standing_by(run):
                     monkeypatch.setattr(Fleet, "chosen", lambda fleet, may_change=True: [*fleet.candidates])
-                    is_called.set()
+                    is_called.append(True)
             g, loss = problem.grad(worker.x, number, worker.node.step)
-            time.sleep(0.002)
+            run.clock.sleep(0.002)
             worker.step(g, float(loss))
         worker.leave(True)
 
@@ -198,8 +202,8 @@ def test_a_run_in_which_a_worker_has_stood_by_and_returned_is_replayed(serve, mo
 
 def test_a_worker_that_is_stopped_while_it_stands_by_leaves_in_good_order_and_the_run_is_resumed(serve, run):
     main, guest, hold = join(run, 0), join(run, 1), held_until(is_standing_by, run)
-    is_stopped = threading.Event()
-    guest.worker.conduct = guest.worker.conduct._replace(is_stopped=is_stopped.is_set)
+    is_stopped = []
+    guest.worker.conduct = guest.worker.conduct._replace(is_stopped=lambda: bool(is_stopped))
 
     def work(replica):
         for _ in replica.epochs(2):
@@ -208,15 +212,14 @@ def test_a_worker_that_is_stopped_while_it_stands_by_leaves_in_good_order_and_th
                 if replica is main:
                     hold(main, taken)
                 if is_standing_by(run):
-                    is_stopped.set()
-                if is_stopped.is_set():
-                    wait_until(lambda: replica is guest or 1 not in run.machine.sessions, "the guest's end")
+                    is_stopped.append(True)
+                if is_stopped:
+                    run.wait_until(lambda: replica is guest or 1 not in run.machine.sessions, "the guest's end")
                     return replica.leave(done=False)
         raise AssertionError("the guest has never stood by")
 
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(work, (main, guest)))
-    wait_until(lambda: not run.machine.sessions, "the end of both workers")
+    run.clock.map(work, (main, guest))
+    run.wait_until(lambda: not run.machine.sessions, "the end of both workers")
     run.stop()
     assert not any(each.what == "crashed" for each in run.trace().incidents)
     run, used = serve(RunConfig(METHOD, workers=2, beat=0.05, transport="tcp"), resume=True), run.machine.leases.used
@@ -235,7 +238,7 @@ def test_the_leases_know_who_stands_by(serve, run, is_resumed):
             if i == 3:
                 break
         first.leave(done=False)
-        wait_until(lambda: not run.machine.sessions, "the worker's end")
+        run.wait_until(lambda: not run.machine.sessions, "the worker's end")
         run.stop()
         run = serve(RunConfig(METHOD, workers=2, beat=0.05, transport="tcp"), resume=True)
         assert run.machine.leases.used == 4

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from offbeat.runtime.protocol.dispatcher import Dispatcher
+from offbeat.runtime.protocol.done import Done
 from offbeat.runtime.protocol.leases import KEPT, Leases
 from offbeat.runtime.protocol.minibatches import COUNTED, TASK, Lease, Opening
 from offbeat.runtime.protocol.requests import (
@@ -408,6 +409,39 @@ def test_minibatches_used_before_the_run_are_skipped_once() -> None:
     assert whole.epoch() == 1
     Dispatcher(leases).answer(0, SkipFirst(Opening(0, 4, 10, "order"), -1))
     assert leases.passes[0, 4].next == 0
+
+
+def test_a_checkpoint_does_not_move_a_run_whose_snapshot_has_only_its_start() -> None:
+    leases, resumed = new_leases(0), Leases()
+    draw(leases, 0, pass_(0, series=0))
+    resumed.load(leases.state())
+    resumed.join(0)
+    resumed.continue_from(Done(series=0, passes=3, length=4, rests=()))
+    assert (resumed.epoch(), resumed.skipped) == (0, 0)
+
+
+def test_a_worker_that_is_ahead_waits_for_the_others_and_alone_repeats_what_nobody_has_opened() -> None:
+    dispatcher = Dispatcher(leases := new_leases(0, 1))
+    assert dispatcher.answer(0, LeaseRequest(pass_(0, series=0), 1)).leases == [Lease(0, 0, 0)]
+    use(leases, 0)
+    ahead = LeaseRequest(pass_(3, series=0), 4)
+    assert dispatcher.answer(1, ahead).bulletin.waits
+    assert leases.epoch() == 0
+    dispatcher.leave(0)
+    numbers = []
+    while granted := dispatcher.answer(1, ahead).leases:
+        numbers += [lease.number for lease in granted]
+        use(leases, 1)
+    assert numbers == [0] * 3 + [1] * 4 + [2] * 4 + [3] * 4
+
+
+def test_a_failed_minibatch_is_left_to_a_worker_whose_card_works() -> None:
+    leases = new_leases(0, 1)
+    assert draw(leases, 0, pass_(0, 2)) + draw(leases, 1, pass_(0, 2)) == [(0, 0), (0, 1)]
+    use(leases, 0)
+    assert leases.fail(1, list(leases.held[1])) == []
+    assert (draw(leases, 1, pass_(0, 2)), leases.unused) == ([], 1)
+    assert draw(leases, 0, pass_(0, 2)) == [(0, 1)]
 
 
 def test_a_stopped_run_leases_nothing_even_after_a_resume() -> None:

@@ -309,9 +309,9 @@ class Passes:
 
     def first_note(self, name: str, text: str | None) -> str:
         """As `note`, but a text that the run has already stays."""
-        if text := self.request(note_request(name, text, keeps_earlier=True)).text:
-            self._notes[name] = text
-        return text
+        if first := self.request(note_request(name, text, keeps_earlier=True)).text:
+            self._notes[name] = first
+        return first
 
     def request(self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""
