@@ -17,7 +17,7 @@ COMPARISON = "offbeat comparison 1"
 SNAPSHOT = "offbeat snapshot 6"
 WORKER = "offbeat worker 1"
 """The files in which a worker keeps its optimizer's state and its moving average."""
-PROTOCOL = "offbeat protocol 6"
+PROTOCOL = "offbeat protocol 7"
 
 
 class OtherVersion(ValueError):
