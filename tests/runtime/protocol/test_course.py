@@ -63,3 +63,12 @@ def test_a_lost_worker_is_awaited_for_a_while_if_minibatches_are_left(used, end)
     course.finish(0)
     course.lost.add(1)
     assert [course.end(now, used) for now in (0.0, LINGER)] == [end, End.COMPLETE]
+
+
+def test_a_run_that_a_script_has_stopped_ends_although_a_worker_and_minibatches_are_missing():
+    course = Course(RunConfig(workers=2, linger=LINGER), Leases(), (), 0.0, False)
+    train(course, 0, 1)
+    course.finish(0)
+    assert course.end(LINGER, 1) is End.TRAINING
+    course.leases.stopped = True
+    assert [course.end(now, 1) for now in (0.0, LINGER)] == [End.TRAINING, End.COMPLETE]

@@ -82,7 +82,8 @@ class Course:
         if self.joined:
             return End.TRAINING
         is_used = leases.used >= (config.gradients or math.inf)
-        has_ended, is_trained = is_used or len(self.finished) >= config.workers, self.is_trained(gradients)
+        has_ended = is_used or len(self.finished) >= config.workers
+        is_trained = self.is_trained(gradients) or (leases.stopped and bool(self.finished))  # nobody gets the rest
         if self.returning and not has_lingered:
             return End.AWAITS_LOST
         if (has_ended or is_trained) and self.lacks_main and config.has_launcher:
