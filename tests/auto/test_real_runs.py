@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.auto.best import BestModel
 from offbeat.core import compression
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.config import RunConfig
@@ -407,9 +408,10 @@ def test_going_back_is_undone_if_the_script_has_changed_its_loss(clock):
     )
 
 
-def test_an_automatic_run_without_a_saved_model_raises_the_alarm_and_does_not_go_back(clock):
+def test_an_automatic_run_without_a_saved_model_raises_the_alarm_and_does_not_go_back(clock, monkeypatch):
+    monkeypatch.setattr(BestModel, "offer", lambda *_: None)  # else the snapshot of the start is one
     run = clock.serve(RunConfig(beat=0.05, every=1000.0))
-    together(run, lambda worker: train(make(run, worker, lr=0.5), 4, before_step=uphill), 1)
+    together(run, lambda worker: train(make(run, worker, lr=0.5), 8, before_step=uphill), 1)
     # the first leap may be taken for a fault of the machine, depending on where a round ends
     assert [notice.what for notice in run.trace().notices if notice.what != "warning"] == ["alarm", "failed"]
 
