@@ -25,14 +25,15 @@ workers wait and would lose a dead worker's data. Leases travel with messages th
 within a pass, so a ``break`` does not lengthen the next one. Only streams have fixed shares, because their items cannot
 be read again. Workers compare 16 examples of each dataset. Each reads them twice and uses the difference as its
 tolerance, since a digest would mistake augmentation or rounding for different data. If it is unclear whether the script
-has skipped a minibatch, it counts as used, so that nothing is trained twice.
+has skipped a minibatch, it counts as used, so that nothing is trained twice. The worker's `LeaseBook` has the only record
+of each minibatch. One that has become void while a loader read ahead never reaches the script.
 
 **Schedules.** A registered scheduler gets a subclass whose ``step`` follows the run's position. A wrapper would force
 the script to use another object, and an instance attribute would end up in ``state_dict()``. A learning rate that the
 script sets itself spreads to all workers. No worker owns it, because an owner could die.
 
 **Counters and values.** The run's step number is the place of a minibatch among all leases, so it needs no message.
-Intervals, sums and registered objects go through the host's notes and grants, and none waits for another worker.
+Intervals, sums and registered objects go through the host's notes and grants. Only a sum waits for other workers.
 
 **The end.** `exit` makes the worker leave however its script ends. Only the script knows which pass is its last, so it
 calls ``finish`` to get the final model, which arrives over a second connection (`result`). For the files of a

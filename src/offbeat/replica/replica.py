@@ -313,8 +313,8 @@ class Replica(Optimizer):
         numbers. Calls are matched by ``name``, and then by their order.
 
         It waits for all living workers, and is exact. If a worker has died with its part, or minibatches were
-        computed twice, the result is scaled to the size of the pass, and a warning says so. With ``wait``, it waits at most that many seconds, and then
-        estimates without a warning.
+        computed twice, the result is scaled to the size of the pass, and a warning says so. With ``wait``, it waits at
+        most that many seconds, and then estimates without a warning.
         """
         return reduce(self.passes, value, reduction, name, wait)
 

@@ -271,9 +271,8 @@ class HostMachine(ABC, Generic[S]):
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()
         if self.course.has_begun and self.course.has_main and not had_begun:
-            self._emit(
-                Save()
-            )  # workers keep no copy of the start, so a restarted host would begin with trained weights
+            # workers keep no copy of the start, so a restarted host would begin with trained weights
+            self._emit(Save())
         self._after_event()
         self._drop_old_values()
         self._answer_enders()

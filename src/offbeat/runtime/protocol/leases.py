@@ -4,7 +4,7 @@ A *pass* is one iteration over a loader's data, identified by a series and a num
 reports its length and a digest of its order, and a worker with another length or order is refused. So is one whose
 `Sample` of the data differs. A *lease* assigns one minibatch, an index into the pass, to one worker. It ends when the
 minibatch is used or returned, or when its gradient is not finite. A minibatch whose gradient is not finite twice is
-set aside.
+set aside. The second attempt is left to a worker whose last step was fine.
 
 A minibatch that a script has *skipped*, so that it has led to no step, is offered to the other workers, and is given up
 when all have skipped it. That holds in passes for training: those with the series and length of one in which a worker
@@ -17,6 +17,7 @@ A worker that requests minibatches of a pass receives the first of these that ex
    run is two passes ahead. In the second and later passes of an epoch, they are reserved only for workers that have
    begun such a pass before, because one worker may evaluate alone.
 2. Minibatches of an earlier pass that another worker has completed, such as those returned by a worker that crashed.
+   They come first if much of that pass was never leased, so that a run that has gone back keeps its order.
 3. One minibatch of a later pass, if the worker's loop has had none. So the body of a loop also runs for a worker that
    joins late, and still each minibatch is used once.
 
