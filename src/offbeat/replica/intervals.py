@@ -25,6 +25,7 @@ class Intervals:
         self.passes, self.kept = passes, kept
         self._reached: dict[int, int] = {}  # by interval: the run's step at the last call that was due
         self._listed: int | None = None  # the run's step at the last call of `new_steps`
+        self._is_early = False  # whether the script asks before its step
         self._answers: dict[int, tuple[object, list[int]]] = {}  # by interval: when the last call was, and its result
         if not passes.worker.terms.worker:  # now, because the script may first ask when the worker has left
             kept.add("intervals", self._reached)
@@ -45,9 +46,10 @@ class Intervals:
         passes.keep_last(passes.worker.book.current_pass)
         if passes.worker.terms.worker:
             return []
+        self._is_early = step < passes.position
         now = step, passes.guard.steps  # the run's step stands still at a minibatch that is out of order
         if self._answers.get(interval, (None,))[0] != now:  # else two places in the script ask at the same step
-            last = self._reached.get(interval, passes.origin - (step < passes.position))
+            last = self._reached.get(interval, passes.origin - self._is_early)
             steps = list(range(last + interval - last % interval, step + 1, interval))
             if passes.is_at_end and last < step and step % interval:
                 steps.append(step)
@@ -64,5 +66,5 @@ class Intervals:
         passes = self.passes
         if passes.alone or not passes.is_at_end or passes.has_plain_epochs:
             return
-        if any(last < passes.global_step for last in self._reached.values()):
+        if any(last < passes.global_step - self._is_early for last in self._reached.values()):
             passes.warn_host("last step", passes.missed(f"step {passes.global_step}"))

@@ -18,7 +18,7 @@ KEPT = 100
 
 
 class Stage(Enum):
-    """Where a minibatch is. It goes through the first six in this order, unless it ends in one of the last three."""
+    """Where a minibatch is. It goes through the first six in this order, unless it comes to one of the last four."""
 
     QUEUED = auto()
     LOADED = auto()  # a loader has drawn it
