@@ -280,12 +280,12 @@ def test_a_worker_reports_that_its_host_has_another_protocol(number: int) -> Non
 def test_a_host_refuses_a_worker_with_another_protocol_and_goes_on(serve: Callable[..., ServerThread]) -> None:
     run = serve(RunConfig(ob.methods.ASGD(), workers=1, beat=0.05))
     with socket.create_connection(("127.0.0.1", run.server.port)) as sock:
-        sock.sendall(greeting(7))
+        sock.sendall(greeting(6))
         assert sock.recv(len(GREETING), socket.MSG_WAITALL) == GREETING  # so the other end can report it as well
         while sock.recv(1000):
             pass
     wait_until(lambda: run.log_lines, "a line in the host's log")
-    assert "speaks 'offbeat protocol 7', and offbeat" in run.log_lines[0]
+    assert "speaks 'offbeat protocol 6', and offbeat" in run.log_lines[0]
     assert run.log_lines[0].endswith("install the same version of offbeat at both ends: the connection is closed")
     connect_worker(run.rendezvous(0), ob.tasks.Quadratic()).leave(done=True)
     run.join()

@@ -573,6 +573,7 @@ def test_an_error_in_the_middle_of_an_event_ends_the_host_without_a_snapshot_of_
     run = serve(config(method=method))
     worker = enter(run.rendezvous(0, patience=0.0), PROBLEM.x0(), method, {}, ob.names.read, make_logger())
     step(worker, 2)
+    wait_until(lambda: snapshot.list_snapshots(run.folder / "snapshots"), "the snapshot of the run's start")
     assert run.server.save()
     saved = snapshot.list_snapshots(run.folder / "snapshots")
     monkeypatch.setattr("offbeat.runtime.protocol.records.Records.add_leases", lambda *arguments: 1 / 0)

@@ -124,6 +124,7 @@ def test_no_script_and_no_thread_that_serves_connections_runs_a_code(pair, witho
             if script.worker.node.state.awaits:
                 script.await_reply()
     assert run.machine.server.version >= 6
+    threads.discard(run.thread.name)  # it serves no connection, and writes the snapshot of the run's start
     assert {name for name in threads if "blocks" not in name} == {"offbeat's computations", "offbeat's unpacking"}
 
 

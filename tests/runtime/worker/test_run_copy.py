@@ -51,13 +51,20 @@ def test_a_copy_is_written_at_first_when_it_is_old_when_the_host_is_lost_and_at_
     copy.is_cut_off = True
     assert stored_at(600.0) == 600.0
     copy.is_cut_off = False
-    assert stored_at(601.0) == 600.0
+    assert [stored_at(600.5), stored_at(601.0)] == [600.5, 600.5]  # the host may have gone back meanwhile
     stops.append(True)
-    (blocker := tmp_path / "snapshots/000000000004.snapshot.part").mkdir()  # as a full disk
-    assert (stored_at(602.0), len(lines)) == (600.0, 1)
+    (blocker := tmp_path / "snapshots/000000000005.snapshot.part").mkdir()  # as a full disk
+    assert (stored_at(602.0), len(lines)) == (600.5, 1)
     blocker.rmdir()
-    assert [stored_at(603.0), stored_at(602.0 + RETRY_PAUSE)] == [600.0, 602.0 + RETRY_PAUSE]
+    assert [stored_at(603.0), stored_at(602.0 + RETRY_PAUSE)] == [600.5, 602.0 + RETRY_PAUSE]
     assert len(snapshot.list_snapshots(tmp_path / "snapshots")) == 2
+
+
+def test_the_file_of_a_copy_is_as_old_as_its_model(tmp_path: Path) -> None:
+    moment = Moment({"x": torch.zeros(1)}, time.perf_counter() - 3600)
+    copy = SimpleNamespace(moment=moment, state=None, is_cut_off=True)
+    CopyWriter(copy, tmp_path, lambda: False, make_logger()).write_if_due(time.perf_counter())
+    assert snapshot.list_snapshots(tmp_path / "snapshots")[0].stat().st_mtime <= time.time() - 3599
 
 
 class Script:

@@ -213,7 +213,7 @@ def test_a_run_takes_exactly_the_requested_number_of_gradients(serve: Serve) -> 
     for _ in range(3):
         worker.use(worker.draw())
         worker.step(PROBLEM.grad(worker.x, 0, worker.node.step)[0], 0.0)
-    assert worker.draw().minibatch == 3
+    assert worker.draw().lease.minibatch == 3
     kill(exchange)
     wait_until(lambda: not run.machine.sessions, "the end of its incarnation")
     run_workers([run.rendezvous(i) for i in range(3)], PROBLEM, SPEEDS)

@@ -234,9 +234,10 @@ class LeasedPass:
             with passes.guard.driving():
                 ticket = worker.draw(self.opening, self._served, self._own_only, self._waits)
             if ticket is None:
-                if not (worker.book.may_get_more and worker.may_pause) or passes.ranks.any(
-                    self.worker.now() > end or passes.guard.terminating()
-                ):
+                if not (worker.book.may_get_more and worker.may_pause) or passes.ranks.any(passes.guard.terminating()):
+                    break
+                if passes.ranks.any(worker.now() > end):
+                    passes.warn_once("waited", f"shard: after {MAX_WAIT:g} s, this worker goes on without the others")
                     break
                 if not self._waits:
                     text = "has nothing left for this worker, which waits until others begin the next one"
