@@ -31,6 +31,7 @@ from offbeat.cli import COMMANDS
 from offbeat.cli.flags import parse
 from offbeat.core.loops import Request
 from offbeat.launcher import guest, supervisor
+from offbeat.replica.data import leased_pass
 from offbeat.runtime import io, protocol, rendezvous, shutdown
 from offbeat.runtime.host import reception
 from offbeat.runtime.protocol.frames import KINDS
@@ -332,6 +333,7 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
     modules = {
         "driver": driver,
         "joining": joining,
+        "leased_pass": leased_pass,
         "host_link": host_link,
         "rendezvous": rendezvous,
         "routes": routes,

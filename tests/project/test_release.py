@@ -57,7 +57,9 @@ def test_the_full_matrix_runs_once_a_day_and_on_request() -> None:
     assert "&& 'matrix or not matrix' || 'not matrix'" in workflow
     assert re.search(r'^test: .venv/test\n\t.*-m "not matrix and not further"$', makefile, re.M)
     assert re.search(r'^test-system: install\n\t.*-m "not matrix"\n\t.*-m "further and not matrix"$', makefile, re.M)
-    assert re.search(r"^test-all: install\n\t.*\[trainers\].\n\t.*pytest \$\(PARALLEL\)$", makefile, re.M)
+    assert re.search(
+        r"^test-all: install\n\t.*\[trainers\].\n\t.*pytest \$\(PARALLEL\) --hypothesis-profile fresh$", makefile, re.M
+    )
 
 
 def test_the_workflow_uses_targets_files_and_versions_that_exist() -> None:

@@ -30,12 +30,12 @@ def test_every_promise_is_kept(first: int) -> None:
     assert not broken
 
 
-def test_minibatches_that_were_reserved_for_a_lost_worker_are_reported() -> None:
-    """The worker is killed before its first step, when the others have ended their loops."""
-    run = Run(3990)
+def test_minibatches_that_are_lost_with_the_last_worker_are_reported() -> None:
+    """Its last message is lost, and it learns that only when the others have ended their loops."""
+    run = Run(1320)
     run.loses_disk = False  # that would start the workers again
     assert not run.play()
-    assert run.host.close() == 2
+    assert run.host.close() == 8
 
 
 def test_a_host_that_has_lost_all_gradients_does_not_end_with_the_untrained_model() -> None:
