@@ -36,6 +36,9 @@ MEETINGS = {
     "the host goes back by epochs, and its worker does not": Schedule(
         Traits(every=True), ((73, "host crash", 0),), (0.3, 1.5), method="gradients", snapshots=600
     ),
+    "the host goes back from the last epoch": Schedule(
+        Traits(6, 20, every=True), ((100, "host crash", 0),), (0.3, 0.3), method="gradients", snapshots=600
+    ),
     "a spare takes over": Schedule(Traits(6, 20), ((0, "stand by", 1), (100, "takeover", 1)), (0.3, 0.9), seed=1),
 }
 

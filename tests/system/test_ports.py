@@ -132,6 +132,10 @@ def test_a_port_saves_the_checkpoints_of_its_plain_script_although_the_main_work
     wait_until(lambda: "worker 1 has joined" in log.read_text(), "the guest", LIMIT)
     os.kill(main, signal.SIGKILL)
     assert [processes.wait(each, LIMIT) for each in (host, guest)] == [0, 0], processes.output(host)
-    assert sorted(int(path.stem.partition("-")[2]) for path in folder.glob("checkpoint-*")) == steps
+    saved = sorted(int(path.stem.partition("-")[2]) for path in folder.glob("checkpoint-*"))
+    spans = re.findall(r"it has missed steps? (\d+)(?: to (\d+))?", processes.output(host))
+    missed = {step for step in steps for first, last in spans if int(first) <= step <= int(last or first)}
+    assert sorted({*saved, *missed}) == steps  # no file gets the number of a step that is long past
+    assert (saved[0], saved[-1]) == (steps[0], steps[-1])
     trace = ob.Trace.read(processes.folder / "run" / "trace.jsonl")
     assert (len(trace), {event.worker for event in trace}, trace.shortfalls) == (port.steps, {0, 1}, [])

@@ -44,7 +44,7 @@ class Intervals:
         passes, step = self.passes, self.passes.global_step
         passes.keeps_last = True
         passes.keep_last(passes.worker.book.current_pass)
-        if passes.worker.terms.worker:
+        if passes.worker.terms.worker or passes.steps_to_repeat() > NEAR:
             return []
         self._is_early = step < passes.position
         now = step, passes.guard.steps  # the run's step stands still at a minibatch that is out of order

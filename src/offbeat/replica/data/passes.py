@@ -6,6 +6,7 @@ Passes are numbered in the order in which a script begins them, so that all work
 from __future__ import annotations
 
 import contextlib
+import math
 import weakref
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -123,6 +124,7 @@ class Passes:
         self._announced: Opening | None = None  # see `keep_last`
         self._notes: dict[str, str] = {}  # that this process has written
         self._joins = worker.joins  # see `remind_host`
+        self._lost_at = self._latest = 0  # the `position` at the last rejoin, and that of the last minibatch itself
         self._first_epoch: int | None = None  # that the script has named
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
         self._logged = set[str]()
@@ -287,12 +289,18 @@ class Passes:
         for prepare in self.before_minibatch:
             prepare(lease.number, position - 1)
         self.minibatches += 1
-        self.position = max(self.position, position)
+        self.position, self._latest = max(self.position, position), position
+
+    def steps_to_repeat(self) -> float:
+        """How far the run may be behind `position`, because it went back while this worker was cut off."""
+        if not self.running or self.worker.left:
+            return 0
+        return math.inf if self._joins != self.worker.joins else max(0, self._lost_at - self._latest)
 
     def remind_host(self) -> None:
         """After the worker has joined again, repeat what a host that has gone back to a snapshot may not know."""
         if self._joins != self.worker.joins:
-            self._joins, self._announced = self.worker.joins, None
+            self._joins, self._announced, self._lost_at = self.worker.joins, None, self.position
             for name, text in self._notes.items():
                 self.request(note_request(name, text, keeps_earlier=True))
 

@@ -434,6 +434,8 @@ class Leases:
             present, awaited = self._taking_part(worker)
             if pass_.length is not None and present > 1:
                 stride = min(MAX_STRIDE, present / awaited / max(share, 1e-9))
+        if (request.ahead or request.opening is None) and current is not None and self._owed_before(current):
+            count = 0  # a reserve is of the worker's own pass
         grant = self.take(worker, count, request.served, request.this_pass_only, stride)
         if current is None or grant.order == current.order:
             grant.order = ""
@@ -441,6 +443,15 @@ class Leases:
             others = (lease for other, leases in self.held.items() if other != worker for lease in leases)
             grant.wait = any(lease.series == current.series for lease in others)
         return grant
+
+    def _owed_before(self, opening: Opening) -> list[Key]:
+        """The earlier passes that a run which has gone back repeats first: more is left of them than any reserve."""
+        return sorted(
+            key
+            for key, pass_ in self.passes.items()
+            if key[0] == opening.series and key[1] < opening.number and pass_.length == opening.length is not None
+            if pass_.drained and pass_.new > max(self.workers, len(self.held))
+        )
 
     def _share(self, worker: int, pace: float) -> float:
         """A worker's share of the run's steps, if it has this `LeaseRequest.pace`. Unknown paces are like the others."""
@@ -469,12 +480,10 @@ class Leases:
             for (series, number), pass_ in self.passes.items()
             if series == opening.series and number != opening.number and pass_.length == opening.length is not None
         )
-        for number in [] if this_pass_only else others:  # a run that has gone back repeats its passes in their order
-            key, pass_ = (opening.series, number), self.passes[opening.series, number]
-            is_owed = number < opening.number and pass_.drained and pass_.new > max(self.workers, len(self.held))
-            if is_owed and (leases := self._draw(worker, key, count)):
+        for key in [] if this_pass_only else self._owed_before(opening):
+            if leases := self._draw(worker, key, count):
                 self.starved.discard(worker)
-                return Grant(leases, pass_.order)
+                return Grant(leases, self.passes[key].order)
         own = self.passes.get(opening.key)
         if own is not None and (leases := self._draw(worker, opening.key, count, stride)):
             self.starved.discard(worker)
