@@ -147,15 +147,17 @@ def test_a_run_survives_its_workers_and_its_host(cluster: Any, tmp_path: Path, g
     check_result(run.wait(), 3)
 
 
-@pytest.mark.parametrize("has_snapshot", [True, False])
-def test_a_run_survives_the_loss_of_the_hosts_node(cluster: Any, tmp_path: Path, gate: Gate, has_snapshot) -> None:
+@pytest.mark.parametrize("saves_often", [True, False])
+def test_a_run_survives_the_loss_of_the_hosts_node(cluster: Any, tmp_path: Path, gate: Gate, saves_often) -> None:
     """The host moves to another node, and the workers connect to it again."""
     extra = cluster.add_node(num_cpus=2, resources={"host": 1})
     store = f"file://{tmp_path}/store"  # the host's local folder is lost with its node
-    options = {"every": 0.5 if has_snapshot else 3600, "server": {"resources": {"host": 0.5}}}
+    options = {"every": 0.5 if saves_often else 3600, "server": {"resources": {"host": 0.5}}}
     run = ob.ray.start(partial(train, tmp_path, gate), 3, out=store, **options)
     wait_for_status(run, lambda status: len(status["workers"]) == 3 and status["gradients"] > 50)
-    wait_until(lambda: any(tmp_path.glob("store/snapshots/*")) == has_snapshot, "a snapshot in the store")
+    least = 2 if saves_often else 1  # the first is that of the run's start
+    stored = partial(tmp_path.glob, "store/snapshots/*.snapshot")
+    wait_until(lambda: any(int(path.stem) >= least for path in stored()), "a snapshot in the store")
     before = run.status()["process"]
     cluster.remove_node(extra, allow_graceful=False)
     extra = cluster.add_node(num_cpus=2, resources={"host": 1})
