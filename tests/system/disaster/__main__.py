@@ -8,16 +8,12 @@ the schedules of `accounted` instead.
 
 from __future__ import annotations
 
-import gc
 import sys
-import time
-from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 import torch
-from rich.progress import track
 
-from offbeat._base.cpus import cpus
+from tests.system.seeds import play_all
 
 from . import accounted
 from .schedule import METHODS, Run, play
@@ -37,17 +33,8 @@ def main(argv: list[str]) -> int:
         print("\n".join(violations) or "all guarantees hold")
         return bool(violations)
     first, last = map(int, argv)
-    gc.freeze()  # each full collection would visit all objects of torch
-    start, failed = time.perf_counter(), 0
-    with ProcessPoolExecutor(cpus()) as pool:
-        play_one = accounted.play if is_ledger else partial(play, kinds=kinds)
-        results = enumerate(pool.map(play_one, range(first, last), chunksize=100), first)
-        for seed, violations in track(results, "schedules", last - first):
-            if violations:
-                failed += 1
-                print(f"{seed}: {'; '.join(violations)[:300]}", flush=True)
-    print(f"{last - first} schedules, {failed} with violated guarantees, {time.perf_counter() - start:.1f} s")
-    return bool(failed)
+    play_one = accounted.play if is_ledger else partial(play, kinds=kinds)
+    return play_all(play_one, range(first, last), 100, "violated guarantees")
 
 
 if __name__ == "__main__":

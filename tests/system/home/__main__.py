@@ -3,15 +3,11 @@ LAST`` plays those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints how t
 
 from __future__ import annotations
 
-import gc
 import sys
-import time
-from concurrent.futures import ProcessPoolExecutor
 
 import torch
-from rich.progress import track
 
-from offbeat._base.cpus import cpus
+from tests.system.seeds import play_all
 
 from .schedule import Schedule, play
 
@@ -27,17 +23,8 @@ def main(argv: list[str]) -> int:
         print("\n".join(found := play(schedule, print)) or "all is as alone")
         return bool(found)
     first, last = map(int, argv)
-    start, failed = time.perf_counter(), 0
     differences(first)  # imports what the processes need
-    gc.freeze()
-    with ProcessPoolExecutor(cpus()) as pool:
-        results = enumerate(pool.map(differences, range(first, last), chunksize=5), first)
-        for seed, found in track(results, "schedules", last - first):
-            if found:
-                failed += 1
-                print(f"{seed}: {'; '.join(found)[:300]}", flush=True)
-    print(f"{last - first} schedules, {failed} with differences, {time.perf_counter() - start:.1f} s")
-    return bool(failed)
+    return play_all(differences, range(first, last), 5, "differences")
 
 
 if __name__ == "__main__":
