@@ -197,7 +197,7 @@ class Stepper:
         """The gradient [d] of the model, divided by ``scale`` and with its `Passes.weight`. A step that is skipped has
         the ``filling`` instead."""
         if filling is not None:
-            return torch.zeros_like(self.flat.gradient()) + filling
+            return torch.full_like(self.flat.gradient(), filling)
         if self.passes.weight != 1:
             scale = (scale or 1.0) / self.passes.weight
         return self.flat.gradient() if scale is None else self.flat.unscaled_gradient(scale)

@@ -74,7 +74,7 @@ class Course:
         return 0.0 if self.joined else now - self.idle_since
 
     def end(self, now: float, gradients: int) -> End:
-        """The state of a run that has had so many ``gradients``."""
+        """What the end of the run waits for. ``gradients`` is the number that the run has applied."""
         config, leases = self.config, self.leases
         has_lingered = self.idle(now) >= config.linger
         if self.waiting:

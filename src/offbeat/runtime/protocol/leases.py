@@ -475,11 +475,6 @@ class Leases:
         count = int(min(count, self.left))
         if self.stopped or opening is None or worker not in self.held or count < 1:
             return Grant([])
-        others = sorted(
-            number
-            for (series, number), pass_ in self.passes.items()
-            if series == opening.series and number != opening.number and pass_.length == opening.length is not None
-        )
         for key in [] if this_pass_only else self._owed_before(opening):
             if leases := self._draw(worker, key, count):
                 self.starved.discard(worker)
@@ -490,6 +485,11 @@ class Leases:
             return Grant(leases, own.order)
         if own is not None:
             own.drained = True
+        others = sorted(
+            number
+            for (series, number), pass_ in self.passes.items()
+            if series == opening.series and number != opening.number and pass_.length == opening.length is not None
+        )
         for number in [] if this_pass_only else others:
             key, pass_ = (opening.series, number), self.passes[opening.series, number]
             later = number > opening.number
@@ -550,8 +550,10 @@ class Leases:
     def _is_sound(self, worker: int, default: bool) -> bool:
         """Whether a worker has used a minibatch since one last failed there. If not, its card may be to blame, so second
         attempts are left to other workers, if the run has any that may be sound."""
+        if self._sound.get(worker, default):
+            return True
         others = {*range(self.workers), *(other for other, _ in self.came)} - {worker}
-        return self._sound.get(worker, default) or not any(self._sound.get(other, True) for other in others)
+        return not any(self._sound.get(other, True) for other in others)
 
     def offer(self, worker: int, leases: Sequence[Lease], trained: Iterable[Opening] = ()) -> None:
         """Record that a worker's script has skipped minibatches or items of a stream, and has ``trained`` in passes."""
@@ -640,9 +642,11 @@ class Leases:
         if (opening := self.current.get(worker)) is None or opening.partitions:
             return None
         series, number = opening.key
-        if opening.length is not None:
+        if opening.length is not None and series == 0:
+            number = self._newest_of(0)
+        elif opening.length is not None:
             alike = [key[1] for key, pass_ in self.passes.items() if (key[0], pass_.length) == (series, opening.length)]
-            number = self._newest_of(0) if series == 0 else max([number, *alike])
+            number = max([number, *alike])
         if (pass_ := self.passes.get((series, number))) is None:
             return Lease(series, number, (opening.length or 0) - 1) if self.is_over((series, number)) else None
         return Lease(series, number, pass_.next - len(pass_.returned) - len(pass_.retries) - pass_.leased - 1)
