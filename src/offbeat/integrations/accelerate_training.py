@@ -22,7 +22,6 @@ from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampl
 from .._base.json import dumps_note
 from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
-from ..replica.intervals import is_near
 from ..replica.replica import Replica
 from .trainers import Steps, exchange, noted, replica_of, run_identity
 
@@ -193,7 +192,7 @@ class AccelerateTraining:
         is_start = passes.first_note(PLACE, text if replica.main else None) == text
         if is_own := is_start or place.get("run") == self._identity:
             replica.load_data_state(state)
-            if not passes.was_ahead:
+            if passes.ahead_at is None:
                 passes.note(PLACE, text if replica.main else None)
                 return
         else:
@@ -280,9 +279,8 @@ class AccelerateTraining:
             raise ValueError(NO_STEP)
         if not self._is_over:
             self._reach_end(steps)
-            self.is_behind |= not is_near(
-                passes.global_step, steps.end, steps.end - steps.first
-            )  # after a long absence
+            # after a long absence
+            self.is_behind |= not passes.is_near(steps.end, steps.end - steps.first, passes.global_step)
             self.end_if_due()
 
     def _close(self, steps: Steps, length: int | None, is_used: bool) -> None:

@@ -32,7 +32,6 @@ from ..core.method import Method
 from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
 from ..replica.first import main_process_first
-from ..replica.intervals import is_near
 from ..replica.replica import Replica
 from ..replica.result import Result
 from ..runtime.rendezvous import Rendezvous
@@ -654,7 +653,7 @@ class _RunFlow(DefaultFlowCallback):
         interval = state.save_steps if name == "should_save" else state.eval_steps
         if not due[name]:  # the end of an epoch, or a callback's wish
             interval = trainer._steps.end - trainer._steps.first if trainer._steps.exhausted else 0
-        near = [number for number in steps if is_near(step, number, interval)]
+        near = [number for number in steps if trainer.replica.passes.is_near(number, interval, step)]
         if name == "should_evaluate":
             return near[-1:] or [step]
         if missed := steps[: len(steps) - len(near)]:

@@ -6,16 +6,8 @@ very last minibatch for that worker, whose loop therefore reaches the end, even 
 
 from __future__ import annotations
 
-from .data.passes import Passes
+from .data.passes import NEAR, Passes
 from .kept import KeptObjects
-
-NEAR = 16
-"""Steps of the run that may pass between two of the main worker's, in the ordinary course of a run."""
-
-
-def is_near(step: int, due: int, interval: int) -> bool:
-    """Whether the model at ``step`` may stand for that of the step ``due``, which is a multiple of ``interval``."""
-    return step - due <= max(interval // 2, NEAR)
 
 
 class Intervals:
@@ -56,7 +48,7 @@ class Intervals:
             if steps:
                 self._reached[interval] = step
                 self.kept.hurry()
-            if missed := [due for due in steps if not (passes.alone or is_near(step, due, interval))]:
+            if missed := [due for due in steps if not (passes.alone or passes.is_near(due, interval, step))]:
                 passes.report_missed(f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}")
             self._answers[interval] = now, steps[len(missed) :]
         return [] if passes.ranks.rank else list(self._answers[interval][1])

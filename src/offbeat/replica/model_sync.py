@@ -54,6 +54,7 @@ class ModelSync:
         self.flat, self.worker, self.guard = flat, worker, guard
         self.binding, self.buffers, self.ranks = binding, buffers, ranks
         self.custody, self._is_alone = Custody(flat, worker, worker.is_clocked or not is_alone), is_alone
+        self._was_with_script = False  # whether the last `show_own` has left the model alone
         self.stepped = False
         """Whether the worker has taken a step."""
         self.steps_itself = binding.custom
@@ -99,12 +100,14 @@ class ModelSync:
         self.custody.unfinished = None
         return joins != self.worker.joins
 
-    def is_step_void(self) -> bool:
-        """Before a step, `recover`. Returns True if the worker has joined again since the model was written. The run
-        then repeats the step's minibatches, and the model gets the worker's parameters."""
+    def is_step_void(self, is_taken: bool = False) -> bool:
+        """Before a step, `recover`. Returns True if the worker has joined again since the model was written, or if a
+        latecomer's script has changed it. The run then repeats the step's minibatches, and the model gets the worker's
+        parameters. If the step ``is_taken`` already, only a change before its minibatch can be told from it."""
         if self.recover():
             return True
-        if not (self._has_rejoined or (self._is_latecomer and self.flat.touched())):
+        is_edited = self._is_latecomer and (self._was_with_script if is_taken else bool(self.flat.touched()))
+        if not (self._has_rejoined or is_edited):
             return False
         with self.exchanging():
             self.worker.book.void()
@@ -239,7 +242,9 @@ class ModelSync:
         Gradients that no step has used yet stay, as with any optimizer, unless the worker has joined again since.
         """
         self.recover()
-        if not (self.shipped or self._has_rejoined) or (not steps and self._is_with_script()):
+        is_due = self.shipped or self._has_rejoined
+        self._was_with_script = is_due and not steps and self._is_with_script()
+        if not is_due or self._was_with_script:
             return
         if not self._has_rejoined:
             self.keep_edits()

@@ -490,7 +490,7 @@ class Replica(Optimizer):
         if self._binding.direct is None:
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
         self._rates.before_step()
-        if self._sync.is_step_void():
+        if self._sync.is_step_void(is_taken=True):
             return
         self._stepper.follow_own_step(loss)
         self._end_step()

@@ -19,7 +19,7 @@ from .draws import draw
 def main(argv: list[str]) -> int:
     torch.set_num_threads(1)
     if len(argv) == 1:
-        print(d := draw(int(argv[0])), *ported(d).log, sep="\n")
+        print(d := draw(int(argv[0])), *ported(d, int(argv[0])).log, sep="\n")
         print("\n".join(violations := play(int(argv[0]))) or "all holds")
         return bool(violations)
     seeds, start, failed = range(*map(int, argv)), time.perf_counter(), 0

@@ -6,11 +6,9 @@ import contextlib
 import logging
 import re
 import tempfile
-import threading
 import traceback
 from collections import Counter
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -25,6 +23,7 @@ from offbeat.replica.exit import _process
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.runs import LineCollector, ServerThread
+from tests.support.virtual_runs import Clock, VirtualRun
 
 from .draws import KINDS, SERVED, Draw, draw
 from .script import BAD, EPOCHS, MINIBATCHES, SKIPPED, Item, Script, error, first_checkpoint, weights
@@ -32,6 +31,8 @@ from .script import BAD, EPOCHS, MINIBATCHES, SKIPPED, Item, Script, error, firs
 State = dict[str, Tensor]
 PATIENCE = 120.0
 """Seconds after which a draw counts as hanging."""
+PACES = 0.001, 0.001, 0.003, 0.02
+"""Mean seconds of a gradient, on the virtual clock."""
 
 
 @dataclass
@@ -48,11 +49,12 @@ class Outcome:
 
 def play(seed: int) -> list[str]:
     """What does not hold for the draw of ``seed``."""
-    return violations(draw(seed))
+    return violations(draw(seed), seed)
 
 
-def violations(d: Draw) -> list[str]:
-    outcome = ported(d)
+def violations(d: Draw, seed: int = 0) -> list[str]:
+    """``seed`` is that of the timing."""
+    outcome = ported(d, seed)
     if outcome.errors:
         return list(filter(None, (_unexpected(d, outcome, error) for error in outcome.errors)))
     if d.other_data:
@@ -63,7 +65,7 @@ def violations(d: Draw) -> list[str]:
 # the ported script
 
 
-def ported(d: Draw) -> Outcome:
+def ported(d: Draw, seed: int = 0) -> Outcome:
     outcome, checkpoint = Outcome(), first_checkpoint(d)
     with contextlib.ExitStack() as stack:
         if d.in_blocks:
@@ -72,40 +74,72 @@ def ported(d: Draw) -> Outcome:
         stack.enter_context(mock.patch.multiple(WORKER, handlers=[LineCollector(outcome.log)], propagate=False))
         stack.enter_context(mock.patch.object(WORKER, "level", logging.WARNING))
         if d.path == "alone":
-            _work(d, 0, Rendezvous(), checkpoint, threading.Barrier(1), outcome)
+            _work(d, 0, Rendezvous(), checkpoint, outcome)
             counts = (re.search(r"no step at this worker: (\d+)", line) for line in outcome.log)
             outcome.stepless = sum(int(count[1]) for count in counts if count)
             return outcome
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        host = ServerThread(RunConfig(None, workers=d.workers, beat=0.2, timeout=PATIENCE, linger=PATIENCE), folder)
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "run"
+        config = RunConfig(None, workers=d.workers, beat=0.2, timeout=PATIENCE, linger=PATIENCE)
         _process.done.clear()  # an earlier host may have had this port
-        joined = threading.Barrier(d.workers, timeout=PATIENCE)
-        with ThreadPoolExecutor(d.workers) as pool:
-            places = [host.rendezvous(k, timeout=PATIENCE, patience=1.0) for k in range(d.workers)]
-            list(pool.map(lambda k: _work(d, k, places[k], checkpoint, joined, outcome), range(d.workers)))
-        if not outcome.errors:
-            host.server.attention.set()  # it looks only five times a second
-            host.thread.join(PATIENCE)
-            if host.thread.is_alive():
-                outcome.errors.append(TimeoutError(f"the run does not end: {host.log_lines}"))
-        host.stop()
+        if d.workers == 1:
+            host = _over_sockets(d, config, folder, checkpoint, outcome)
+        else:
+            clock = stack.enter_context(contextlib.closing(Clock(folder.parent, seed)))
+            host = _on_virtual_clock(d, config, clock, checkpoint, outcome)
         if not outcome.errors:
             outcome.result = {name: t.double() for name, t in torch.load(folder / "model.pt").items()}
             outcome.stepless = host.machine.leases.stepless
     return outcome
 
 
+def _over_sockets(d: Draw, config: RunConfig, folder: Path, checkpoint: Any, outcome: Outcome) -> ServerThread:
+    host = ServerThread(config, folder)
+    _work(d, 0, host.rendezvous(0, timeout=PATIENCE, patience=1.0), checkpoint, outcome)
+    if not outcome.errors:
+        host.server.attention.set()  # it looks only five times a second
+        host.thread.join(PATIENCE)
+        if host.thread.is_alive():
+            outcome.errors.append(TimeoutError(f"the run does not end: {host.log_lines}"))
+    host.stop()
+    return host
+
+
+def _on_virtual_clock(d: Draw, config: RunConfig, clock: Clock, checkpoint: Any, outcome: Outcome) -> VirtualRun:
+    """Several workers, whose paces and order come from the clock's seed."""
+    host, rng, joined = clock.serve(config), clock.world.rng, set[int]()
+
+    def work(worker: int) -> None:
+        def meet() -> None:
+            joined.add(worker)
+            clock.wait_until(lambda: len(joined) == d.workers, "the other workers")
+
+        pace, place = rng.choice(PACES), host.rendezvous(worker, timeout=PATIENCE, patience=1.0)
+        _work(d, worker, place, checkpoint, outcome, meet, lambda: place.system.sleep(pace * rng.expovariate(1.0)))
+        joined.add(worker)
+
+    clock.map(work, range(d.workers))
+    if not outcome.errors:
+        host.join()
+    return host
+
+
 def _work(
-    d: Draw, worker: int, place: Rendezvous, checkpoint: Any, joined: threading.Barrier, outcome: Outcome
+    d: Draw,
+    worker: int,
+    place: Rendezvous,
+    checkpoint: Any,
+    outcome: Outcome,
+    meet: Callable[[], None] = lambda: None,
+    compute: Callable[[], None] = lambda: None,
 ) -> None:
     """All processes of a worker. Worker 0 of a restarted run leaves after an epoch, and loads its checkpoint."""
     last_epochs = (0, EPOCHS - 1) if d.path == "restarted" and not worker else (EPOCHS - 1,)
     for number, last_epoch in enumerate(last_epochs):
-        outcome.scripts.append(script := Script(d, worker))
+        outcome.scripts.append(script := Script(d, worker, compute=compute))
         try:
             script.prepare(checkpoint, place)
             assert script.replica is not None
-            script.train_ported(last_epoch, (lambda: None) if number else joined.wait)
+            script.train_ported(last_epoch, (lambda: None) if number else meet)
             if last_epoch < EPOCHS - 1:
                 checkpoint = script.checkpoint()
                 script.replica.leave(done=False)
@@ -113,9 +147,7 @@ def _work(
                 script.replica.finish()
                 outcome.models.append(weights(script.model))
         except Exception as error:
-            joined.abort()
-            if not isinstance(error, threading.BrokenBarrierError):
-                outcome.errors.append(error)
+            outcome.errors.append(error)
             if script.replica is not None:
                 script.replica.leave()  # as done, so that no other worker waits for it
             return

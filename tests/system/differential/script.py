@@ -73,10 +73,12 @@ def error(state: dict[str, Tensor], d: Draw) -> float:
 
 class Script:
     """One process of a worker. ``zero_is_a_gradient``: the plain loop follows the law of methods that exchange gradients,
-    for which a missing one is 0, and so is one that overflows."""
+    for which a missing one is 0, and so is one that overflows. ``compute`` takes the time of a gradient."""
 
-    def __init__(self, d: Draw, worker: int = 0, zero_is_a_gradient: bool = False) -> None:
-        self.d, self.worker, self.zero_is_a_gradient = d, worker, zero_is_a_gradient
+    def __init__(
+        self, d: Draw, worker: int = 0, zero_is_a_gradient: bool = False, compute: Callable[[], None] = lambda: None
+    ) -> None:
+        self.d, self.worker, self.zero_is_a_gradient, self.compute = d, worker, zero_is_a_gradient, compute
         self.model = Net(d)
         self.parameters = [p for p in self.model.parameters() if p.requires_grad]
         self.optimizer = OPTIMIZERS[d.optimizer](self.parameters)
@@ -187,6 +189,7 @@ class Script:
     def _backward(self, item: Item) -> Tensor:
         d, total = self.d, torch.zeros((), dtype=torch.float64)
         for k in item:
+            self.compute()
             rows = slice(k * BATCH, (k + 1) * BATCH)
             x = X[rows] * (torch.nan if d.bad_sample and k == BAD else 1.0)
             y = self.model(x, d.unused == "sometimes" and k % 2 == 0)

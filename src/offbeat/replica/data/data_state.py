@@ -50,10 +50,11 @@ def load_data_state(passes: Passes, state: Mapping[str, Any]) -> None:
         raise ValueError(f"load_data_state: state = {excerpt(state)}: must be what data_state() has returned") from None
     if passes.has_stepped:
         raise ValueError("load_data_state: this worker has trained already: call it before the loop")
-    passes.was_ahead = done.extent > passes.request(ContinueFrom(done)).done.extent
-    if passes.was_ahead:
+    run = passes.request(ContinueFrom(done)).done
+    passes.ahead_at = positions[1] if done.extent > run.extent else None
+    if passes.ahead_at is not None:
         passes.warn_host(
             "ahead", f"its checkpoint, of step {positions[1]}, is ahead of the run, which keeps its own place"
         )
     else:
-        passes.resume(done, *positions)
+        passes.resume(done, run, *positions)

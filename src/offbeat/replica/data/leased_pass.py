@@ -6,6 +6,7 @@ run gives each lease to one worker, and those of a lost worker to another one: s
 
 from __future__ import annotations
 
+import math
 import sys
 from collections import deque
 from collections.abc import Generator, Iterator
@@ -199,19 +200,31 @@ class LeasedPass:
             self.done = max(self.done, place.minibatch + 1)
         if self.passes.running == 1:  # a pass inside of another one is an evaluation
             self.passes.weight = self.weight
-        self.passes.count(place, max(self._position(place), self._run_position()))
+        self._count(place)
         return True
 
     def _position(self, place: Lease) -> int:
         """The position of a minibatch among those of all passes, from 1 on."""
         return self.first + (place.number - self.opening.number) * (self.opening.length or 0) + place.minibatch + 1
 
-    def _run_position(self) -> int:
-        """The position that the run had come to at its last answer. A minibatch that is late takes that one."""
-        front, opening = self.worker.front, self.opening
+    def _count(self, place: Lease) -> None:
+        """Count a minibatch at about the run's position. One that is late takes that of the run's last answer. One that
+        is early, because others have reserved all before it, goes no further than the run may have come since."""
+        front, opening, position = self.worker.front, self.opening, self._position(place)
         if front is None or front.series != opening.series or (front.key != opening.key and not opening.length):
-            return 0
-        return min(self._position(self._place_of(front)), self.plan.stop or sys.maxsize)
+            self.passes.count(place, position)
+            return
+        if opening.length and position != self.end and (horizon := self.worker.horizon) < math.inf:
+            position = min(position, self._position_of(front, math.ceil(horizon)))
+        committed = min(self._position_of(front), self.plan.stop or sys.maxsize)
+        self.passes.count(place, max(position, committed), committed)
+
+    def _position_of(self, lease: Lease, later: int = 0) -> int:
+        """The position of a leased minibatch, or of the one that is so many ``later``."""
+        if later and self.opening.length:
+            number, index = divmod(lease.minibatch + later, self.opening.length)
+            lease = Lease(lease.series, lease.number + number, index)
+        return self._position(self._place_of(lease))
 
     def _place_of(self, lease: Lease) -> Lease:
         """The index of a leased minibatch in the script's own loader."""

@@ -25,6 +25,8 @@ from .sources import Clones
 
 MAIN_EPOCH = "epoch of worker 0"
 """The name of a note with the first epoch whose end the main worker has not come to."""
+NEAR = 16
+"""Steps of the run that may pass between two of the main worker's, in the ordinary course of a run."""
 
 
 class PassPlan(NamedTuple):
@@ -110,21 +112,23 @@ class Passes:
         """Whether the script cannot loop over `epochs`, because an integration numbers its passes."""
         self.keeps_objects = False
         """Whether the script has registered objects, which the run restores."""
-        self.was_ahead = False
-        """Whether the script has loaded a checkpoint that the run has not come to."""
+        self.ahead_at: int | None = None
+        """The step of a checkpoint that the script has loaded, if the run has not come to it."""
         self.before_pass: list[Callable[[int], None]] = []
         """Called with the number of a pass that begins."""
         self.before_minibatch: list[Callable[[int, int], None]] = []
         """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
         self._resumed: Done | None = None  # see `resume`
+        self._is_outrun = False  # whether the run has gone on by more than a pass since that checkpoint
         self._script_epochs = ScriptEpochs()
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
         self._main_epoch: int | None = None  # see `reach_epoch`
         self._announced: Opening | None = None  # see `keep_last`
-        self._notes: dict[str, str] = {}  # that this process has written
+        self._notes: dict[str, str] = {}  # that this process has written or read
         self._joins = worker.joins  # see `remind_host`
         self._lost_at = self._latest = 0  # the `position` at the last rejoin, and that of the last minibatch itself
+        self._lead = 0  # steps before `position` that are with other workers, and so not in this one's model
         self._first_epoch: int | None = None  # that the script has named
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
         self._logged = set[str]()
@@ -138,7 +142,7 @@ class Passes:
         resumed = self._resumed
         first = max(self.run_epoch(len(epochs) if resumed is None else epochs.stop), epochs.start)
         self._first_epoch = epochs.start if self._first_epoch is None else self._first_epoch
-        if resumed is not None and first <= resumed.passes and resumed.number < epochs.stop:
+        if resumed is not None and not self._is_outrun and first <= resumed.passes and resumed.number < epochs.stop:
             first = max(resumed.number, epochs.start)  # other workers may have been in the epoch before or after
         elif first > epochs.start:
             anew = "; the script's variables begin anew, unless it calls replica.register_for_checkpointing"
@@ -172,9 +176,10 @@ class Passes:
             self.report_missed(f"the end of {missed}")
         self.note(MAIN_EPOCH, str(epoch))
 
-    def resume(self, done: Done, first: int, step: int, start: int) -> None:
+    def resume(self, done: Done, run: Done, first: int, step: int, start: int) -> None:
         """Continue at the ``step`` of a checkpoint, in a pass that follows the position ``first``. The checkpoint has
-        ``done`` these minibatches, and all up to the position ``start``."""
+        ``done`` these minibatches, and all up to the position ``start``. The ``run`` may have done more."""
+        self._is_outrun = run.oldest > max(done.oldest, done.number + 1)
         self._resumed, self.next_training = done, ((done.series, done.number), first)
         self.origin = self.position = self.stepped = step
         self.reached, self.start = first, start
@@ -282,14 +287,19 @@ class Passes:
         """The position before a pass that begins now, as far as this worker knows."""
         return self.reached if plan.first is None else plan.first
 
-    def count(self, lease: Lease, position: int) -> None:
-        """Count a minibatch that this worker begins, at ``position`` in the run."""
+    def count(self, lease: Lease, position: int, committed: int | None = None) -> None:
+        """Count a minibatch that this worker begins, at ``position`` in the run, whose model has ``committed`` so many."""
         if lease.series > 0:  # only the first pass of an epoch counts
             return
         for prepare in self.before_minibatch:
             prepare(lease.number, position - 1)
         self.minibatches += 1
         self.position, self._latest = max(self.position, position), position
+        self._lead = 0 if committed is None else max(0, self.position - committed - self.worker.book.uncommitted)
+
+    def is_near(self, due: int, interval: int, step: int) -> bool:
+        """Whether the model at ``step`` may stand for that of the step ``due``, which is a multiple of ``interval``."""
+        return step - self._lead - due <= max(interval // 2, NEAR)
 
     def steps_to_repeat(self) -> float:
         """How far the run may be behind `position`, because it went back while this worker was cut off."""
@@ -313,7 +323,9 @@ class Passes:
         """The run's note of this ``name``, after it was set to ``text`` if there is one: see `protocol.notes`."""
         if text is not None:
             self._notes[name] = text
-        return self.request(note_request(name, text)).text
+        if known := self.request(note_request(name, text)).text:
+            self._notes[name] = known
+        return known
 
     def first_note(self, name: str, text: str | None) -> str:
         """As `note`, but a text that the run has already stays."""

@@ -36,14 +36,23 @@ class RunSettings:
         self._is_agreed = passes.alone or optimizer is None
         self._number: int | None = None  # of the pass of the last call
         self._taken: int | None = None  # of the last `RATES` that were taken; None: its schedule is right
-        passes.before_minibatch.insert(0, lambda number, _: self.before_minibatch(number))  # before the schedulers
+        self._rewound: list[tuple[Any, int]] = []  # schedulers from a checkpoint that is ahead, with their steps in it
+        passes.before_minibatch.insert(0, self._at_position)  # before the schedulers
         if not passes.worker.terms.worker:  # before it asks for a minibatch, with which the others begin
             passes.before_pass.append(lambda number: self.before_minibatch(number) if self._own is None else None)
+
+    def _at_position(self, number: int, minibatches: int) -> None:
+        """`before_minibatch`, after so many ``minibatches``. A schedule that was ahead goes back in proportion."""
+        self.before_minibatch(number)
+        while self._rewound and (ahead_at := self.passes.ahead_at):
+            scheduler, steps = self._rewound.pop()
+            advance(scheduler, steps * minibatches // ahead_at)
 
     def before_minibatch(self, number: int) -> None:
         """Prepare for a minibatch of the pass ``number``. Raises ``ValueError`` if the run's settings cannot be taken."""
         is_first, is_new, self._number = self._number is None, number != self._number, number
-        for scheduler in self.schedulers.counting if is_first and self.passes.was_ahead else ():
+        for scheduler in self.schedulers.counting if is_first and self.passes.ahead_at else ():
+            self._rewound.append((scheduler, steps_taken(scheduler)))
             rewind(scheduler)
         if not self._is_agreed:
             self._own, self._asked = self._own or self._describe(number), self._asked + 1

@@ -31,6 +31,11 @@ class Done(NamedTuple):
     number: Count = 0  # of the pass in which the script continues
 
     @property
+    def oldest(self) -> int:
+        """The number of the first pass that is not done."""
+        return min((rest.number for rest in self.rests), default=self.passes)
+
+    @property
     def extent(self) -> tuple[int, int]:
         """Grows as the run goes on."""
         return self.passes, -sum((rest.length or rest.next) - rest.next + len(rest.left) for rest in self.rests)

@@ -647,9 +647,18 @@ class Leases:
         elif opening.length is not None:
             alike = [key[1] for key, pass_ in self.passes.items() if (key[0], pass_.length) == (series, opening.length)]
             number = max([number, *alike])
-        if (pass_ := self.passes.get((series, number))) is None:
-            return Lease(series, number, (opening.length or 0) - 1) if self.is_over((series, number)) else None
-        return Lease(series, number, pass_.next - len(pass_.returned) - len(pass_.retries) - pass_.leased - 1)
+        if (pass_ := self.passes.get((series, number))) is not None:
+            index = pass_.next - len(pass_.returned) - len(pass_.retries) - pass_.leased - 1
+        elif self.is_over((series, number)):
+            index = (opening.length or 0) - 1
+        else:
+            return None
+        if not opening.length:
+            return Lease(series, number, index)
+        earlier = (p for key, p in self.passes.items() if key < (series, number) and key[0] == series)
+        owed = sum(p.waiting + p.leased for p in earlier if p.drained and p.length == opening.length)
+        back, index = divmod(index + 1 - int(owed), opening.length) if owed > index + 1 else (0, index + 1)
+        return Lease(series, number + back, index - 1)
 
     @property
     def dealt(self) -> int:

@@ -148,7 +148,7 @@ class ClockedWorker(Worker):
 
         No lease can arrive between a message and its reply. So those for these steps are fetched before the message.
         """
-        if self.book.current_pass is None:
+        if not self.book.wants_reserve:
             return super()._next_leases()
         ahead, book = self.method.ahead(self.node.state), self.book
         exchange = math.ceil(self._minibatches(ahead.exchange))
@@ -157,6 +157,12 @@ class ClockedWorker(Worker):
         # after a short round the others would go stale, and keep it behind the run's place
         book.move(book.at(Stage.QUEUED)[exchange:], Stage.VOID)
         return self._reserve(math.ceil(self._minibatches(ahead.round)) + exchange - book.undrawn)
+
+    @property
+    def horizon(self) -> float:
+        """All workers' steps since this one's last message, and their rounds before it."""
+        ahead = self.method.ahead(self.node.state)
+        return (self.book.uncommitted + self._minibatches(ahead.round)) / min(1.0, ahead.pace)
 
     def _minibatches(self, steps: int) -> float:
         """How many of the run's minibatches this worker uses in so many ``steps``."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -190,6 +191,11 @@ class Driver(ABC):
         """Whether the last step may turn out to be this worker's last one of its pass."""
         return self.book.current_pass is not None and not self.book.undrawn
 
+    @property
+    def horizon(self) -> float:
+        """How many minibatches the run may have taken since `front`. A lease beyond that has come before its time."""
+        return math.inf
+
     def draw(
         self, opening: Opening = TASK, served: bool = True, this_pass_only: bool = False, is_last: bool = False
     ) -> Ticket | None:
@@ -215,7 +221,7 @@ class Driver(ABC):
                     self.log.warning(grant.bulletin.warning)
                 book.add(grant.leases, is_of_any_pass=True)
                 book.drawn_order, book.may_get_more = grant.order or opening.order, grant.wait
-            book.empty = None if served or book.undrawn else opening
+            book.empty, book.has_run_out = None if served or book.undrawn else opening, not book.undrawn
             return None if self.left else book.draw()
 
     def use(self, ticket: Ticket) -> None:

@@ -7,7 +7,8 @@ save the result, and tell the others by a note what it has saved.
 from __future__ import annotations
 
 import contextlib
-from typing import Literal
+from collections.abc import Callable
+from typing import Literal, TypeVar
 
 import torch
 from torch import Tensor
@@ -18,11 +19,13 @@ from ..protocol import frames as f
 from ..protocol.done import Tally
 from ..protocol.form import Form
 from ..protocol.requests import note_request
-from ..rendezvous import Address, Rendezvous
+from ..rendezvous import Rendezvous
 from .driver import Driver
 from .host_link import HostLink
 from .own_model import OwnModel
 
+T = TypeVar("T")
+Stage = Literal["now", "trained", "saved"]
 PAUSES = 0.1, 0.4
 """Seconds between attempts to connect. A link that fails for a moment must not cost the script the run's result."""
 
@@ -31,27 +34,42 @@ class Ending:
     """The end of a run, as ``worker`` sees it. The constructor and all methods but `close` may raise `LinkLost`."""
 
     def __init__(self, run: Rendezvous, worker: int) -> None:
-        self.worker, self.hosts = worker, list[HostLink]()
+        self.run, self.worker, self.hosts = run, worker, list[HostLink]()
         self.others = Tally()  # see `Bulletin.others`; as of the last note
         self._has_values = False  # see `EndReached.has_values`
         self.network = run.system.network(run.token, run.timeout)
         try:
-            self.hosts += (self._connect(run, server) for server in run.servers)
-            self.wait("now")
+            self._connected(lambda: None)
         except BaseException:
             self.close()
             raise
         self.network.background()
 
-    def _connect(self, run: Rendezvous, server: Address) -> HostLink:
+    def _connected(self, action: Callable[[], T]) -> T:
+        """The result of ``action``, which needs the `hosts`. It is repeated with new connections if one fails."""
         for pause in PAUSES:
             with contextlib.suppress(LinkLost):
-                return HostLink(self.network, server, "the host")
-            run.system.sleep(pause)
-        return HostLink(self.network, server, "the host")
+                self._connect()
+                return action()
+            self._disconnect()
+            self.run.system.sleep(pause)
+        self._connect()
+        return action()
 
-    def wait(self, stage: Literal["now", "trained", "saved"]) -> None:
+    def _connect(self) -> None:
+        if not self.hosts:
+            self.hosts += (HostLink(self.network, server, "the host") for server in self.run.servers)
+            self._wait("now")
+
+    def _disconnect(self) -> None:
+        while self.hosts:
+            self.hosts.pop().close()
+
+    def wait(self, stage: Stage) -> None:
         """Wait for a stage of the end: see `frames.AwaitEnd`."""
+        self._connected(lambda: self._wait(stage))
+
+    def _wait(self, stage: Stage) -> None:
         for host in self.hosts:
             host.send(f.AwaitEnd(self.worker, stage))
             reached, _ = host.receive(f.EndReached, "the end of the other workers")
@@ -60,7 +78,10 @@ class Ending:
 
     def result(self, driver: Driver, model: OwnModel, fragments: Fragments | None) -> Tensor:
         """The parameters [d] that the run ships, once no worker trains. Several servers have shares of ``fragments``."""
-        self.wait("trained")
+        return self._connected(lambda: self._result(driver, model, fragments))
+
+    def _result(self, driver: Driver, model: OwnModel, fragments: Fragments | None) -> Tensor:
+        self._wait("trained")
         try:
             x = None if self._has_values else driver.caught_up(self.hosts[0])
             return self._whole(model, fragments) if x is None else x
@@ -82,7 +103,7 @@ class Ending:
         for k, host in enumerate(self.hosts):
             share = x if fragments is None else fragments.share(x, k, len(self.hosts))
             host.send(f.SetValues(True), Form.of(share).pack(share))
-        self.wait("now")
+        self._wait("now")
 
     def note(self, name: str, text: str | None = None) -> str:
         """The run's note of this ``name``, after it was set to ``text`` if there is one."""
@@ -92,6 +113,5 @@ class Ending:
 
     def close(self) -> None:
         """Let the hosts end the run."""
-        for host in self.hosts:
-            host.close()
+        self._disconnect()
         self.network.close()

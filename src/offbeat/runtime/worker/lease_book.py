@@ -66,6 +66,7 @@ class LeaseBook:
         self.voidings = 0  # calls of `void`
         self.trained: list[Opening] = []  # see `Handback.trained`
         self.empty: Opening | None = None  # the current pass, if the worker has got no minibatch in it
+        self.has_run_out = False  # whether the last `Driver.draw` has found nothing
         self._table = {stage: OrderedDict[Ticket, None]() for stage in Stage}
         self._training: dict[tuple[int, int | None], Opening] = {}  # by series and length: the last pass with a step
         self._completed: deque[Opening] = deque(maxlen=KEPT)  # passes with a step, or without a minibatch
@@ -113,6 +114,16 @@ class LeaseBook:
     def undrawn(self) -> int:
         """How many leases of the current pass are left to draw without a request."""
         return len(self._table[Stage.QUEUED])
+
+    @property
+    def uncommitted(self) -> int:
+        """How many minibatches the script has had whose end the host may not know."""
+        return sum(len(self._table[stage]) for stage in Stage if stage not in (Stage.QUEUED, Stage.LOADED, Stage.VOID))
+
+    @property
+    def wants_reserve(self) -> bool:
+        """Whether a loop would draw leases that arrive now. One that reads ahead takes steps after its last draw."""
+        return self.current_pass is not None and not self.has_run_out
 
     def open_pass(self, opening: Opening | None) -> None:
         """Draw from this pass from now on."""

@@ -198,7 +198,7 @@ class Worker(Driver):
 
     def _next_leases(self) -> LeaseRequest:
         """The request that goes with the next message."""
-        count = 0 if self.book.current_pass is None else self._reserve_leases()
+        count = self._reserve_leases() if self.book.wants_reserve else 0
         return LeaseRequest(
             minibatches=count, this_pass_only=True, ahead=self.method.late > 0 and self.method.overtime > 0
         )
