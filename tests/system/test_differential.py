@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.differential.checks import play
+from tests.system.differential.checks import play, violations
 from tests.system.differential.draws import CHOICES, draw
 
 SEEDS, CHUNK = 250, 50
@@ -31,6 +31,11 @@ def test_a_ported_script_is_right_or_refused(first: int) -> None:
 )
 def test_a_rare_draw_with_a_restart_is_right(seed: int) -> None:
     assert not play(seed)
+
+
+@pytest.mark.parametrize("timing", [212, 216, 219])
+def test_a_latecomer_may_take_its_first_step_itself_after_its_pass(timing: int) -> None:
+    assert not violations(draw(121), timing)
 
 
 def test_the_seeds_have_each_trait_and_path() -> None:

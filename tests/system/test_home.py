@@ -41,6 +41,16 @@ MEETINGS = {
     ),
     "a spare takes over": Schedule(Traits(6, 20), ((0, "stand by", 1), (100, "takeover", 1)), (0.3, 0.9), seed=1),
 }
+RARE = {
+    "the main worker's own checkpoint is ahead of the run": 352,
+    "a reserve arrives after a loader's last draw": 436,
+    "the main worker's connection breaks while it waits for the others": 604,
+    "others have reserved most of the pass": 782,
+    "a guest's first reserve makes the main worker's position leap": 1045,
+    "a guest is epochs ahead of a resumed run": 1431,
+    "only a reader of a note outlives the host": 1762,
+    "the run has gone on since the main worker's checkpoint": 1873,
+}
 
 
 @pytest.mark.parametrize("name", MEETINGS)
@@ -51,6 +61,11 @@ def test_where_two_features_meet_the_run_is_as_alone(name):
 @pytest.mark.parametrize("first", range(0, 150, CHUNK))
 def test_drawn_schedules_are_as_alone(first):
     assert not {seed: found for seed in range(first, first + CHUNK) if (found := play(Schedule.drawn(seed)))}
+
+
+@pytest.mark.parametrize("name", RARE)
+def test_a_rare_draw_is_as_alone(name):
+    assert not play(Schedule.drawn(RARE[name]))
 
 
 def test_a_schedule_is_repeated_bit_for_bit():

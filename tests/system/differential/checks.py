@@ -142,6 +142,7 @@ def _work(
             script.train_ported(last_epoch, (lambda: None) if number else meet)
             if last_epoch < EPOCHS - 1:
                 checkpoint = script.checkpoint()
+                script.has_left_early = True
                 script.replica.leave(done=False)
             else:
                 script.replica.finish()
@@ -193,9 +194,11 @@ def _minibatches(d: Draw, outcome: Outcome) -> Iterator[str]:
         and trained[BAD] != 2 * EPOCHS
     ):
         yield f"the bad minibatch was tried {trained[BAD]} times in {EPOCHS} epochs"
+    # those of a step that the scaler has skipped are not trained, and come back if their worker leaves before the next
+    again = {k for script in outcome.scripts if script.has_left_early and d.workers > 1 for k in script.overflowed}
     for k in set(range(MINIBATCHES)) - spoiled:
         is_too_few = trained[k] < EPOCHS and k not in skippable and not (d.path == "restarted" and d.workers > 1)
-        if is_too_few or (trained[k] > EPOCHS and not _may_lose_steps(d)):
+        if is_too_few or (trained[k] > EPOCHS + (k in again) and not _may_lose_steps(d)):
             yield f"minibatch {k} was trained {trained[k]} times in {EPOCHS} epochs"
     if d.accumulation != "by shard" and not _may_lose_steps(d) and not (d.path == "restarted" and d.workers > 1):
         missing = sum(EPOCHS - trained[k] for k in skippable)

@@ -92,6 +92,9 @@ class Script:
         """The epoch of each of these loops, if it is ported."""
         self.trained: list[int] = []
         """The minibatches of its steps."""
+        self.overflowed: list[int] = []
+        """Those of its last steps, as far as the scaler has skipped them."""
+        self.has_left_early = False
         self.stale_masters = 0
         """How often a step began with other master weights than a parameter had."""
         if d.optimizer.startswith("masters"):
@@ -234,6 +237,7 @@ class Script:
         if replica is not None and not by_replica:
             replica.exchange()
         self.trained += item
+        self.overflowed = self.overflowed + item if is_overflow else []
         if not d.static_gradients:
             self.model.zero_grad()
         with torch.no_grad():

@@ -50,7 +50,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from .done import Done, Rest
-from .minibatches import COUNTED, TASK, UNOPENED, Key, Lease, Opening
+from .minibatches import COUNTED, TASK, UNOPENED, Key, Lease, Opening, RunRound
 from .requests import Grant, Handback, LeaseRequest, PassPlace
 
 MAX_GRANT = 10_000
@@ -235,6 +235,7 @@ class Leases:
         self.current: dict[int, Opening] = {}  # the pass from which each worker takes minibatches
         self.reached: dict[int, dict[int, int]] = {}  # by worker and series: the last pass that it has opened
         self.paces: dict[int, float] = {}  # the last `LeaseRequest.pace` of each worker
+        self.rounds: dict[int, int] = {}  # the minibatches that each worker has last reported as used
         self.standing_by: set[int] = set()  # workers that take no share of the minibatches at present
         self.ahead: set[int] = set()  # workers that wait until the run has come to their passes
         self.came: dict[tuple[int, int], int] = {}  # as `reached`, but it outlasts an incarnation
@@ -261,7 +262,7 @@ class Leases:
         """Remove a worker. Returns how many minibatches it held, which other workers can lease now."""
         leases = list(self.held.get(worker, ()))
         self.give_back(worker, leases)
-        for known in (self.held, self.reached, self.current, self.paces):
+        for known in (self.held, self.reached, self.current, self.paces, self.rounds):
             known.pop(worker, None)
         for workers in self.starved, self.standing_by, self.ahead:
             workers.discard(worker)
@@ -505,6 +506,8 @@ class Leases:
 
     def use(self, worker: int, leases: Sequence[Lease]) -> None:
         """Mark minibatches, or items of a stream, as used by a worker."""
+        if leases and worker in self.held:
+            self.rounds[worker] = len(leases)
         for lease in leases:
             if (stream := self.passes.get(lease.key)) is not None and stream.partitions:
                 stream.advance_partition(worker, lease.minibatch + 1)
@@ -659,6 +662,11 @@ class Leases:
         owed = sum(p.waiting + p.leased for p in earlier if p.drained and p.length == opening.length)
         back, index = divmod(index + 1 - int(owed), opening.length) if owed > index + 1 else (0, index + 1)
         return Lease(series, number + back, index - 1)
+
+    def round(self, worker: int) -> RunRound:
+        """See `Bulletin.round`."""
+        minibatches = sum(count for other, count in self.rounds.items() if other not in self.standing_by)
+        return RunRound(max(0, self._taking_part(worker)[0]), minibatches)
 
     @property
     def dealt(self) -> int:

@@ -15,6 +15,13 @@ UNOPENED = "unopened"
 """The `Opening.order` of a pass that is owed, and that no worker has opened."""
 
 
+class RunRound(NamedTuple):
+    """The last messages of the workers that take part."""
+
+    workers: Count = 0
+    minibatches: Count = 0  # of all together
+
+
 class Opening(NamedTuple):
     """What a worker reports about a pass that it opens."""
 

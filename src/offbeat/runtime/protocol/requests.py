@@ -15,7 +15,7 @@ import msgspec
 from ..._base.log import printable
 from .done import Done, Tally
 from .epoch_sums import Part, Whole
-from .minibatches import Lease, Opening
+from .minibatches import Lease, Opening, RunRound
 from .samples import Sample
 from .shared_rates import SharedRates
 
@@ -54,6 +54,8 @@ class Bulletin(msgspec.Struct, array_like=True):
     """Whether the worker is to ask again, since the run has no use for it yet. The answer then has no content."""
     front: Lease | None = None
     """The last minibatch that the run would have committed, if it had taken those of the worker's data in order."""
+    round: RunRound = RunRound()
+    """By which the worker knows how far beyond the `front` the others may be."""
 
     def __post_init__(self) -> None:
         self.refused = self.refused and printable(self.refused)  # it becomes the text of an exception

@@ -21,6 +21,8 @@ from .worker import Worker
 
 LONG = 1_000_000
 """Bytes of a last message from which the log announces it."""
+ROUNDS_AHEAD = 2
+"""Rounds by which the others' steps may be ahead of the run's model: one is on its way, and they work on the next."""
 
 
 class ClockedWorker(Worker):
@@ -160,9 +162,7 @@ class ClockedWorker(Worker):
 
     @property
     def horizon(self) -> float:
-        """All workers' steps since this one's last message, and their rounds before it."""
-        ahead = self.method.ahead(self.node.state)
-        return (self.book.uncommitted + self._minibatches(ahead.round)) / min(1.0, ahead.pace)
+        return ROUNDS_AHEAD * self.run_round.minibatches + self.book.uncommitted * max(1, self.run_round.workers)
 
     def _minibatches(self, steps: int) -> float:
         """How many of the run's minibatches this worker uses in so many ``steps``."""

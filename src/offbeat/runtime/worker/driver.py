@@ -24,7 +24,7 @@ from ...trace import Trace
 from ..io.system import SYSTEM, System
 from ..protocol.done import Tally
 from ..protocol.frames import Progress
-from ..protocol.minibatches import TASK, Lease, Opening, remedy
+from ..protocol.minibatches import TASK, Lease, Opening, RunRound, remedy
 from ..protocol.requests import A, Bulletin, CheckIn, Grant, HostRequest, LeaseRequest
 from ..protocol.shared_rates import SharedRates, newer
 from ..protocol.values import Values
@@ -127,6 +127,7 @@ class Driver(ABC):
         self.wants_sample, self.refusal = False, ""  # of the last answers: see `Bulletin`
         self.others = Tally()  # the last `Bulletin.others`
         self.front: Lease | None = None  # the last `Bulletin.front`
+        self.run_round = RunRound()  # and its `Bulletin.round`
         self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
         self.nonfinite = 0  # how many gradients in a row were not finite
         self.joins = 0  # how often the worker has joined, each time as a new incarnation
@@ -255,7 +256,8 @@ class Driver(ABC):
         """Keep what an answer says about the run."""
         self.learn_rates(bulletin.shared_rates)
         self.wants_sample |= bulletin.wants_sample
-        self.front = bulletin.front or self.front
+        if bulletin.front is not None:
+            self.front, self.run_round = bulletin.front, bulletin.round
         if bulletin.others.steps:  # not each answer comes from the first host
             self.others = bulletin.others
 
