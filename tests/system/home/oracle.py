@@ -20,7 +20,9 @@ from .script import LAST_RATE, Diary, Machine, Script, Traits, marks_of
 
 ABOUT = 30
 """Steps, of 120, by which a learning rate or a file may be off: the other workers are in the middle of their rounds.
-It may be twice as far ahead of the run, since a worker's place in the data is as far ahead as its reserve reaches."""
+A file may be twice as far ahead of its model, since a worker's place in the data counts the steps that are on their way."""
+AHEAD = 40
+"""Steps by which a learning rate may be ahead of all that the workers have computed."""
 RESUME = re.compile("[Rr]esume the run")
 
 
@@ -89,12 +91,13 @@ def _minibatches(home: Home, right: Diary, name: str, marks: frozenset[int]):
 
 def _rates(home: Home, right: Diary, marks: frozenset[int]):
     """A step has about the rate of the run's progress. After the run has gone back, it may have a later one."""
-    steps, furthest = home.traits.steps, 0
+    steps, computed = home.traits.steps, set()
     for mark, gradient in enumerate(home.diary.gradients):
-        furthest = max(furthest, gradient.progress + home.diary.failures)
+        furthest = len(computed) + AHEAD
+        computed.add((gradient.epoch, gradient.examples))
         if mark in marks and gradient.progress >= 0:
             highest = right.gradients[max(0, min(gradient.progress - ABOUT, steps - 1))].rate
-            lowest = right.gradients[furthest + 2 * ABOUT].rate if furthest + 2 * ABOUT < steps else LAST_RATE
+            lowest = right.gradients[furthest].rate if furthest < steps else LAST_RATE
             if not lowest <= gradient.rate <= highest:
                 yield f"a step after {gradient.progress} others has the rate {gradient.rate:.2f}"
                 return

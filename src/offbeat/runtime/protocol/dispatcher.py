@@ -139,7 +139,8 @@ class Dispatcher:
         bulletin.refused = self.samples.refusal(worker) or bulletin.refused
         bulletin.shared_rates, bulletin.others = self.shared_rates, self.tallies.of_others(worker)
         bulletin.wants_sample, bulletin.front = self.samples.wants(worker), self.leases.front(worker)
-        bulletin.round = self.leases.round(worker)
+        if bulletin.front is not None:
+            bulletin.round = self.leases.round(worker)
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.held)
 
     def state(self) -> dict[str, Any]:

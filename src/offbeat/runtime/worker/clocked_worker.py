@@ -21,8 +21,6 @@ from .worker import Worker
 
 LONG = 1_000_000
 """Bytes of a last message from which the log announces it."""
-ROUNDS_AHEAD = 2
-"""Rounds by which the others' steps may be ahead of the run's model: one is on its way, and they work on the next."""
 
 
 class ClockedWorker(Worker):
@@ -162,7 +160,11 @@ class ClockedWorker(Worker):
 
     @property
     def horizon(self) -> float:
-        return ROUNDS_AHEAD * self.run_round.minibatches + self.book.uncommitted * max(1, self.run_round.workers)
+        """The others may have been a round ahead of the run's model, and have trained on as this worker has. Its pace
+        may be a poor guess, so it is believed only within another round."""
+        (workers, last_round), own = self.run_round, self.book.uncommitted + 1
+        pace = min(1.0, self.method.ahead(self.node.state).pace * (self.book.per_step or 1))
+        return last_round + min(own / pace, own * max(1, workers) + last_round)
 
     def _minibatches(self, steps: int) -> float:
         """How many of the run's minibatches this worker uses in so many ``steps``."""
