@@ -271,6 +271,70 @@ def test_early_stopping_ends_the_run(serve: Serve, tmp_path: Path) -> None:
     assert type(pickle.loads(pickle.dumps(late.args))) is transformers.TrainingArguments
 
 
+def test_callbacks_see_each_step_once_and_in_order_on_every_worker(serve: Serve, tmp_path: Path) -> None:
+    """Worker 0 takes three steps, waits while another one takes five, and takes the rest. It also logs each interval."""
+    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0))
+    args, events = {"max_steps": 12, "logging_steps": 2, "eval_strategy": "no"}, [Events(), Events(), Events()]
+    plain = trainer(tmp_path / "plain", callbacks=events[:1], **args)
+    plain.train()
+    guest = trainer(tmp_path / "guest", callbacks=[events[1], At(8, interrupt)], **args)
+
+    def overtake() -> None:
+        with pytest.raises(KeyboardInterrupt):
+            distribute(guest, rendezvous=run.rendezvous(1)).train()
+        guest.replica.leave()
+
+    main = trainer(tmp_path / "main", callbacks=[events[2], At(3, overtake)], **args)
+    distribute(main, rendezvous=run.rendezvous(0)).train()
+    alone, at_guest, at_main = ([seen[:3] for seen in one.seen if "on_step_" in seen[0]] for one in events)
+    assert main.replica.passes.minibatches < 12
+    assert at_main == alone
+    assert at_guest == alone[:16]
+    assert [line["step"] for line in figures(main) if "loss" in line] == [2, 4, 6, 8, 10, 12]
+
+
+def test_a_worker_0_that_was_away_is_not_the_main_process_for_steps_long_past(serve: Serve, tmp_path: Path) -> None:
+    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0))
+    args, seen = {"max_steps": 60, "eval_strategy": "no"}, dict[int, bool]()
+
+    class Sample(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            seen[state.global_step] = state.is_world_process_zero
+
+    def overtake() -> None:
+        guest = distribute(trainer(tmp_path, callbacks=[At(50, interrupt)], **args), rendezvous=run.rendezvous(1))
+        with pytest.raises(KeyboardInterrupt):
+            guest.train()
+        guest.replica.leave()
+
+    distribute(trainer(tmp_path, callbacks=[Sample(), At(3, overtake)], **args), rendezvous=run.rendezvous(0)).train()
+    assert list(seen) == list(range(1, 61))
+    assert [seen[step] for step in (3, 10, 20, 40, 50, 60)] == [True, False, False, True, True, True]
+
+
+def test_a_programs_own_flow_stays(tmp_path: Path) -> None:
+    class OneEpoch(transformers.DefaultFlowCallback):
+        def on_epoch_end(self, args, state, control, **more):
+            control.should_training_stop = True
+            return super().on_epoch_end(args, state, control, **more)
+
+    ours = trainer(tmp_path, callbacks=[OneEpoch()])
+    ours.callback_handler.callbacks.pop(0)
+    assert distribute(ours).train().global_step == 13
+
+
+def test_a_trainer_gets_one_attribute_and_no_other_name(tmp_path: Path) -> None:
+    plain, ours = trainer(tmp_path), distribute(trainer(tmp_path))
+    plain.train()
+    ours.train()
+
+    def added(one, other):
+        return {name for name in set(dir(one)) - set(dir(other)) if not name.endswith("__")}
+
+    assert added(ours, plain) == {"_offbeat", "replica"}
+    assert added(ours.callback_handler, plain.callback_handler) == {"_offbeat"}
+
+
 def test_a_returned_minibatch_does_not_advance_the_trainer_beyond_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -385,7 +449,7 @@ def test_a_worker_0_that_comes_after_the_last_step_logs_and_saves_the_end(serve:
             model(**step[0])["loss"].backward()
             other.step(3.0)
     assert distribute(ours, rendezvous=run.rendezvous(0)).train().training_loss == 3.0
-    assert [(line["step"], line["loss"]) for line in figures(ours) if "loss" in line] == [(12, 3.0)]
+    assert [(line["step"], line["loss"]) for line in figures(ours) if "loss" in line] == [(4, 3.0), (8, 3.0), (12, 3.0)]
     assert checkpoints(ours)["checkpoint-12/scheduler.pt"]["last_epoch"] == 12
 
 
@@ -603,7 +667,7 @@ def test_the_rest_of_a_stream_is_a_step_from_the_version_on_that_takes_it(
     worker: Any = trainer(tmp_path, max_steps=1)
     monkeypatch.setattr("offbeat.integrations.huggingface.transformers.__version__", version)
     distribute(worker).train()
-    assert worker._plan.short_step is is_step
+    assert worker._offbeat.plan.short_step is is_step
 
 
 @pytest.mark.parametrize("name", ["Trainer._run_epoch", "Trainer._track_num_input_tokens"])

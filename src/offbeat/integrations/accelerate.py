@@ -172,7 +172,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 class _Optimizer:
     """A mixin for prepared optimizers, which hands their steps to the `Accelerator`."""
 
-    _added = ("_owner",)
+    __added__ = ("_owner",)
     _owner: Any
     gradient_state: Any
 
@@ -210,7 +210,7 @@ def _ending_first(name: str) -> Callable[..., Any]:
 class _Worker:
     """The mixin that an `Accelerator` has in a run."""
 
-    _added = "_begin", "_number", "_only_if", "_is_saved"
+    __added__ = "_begin", "_number", "_only_if", "_is_saved"
     state: Any
     num_processes: int
     distributed_type: Any

@@ -152,7 +152,7 @@ class _Unread:
 class _FitLoop:
     """A mixin for the loop over the epochs."""
 
-    _added = "_is_setting_up", "_loaded", "stand_in", "_follow_run"
+    __added__ = "_is_setting_up", "_loaded", "stand_in", "_follow_run"
     trainer: Any
     epoch_loop: Any
     epoch_progress: Any
@@ -314,7 +314,7 @@ class _Epoch:
 class _EpochLoop:
     """A mixin for the loop over the minibatches of an epoch."""
 
-    _added = "_epoch", "count_earlier_steps"
+    __added__ = "_epoch", "count_earlier_steps"
     trainer: Any
     batch_progress: Any
     automatic_optimization: Any

@@ -29,13 +29,13 @@ IDENTITY = "identity of the run"
 def extend(instance: T, mixin: type) -> T:
     """Put the class ``mixin`` before that of ``instance``, unless it is there, as ``fully_shard`` does with a module.
 
-    Each name in the mixin must override one of that class, unless it is listed in the mixin's ``_added``. Otherwise this
+    Each name in the mixin must override one of that class, unless it is listed in the mixin's ``__added__``. Otherwise this
     raises ``ValueError``: a method that the library has renamed would never be called, and nothing would show it.
     """
     kind = type(instance)
     if issubclass(kind, mixin):
         return instance
-    own = {"_added", *vars(mixin).get("_added", ())}
+    own = vars(mixin).get("__added__", ())
     if missing := [name for name in vars(mixin) if not (name.startswith("__") or name in own or hasattr(kind, name))]:
         packages = [base.__module__.split(".")[0] for base in kind.__mro__]
         package = [name for name in packages if name not in ("builtins", "abc")][-1]
