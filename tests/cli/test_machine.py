@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -117,3 +118,10 @@ def test_a_program_is_known_by_its_text_in_any_place_and_with_any_line_ends() ->
     assert ([each.label for each in module.options], len(package.differences(script, "pc"))) == (["--lr"], 1)
     with pytest.raises(ValueError, match=r"-m package\.other: there is no such module"):
         machine.introduce(None, 1, ["-m", "package.other"])
+
+
+def test_a_guest_gives_a_worker_several_gpus_and_keeps_them_in_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend_cuda(monkeypatch, 2)
+    command = replace(parse(JoinCommand, "join", ["--workers", "1", "--gpus", "2", "train.py"]), script=("train.py",))
+    assert machine.worker_variables(command.workers, command.gpus)[0]["CUDA_VISIBLE_DEVICES"] == "0,1"
+    assert "--workers 1 --gpus 2 train.py" in command._takeover(Path("runs/join"), {})

@@ -172,3 +172,7 @@ def test_a_peer_reports_many_operations_in_parts(start_run: Callable[..., Run]) 
         range(42_000)
     )
     assert max(map(len, notes)) <= 10_000
+
+
+def test_a_key_of_a_state_need_not_be_an_attribute() -> None:
+    assert unwrapped_name(nn.Sequential(nn.Linear(1, 1)), "0.weight_format") == "0.weight_format"

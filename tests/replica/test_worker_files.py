@@ -9,6 +9,7 @@ from torch import nn
 import offbeat as ob
 from offbeat.replica import worker_files
 from offbeat.runtime.protocol.config import RunConfig
+from tests.support import fake_device
 from tests.support.optimizers import MastersInState
 
 STEPS, DECAY = 40, 0.9
@@ -147,3 +148,14 @@ def test_a_folder_that_cannot_be_written_does_not_keep_a_worker_from_leaving(clo
     Script().join(run, tmp_path / "file").train(12)
     assert "a restart would lack the optimizer's state" in caplog.text
     clock.wait_until(lambda: run.machine.leases.used == 13, "its steps")
+
+
+def test_a_state_from_the_cpu_gets_the_step_counts_that_a_fused_optimizer_needs():
+    script, device = Script(), fake_device.install()
+    script.backward(0)
+    script.optimizer.step()
+    w = nn.Parameter(torch.ones(9, device=device))
+    fused = torch.optim.AdamW([w], fused=True)
+    worker_files._load(fused, script.optimizer.state_dict(), script.optimizer.param_groups)
+    assert fused.state[w]["step"].device.type == device.type
+    assert fused.param_groups[0]["fused"]

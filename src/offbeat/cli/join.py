@@ -46,6 +46,8 @@ class JoinCommand(Command):
     leave it out and paste it at the prompt, because other users can see a command's arguments."""
     workers: Annotated[int, arg(help_behavior_hint="(default: one per GPU, or 1)")] = 1
     """Number of workers on this machine. GPUs are assigned to them round-robin."""
+    gpus: Annotated[float, arg(help_behavior_hint="(default: one, shared if there are more workers)")] = 0.0
+    """GPUs per worker, which then sees only its own. Use a fraction to let workers share a GPU."""
     trainer: bool = False
     """Distribute the Hugging Face Trainer of a program that has no line for offbeat. The program may then also be an
     installed command, as in --trainer trl sft --config sft.yaml."""
@@ -76,6 +78,7 @@ class JoinCommand(Command):
     def __post_init__(self) -> None:
         with usage_errors():
             require_count(self, "workers")
+            require(self, "gpus", 0 <= self.gpus < math.inf, "must be 0 or more")
             require_count(self, "restarts", least=0)
             require(self, "patience", self.patience is None or self.patience > 0, "must be above 0 seconds")
             one = self.show.isdecimal() and int(self.show) < self.workers
@@ -101,6 +104,7 @@ class JoinCommand(Command):
         """The command that continues the run from the copy in ``folder``. ``status`` is the run's."""
         flags = {"--out": folder.as_posix(), "--name": self.name, "--gradients": status.get("bound")}
         flags["--workers"] = None if self.workers == default_workers() else self.workers
+        flags["--gpus"] = f"{self.gpus:g}" if self.gpus else None
         words = [str(word) for flag in flags.items() if flag[1] for word in flag]
         script = [Path(self.script[0]).as_posix(), *self.script[1:]]
         return command_line(["launch", "--invite", "--resume", *words, *["--trainer"] * self.trainer, *script])
@@ -124,7 +128,7 @@ class JoinCommand(Command):
             command, variables = worker_command(self.script, self.trainer), {"OFFBEAT_PATIENCE": "inf"}
             variables |= {"OFFBEAT_USE_ALL": "1"} if self.use_all else {}
             request, seconds = introduce(self.name, self.workers, self.script, own), grace()
-            invitation = self._read_invitation()
+            each_worker, invitation = worker_variables(self.workers, self.gpus), self._read_invitation()
             same, cure = partial(copies.is_copy_of, invitation.token), "name another folder with --out"
             folder, lock = claim(self.out, Path("runs/join"), "join", writable, same=same, cure=cure)
         patience = self.patience or (math.inf if err.file.isatty() else PATIENCE)
@@ -139,7 +143,6 @@ class JoinCommand(Command):
                     )
                     return FAILED
                 copies.mark(folder, invitation.token)
-            each_worker = worker_variables(self.workers)
             if self.copy:
                 each_worker[0]["OFFBEAT_COPY_TO"] = str(folder.resolve())
                 guest.on_loss = lambda: tell(

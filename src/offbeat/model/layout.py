@@ -68,11 +68,12 @@ def unwrapped_name(model: nn.Module, name: str) -> str:
 
     ``"_orig_mod.0.weight"`` of a compiled module is ``"0.weight"``. A user's own attribute ``module`` stays.
     """
-    parts, module = [], model
+    parts: list[str] = []
+    module: object = model
     for part in name.split("."):
         if type(module).__name__ not in WRAPPERS.get(part, ()):
             parts.append(part)
-        module = getattr(module, part)
+        module = getattr(module, part, None)  # a module may add keys to its state that are no attributes
     return ".".join(parts)
 
 

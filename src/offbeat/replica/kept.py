@@ -12,7 +12,7 @@ from collections.abc import MutableMapping
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_leaves_with_path, tree_map, tree_map_with_path
 
 from ..runtime.protocol.notes import MAX_NOTE
 from .data.passes import Passes
@@ -56,7 +56,7 @@ class KeptObjects:
         if self.passes.alone or self.passes.worker.left:
             return
         if saved := self.passes.note(name):
-            state = _state_in(text := saved)
+            state = _placed_like(_state_in(text := saved), _state_of(kept))
             kept.load_state_dict(state) if hasattr(kept, "load_state_dict") else kept.update(state)
         self._objects[name], self._texts[name] = kept, text
 
@@ -86,12 +86,24 @@ class KeptObjects:
         return bool(self._objects) and not (self.passes.worker.terms.worker or self.passes.worker.left)
 
 
+def _state_of(kept: Any) -> Any:
+    return kept.state_dict() if hasattr(kept, "state_dict") else dict(kept)
+
+
+def _placed_like(state: Any, present: Any) -> Any:
+    """The ``state``, with each tensor on the device of the one that it replaces in the ``present`` state."""
+    devices = {path: t.device for path, t in tree_leaves_with_path(present) if isinstance(t, torch.Tensor)}
+    return tree_map_with_path(
+        lambda path, t: t.to(devices[path]) if isinstance(t, torch.Tensor) and path in devices else t, state
+    )
+
+
 def _text_of(kept: Any, known: str = "") -> str:
     """The state of an object. Raises ``ValueError`` if it is too large, or if reading it would have to run code.
 
     ``known`` is a text that has been read before.
     """
-    state, file = kept.state_dict() if hasattr(kept, "state_dict") else dict(kept), io.BytesIO()
+    state, file = _state_of(kept), io.BytesIO()
     try:
         torch.save(tree_map(_plain, state), file)
         text = base64.b64encode(file.getvalue()).decode()

@@ -162,6 +162,10 @@ def _load(optimizer: Any, saved: dict[str, Any], first_groups: list[dict[str, An
     changed since they were the ``first_groups``."""
     groups = optimizer.param_groups
     own = [dict(group) for group in groups]
+    # these two decide the device on which torch puts the step counts, and the script may have a GPU now
+    kernels = [{key: group[key] for key in ("fused", "capturable") if key in group} for group in groups]
+    if len(saved.get("param_groups", ())) == len(groups):
+        saved = saved | {"param_groups": [a | b for a, b in zip(saved["param_groups"], kernels, strict=True)]}
     optimizer.load_state_dict(saved)
     for group, before, loaded, first in zip(groups, own, optimizer.param_groups, first_groups, strict=True):
         counted = {key: value for key, value in _entries(loaded).items() if repr(value) != repr(first.get(key))}

@@ -520,3 +520,13 @@ def test_a_loop_over_steps_tells_the_run_its_length(clock: Clock) -> None:
     totals = [run.server.status()["total"] for _ in train_on(replica, (torch.ones(1) for _ in replica.steps(7)))]
     assert totals[0] == 7
     replica.leave()
+
+
+def test_an_iterator_that_is_never_read_uses_up_no_pass() -> None:
+    replica = standalone_replica()
+    for _ in replica.epochs(3):
+        minibatches = enumerate(replica.shard(loader()))
+        minibatches = enumerate(replica.shard(loader()))  # as when a script adds a progress bar
+        for _, (x,) in minibatches:
+            train_step(replica, x)
+    assert replica.global_step == 3 * len(loader())

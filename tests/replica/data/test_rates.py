@@ -270,3 +270,23 @@ def test_a_scheduler_that_steps_within_a_pass_and_was_not_given_is_reported(
         replica.worker.log.removeHandler(caplog.handler)
     replica.leave()
     assert counts == [0] + [int(warns)] * (2 * LENGTH - 1)
+
+
+def test_a_warm_up_by_hand_from_0_leaves_no_worker_at_0(clock: Clock) -> None:
+    """Worker 1 pauses during the warm-up, which worker 0 begins and ends."""
+    run, make = clock.serve(run_config(ASGD)), lambda optimizer: schedulers.ExponentialLR(optimizer, 1.0)
+    a, b = Script(run, 0, make), Script(run, 1, make)
+
+    def warm_up(script: Script) -> None:
+        if (step := script.replica.global_step) <= 6:
+            script.set(step / 6)
+
+    first, second = a.train(2, before_step=warm_up), b.train(2, before_step=warm_up)
+    train_by_turns(islice(first, 1), islice(second, 1))
+    list(islice(first, 8))
+    train_by_turns(first, second)
+    leave_run(run, a.replica, b.replica)
+    for script in a, b:
+        late = [share for position, share in script.rates.items() if position > LENGTH + 2]
+        assert late
+        assert late == pytest.approx([1.0] * len(late))

@@ -248,13 +248,17 @@ class Passes:
         run = self.request(AskEpoch())
         return run.stopped or run.complete
 
-    def next_key(self, given: int | None, least: int = 0) -> Key:
+    def label(self, given: int | None) -> int | None:
+        """The `script_epoch` of a pass that has neither a ``given`` epoch nor one of `epochs`."""
+        return script_epoch() if given is None and self._current is None and not self.alone else None
+
+    def next_key(self, given: int | None, label: int | None, least: int = 0) -> Key:
         """The series and number of a pass that begins now: in the ``given`` epoch, or else in that of the loop over
-        `epochs`. Outside of epochs its number is at ``least`` this one."""
+        `epochs`. Outside of epochs its `label` counts, and its number is at ``least`` this one."""
         index = self._current if given is None else given
         if index is None:
             number = max(self._counted, least)
-            if not self.alone and (label := script_epoch()) is not None:
+            if label is not None:
                 self.model.await_start()
                 counted, number = number, self._script_epochs.number(label, number, self.note)
                 if number != counted and not self._script_epochs.is_trusted:

@@ -51,6 +51,7 @@ class RunRates:
         self._own_count = OwnCount()
         self._seen = self._read()  # the rates as they were left in the groups
         self._factors: Numbers = (1.0,) * len(self._seen)  # see `SharedRates.factors`
+        self._units: dict[int, float] = {}  # by group: its last rate for the factor 1, which a rate of 0 does not show
         self._current: SharedRates | None = None  # the last change that the groups have had
         self._owed: deque[Numbers] = deque(maxlen=MAX_OWED)  # factors taken over, and not repeated by the script
         self._is_changed = False  # whether the script has changed the rates since the last step
@@ -152,15 +153,21 @@ class RunRates:
             return
         self._seen = now
         if len(now) != len(before):
-            self._factors = (1.0,) * len(now)
+            self._factors, self._units = (1.0,) * len(now), {}
         elif (factors := _ratios(now, before)) and self._cancel(factors):
             self.write(before)
         else:
             self._is_changed = True
+            self._note_units(before)
             self._factors = tuple(
-                min(factor * new / old, MAX_RATE) if old else factor
-                for factor, new, old in zip(self._factors, now, before, strict=True)
+                min(now[k] / self._units[k], MAX_RATE) if k in self._units and (before[k] or not factor) else factor
+                for k, factor in enumerate(self._factors)
             )
+
+    def _note_units(self, rates: Numbers) -> None:
+        """Record that the groups have had these ``rates`` with the present factors."""
+        pairs = enumerate(zip(rates, self._factors, strict=False))
+        self._units |= {k: rate / factor for k, (rate, factor) in pairs if rate and factor}
 
     def _cancel(self, factors: Numbers) -> bool:
         """Whether a change by ``factors`` is one that was taken over already. It is then no longer owed."""
@@ -191,6 +198,7 @@ class RunRates:
         if not len(run.rates) == len(run.factors) == len(self._seen) > 0:
             return
         rates = list(run.rates)
+        self._note_units(self._seen)
         for k, group in enumerate(self.groups()):
             if _key(group) in self._scheduled and self._factors[k]:
                 rates[k] = self._seen[k] * (run.factors[k] / self._factors[k])

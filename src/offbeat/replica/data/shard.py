@@ -59,11 +59,17 @@ class Shard(Generic[T]):
         self._state = LoaderState.of(data, passes) if is_copied else None
 
     def __iter__(self) -> Iterator[T]:
+        return self._numbered(self._passes.label(self._epoch))
+
+    def _numbered(self, label: int | None) -> Generator[T]:
+        """A pass gets its number when it is first read, so an iterator that is never read uses up none."""
         passes, skip, self._skip = self._passes, self._skip, 0
         if self._state is None:
-            return self._pass(passes.next_key(self._epoch), skip)
-        key = self._state.begin(passes, self._epoch)
-        return self._pass(key, skip or math.ceil(self._state.done / (self._accumulate or 1)))
+            key = passes.next_key(self._epoch, label)
+        else:
+            key = self._state.begin(passes, self._epoch, label)
+            skip = skip or math.ceil(self._state.done / (self._accumulate or 1))
+        yield from self._pass(key, skip)
 
     def __len__(self) -> int:
         return math.ceil(len(self._data) / (self._accumulate or 1))  # type: ignore[arg-type]
