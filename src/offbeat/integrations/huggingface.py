@@ -100,7 +100,7 @@ def distribute(
     for name in ("deepspeed", "fsdp", "auto_find_batch_size"):
         if getattr(args, name, None):
             raise ValueError(f"TrainingArguments({name}=...) cannot be combined with distribute: leave it out")
-    if isinstance(trainer, _Distributed) and not trainer._offbeat.is_by_default:
+    if (earlier := vars(trainer).get("_offbeat")) is not None and not earlier.is_by_default:
         raise ValueError("this trainer is distributed already")
     options = {"method": method, "default": default, "buffers": buffers, "watchdog": watchdog}
     run = TrainerRun(trainer, options | {"rendezvous": rendezvous or Rendezvous.read()})

@@ -278,12 +278,13 @@ def test_a_warm_up_by_hand_from_0_leaves_no_worker_at_0(clock: Clock) -> None:
     a, b = Script(run, 0, make), Script(run, 1, make)
 
     def warm_up(script: Script) -> None:
+        if script is a and not a.rates:  # both begin together
+            next(second)
         if (step := script.replica.global_step) <= 6:
             script.set(step / 6)
 
     first, second = a.train(2, before_step=warm_up), b.train(2, before_step=warm_up)
-    train_by_turns(islice(first, 1), islice(second, 1))
-    list(islice(first, 8))
+    list(islice(first, 9))
     train_by_turns(first, second)
     leave_run(run, a.replica, b.replica)
     for script in a, b:
