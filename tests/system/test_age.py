@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from offbeat.runtime.protocol import checks, dispatcher, epoch_sums, leases, records, screen
+from offbeat.runtime.protocol import checks, dispatcher, epoch_sums, leases, records, screen, sessions
 from offbeat.runtime.worker import lease_book
 from offbeat.runtime.worker.driver import Driver
 from tests.system.disaster.schedule import Run, Slope
@@ -69,7 +69,7 @@ class AgingRun(Run):
 @pytest.mark.parametrize("kind", ["automatic", "averages"])
 def test_nothing_grows_with_the_age_of_a_run(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # so that what is bounded is full in the young run
-    for module in checks, dispatcher, epoch_sums, leases, lease_book, records, screen:
+    for module in checks, dispatcher, epoch_sums, leases, lease_book, records, screen, sessions:
         monkeypatch.setattr(module, "KEPT", 4)
     monkeypatch.setattr("offbeat.auto.watchdog.WINDOW", 4)
     run = AgingRun(1, kinds=[kind])

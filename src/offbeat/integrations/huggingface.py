@@ -247,9 +247,9 @@ class _Distributed:
         plan = plan._replace(set_epoch=lambda number: _set_epoch(loader, number))
         if is_first and self.args.ignore_data_skip and not is_sized:
             plan = plan._replace(first=plan.start)
-        run.epoch_length, run.lacking = kwargs["steps_in_epoch"], 0
-        run.steps = Steps(replica, loader, epoch, self.args.gradient_accumulation_steps, plan)
-        with contextlib.closing(run.steps) as steps:
+        run.flow.epoch_length, run.flow.lacking = kwargs["steps_in_epoch"], 0
+        run.flow.steps = Steps(replica, loader, epoch, self.args.gradient_accumulation_steps, plan)
+        with contextlib.closing(run.flow.steps) as steps:
             # as in the trainer, random states are loaded before the epoch, or after the minibatches that are skipped
             resumed = run.origin if is_first else None
             is_within = plan.start % kwargs["num_update_steps_per_epoch"] > 0
@@ -273,14 +273,14 @@ class _Distributed:
         if step is None:
             self.control.should_epoch_stop = True
             return [], None
-        steps, position = run.steps, self.replica.passes.position
+        steps, position = run.flow.steps, self.replica.passes.position
         if follows(self.lr_scheduler):
             advance(self.lr_scheduler, position - 1)  # by the steps of the other workers
         minibatches, items = this.get_batch_samples(iter(step), len(step), device)
         run.step_length = len(minibatches)
         run.flow.is_rest_of_stream = is_rest = position < steps.first + steps.done  # see `SHORT_STEP`
-        run.flow.fillers = run.lacking = 0 if is_rest else num_batches - len(minibatches)
-        return [FILLER] * run.lacking + minibatches, items
+        run.flow.fillers = run.flow.lacking = 0 if is_rest else num_batches - len(minibatches)
+        return [FILLER] * run.flow.lacking + minibatches, items
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         this: Any = super()

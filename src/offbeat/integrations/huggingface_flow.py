@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..replica.data.following import advance, follows
 from ..replica.data.passes import Passes
-from .trainers import report_skipped_step
-
-if TYPE_CHECKING:
-    from .huggingface_run import TrainerRun
+from .trainers import Steps, report_skipped_step
 
 ACTIONS = "should_save", "should_evaluate", "should_log"
 Tell = Callable[[str, Any], Any]
@@ -60,10 +57,14 @@ def _telling(handler: Any, args: Any, state: Any, kwargs: dict[str, Any]) -> Tel
 
 
 class RunFlow:
-    """Keeps the ``global_step`` of a trainer at the step of its ``run``."""
+    """Keeps the ``global_step`` of a ``trainer`` at the step of its run. ``after_step`` follows each step of its own."""
 
-    def __init__(self, run: TrainerRun) -> None:
-        self.run, self.trainer = run, run.trainer
+    steps: Steps  # of the present epoch
+    epoch_length: int  # its minibatches, as the trainer counts them
+    lacking: int  # how many more minibatches than the present step a full one has
+
+    def __init__(self, trainer: Any, after_step: Callable[[], None]) -> None:
+        self.trainer, self.after_step = trainer, after_step
         self.fillers = 0
         """How many minibatches of the present step only fill it up, and are still to be hidden from the callbacks."""
         self.is_rest_of_stream = False
@@ -74,8 +75,8 @@ class RunFlow:
 
     @property
     def _passes(self) -> Passes:
-        assert self.run.replica is not None
-        return self.run.replica.passes
+        passes: Passes = self.trainer.replica.passes
+        return passes
 
     # events
 
@@ -91,20 +92,19 @@ class RunFlow:
         return tell("on_step_begin", control) if self.is_rest_of_stream else self._tell_begin(step, control, tell)
 
     def end_step(self, control: Any, tell: Tell) -> Any:
-        run, step, last = self.run, self._passes.position, self.trainer.state.max_steps
-        run.losses.clear()
-        run.logs.add_step()
-        if step >= last and run.steps.has_more():  # one that another worker has returned
+        step, last = self._passes.position, self.trainer.state.max_steps
+        self.after_step()
+        if step >= last and self.steps.has_more():  # one that another worker has returned
             step = last - 1
-        return self._asking(self._go_to(step, control, tell, run.lacking))
+        return self._asking(self._go_to(step, control, tell, self.lacking))
 
     def end_epoch(self, control: Any, tell: Tell) -> Any:
-        steps = self.run.steps
+        steps = self.steps
         if self._passes.stopped():
             control.should_training_stop = True
         elif steps.exhausted:
             control.should_epoch_stop = False  # checkpoints have it
-            control = self._asking(self._go_to(steps.end, control, tell, self.run.lacking))
+            control = self._asking(self._go_to(steps.end, control, tell, self.lacking))
             if steps.end == steps.first < self.trainer.state.max_steps:
                 control.should_training_stop = True
                 text = f"epoch {steps.epoch} has too few minibatches for a step: the training ends at step {steps.end}"
@@ -120,7 +120,7 @@ class RunFlow:
         trainer._globalstep_last_logged += step - counted
         if hasattr(trainer, "_initial_global_step"):
             trainer._initial_global_step += step - counted
-        if follows(trainer.lr_scheduler) and self.run.steps.exhausted:  # for checkpoints, after the others' last steps
+        if follows(trainer.lr_scheduler) and self.steps.exhausted:  # for checkpoints, after the others' last steps
             advance(trainer.lr_scheduler, step)
         for number in range(self._ended + 1, step + 1):
             with self._quiet_if_past(number, step):
@@ -139,9 +139,9 @@ class RunFlow:
 
     def _show(self, step: int, lacking: int) -> None:
         """Put the trainer's state at the end of a ``step``."""
-        state, steps = self.trainer.state, self.run.steps
+        state, steps = self.trainer.state, self.steps
         minibatches = (step - steps.first) * self.trainer.args.gradient_accumulation_steps - lacking
-        state.global_step, state.epoch = step, max(0.0, steps.epoch + min(1.0, minibatches / self.run.epoch_length))
+        state.global_step, state.epoch = step, max(0.0, steps.epoch + min(1.0, minibatches / self.epoch_length))
 
     @contextlib.contextmanager
     def _quiet_if_past(self, number: int, step: int) -> Iterator[None]:
@@ -187,7 +187,7 @@ class RunFlow:
             return steps[-1:]
         interval = state.save_steps if name == "should_save" else state.eval_steps
         if not due[name]:  # the end of an epoch
-            interval = self.run.steps.end - self.run.steps.first if self.run.steps.exhausted else 0
+            interval = self.steps.end - self.steps.first if self.steps.exhausted else 0
         near = [number for number in steps if self._passes.is_near(number, interval, step)]
         if name == "should_evaluate":
             return near[-1:] or [step]

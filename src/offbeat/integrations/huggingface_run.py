@@ -29,7 +29,7 @@ from .huggingface_checkpoints import (
 )
 from .huggingface_flow import RunFlow
 from .huggingface_logs import RunLogs
-from .trainers import Steps, extend, join
+from .trainers import extend, join
 
 
 class TrainerRun:
@@ -44,17 +44,14 @@ class TrainerRun:
     copies: EvaluatedCopies | None  # None unless the best model is needed, and the worker has a folder
     logs: RunLogs
     plan: PassPlan
-    steps: Steps  # of the present epoch
-    epoch_length: int  # its minibatches, as the trainer counts them
     step_length: int  # the minibatches of the present step
-    lacking: int  # how many more a full step has
     losses: list[Tensor]  # its parts of that step's loss
     ending: contextlib.ExitStack
     result: Result | None
 
     def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
         self.trainer, self.options = trainer, options
-        self.flow = RunFlow(self)
+        self.flow = RunFlow(trainer, self._after_step)
         self.replica: Replica | None = None
         self.is_by_default = False  # see `distribute_by_default`
         self.limit: int | None = None  # inside of `own_rotation`, the script's ``save_total_limit``
@@ -137,6 +134,10 @@ class TrainerRun:
             if not self.replica.main:
                 extend(self.trainer.args, _NotSaving)
         return self.replica
+
+    def _after_step(self) -> None:
+        self.losses.clear()
+        self.logs.add_step()
 
     def record(self, step: int) -> None:
         """Keep in the run that worker 0 has evaluated or saved at ``step``."""

@@ -45,6 +45,8 @@ class State(Enum):
 
 
 Kinds = frozenset[type[f.Frame]]
+KEPT = 50
+"""How many `moments` of a session give its pace."""
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
 JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues}
 DUE: dict[State, Kinds] = {
@@ -115,7 +117,7 @@ class Session:
     lag: int = 0  # at its last gradient, see `trace.Event`; likewise `gap`
     gap: float = math.nan
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=20))  # its last ones
-    moments: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=50))  # (seconds, gradients so far)
+    moments: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=KEPT))  # (seconds, gradients so far)
     computing: bool = False  # `Heartbeat.computing`
     last_active: float = 0.0  # seconds of the run at its last transfer, or at its last step that is not reported yet
     quiet: float = 0.0  # seconds without a gradient that were logged last: see `Records.log_quiet`
