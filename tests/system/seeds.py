@@ -4,23 +4,31 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 
 from rich.progress import track
 
 from offbeat._base.cpus import cpus
 
+PER_PROCESS = 100
+"""Schedules after which a process is replaced. It keeps the memory of their worlds, and becomes slow."""
+
 
 def play_all(play: Callable[[int], list[str]], seeds: range, chunk: int, faults: str) -> bool:
     """Print what ``play`` finds for each seed, and how many schedules have such ``faults``. Returns whether any has."""
     gc.freeze()  # each full collection would visit all objects of torch
     start, failed = time.perf_counter(), 0
-    with ProcessPoolExecutor(cpus()) as pool:
-        results = zip(seeds, pool.map(play, seeds, chunksize=chunk), strict=True)
-        for seed, found in track(results, "schedules", len(seeds)):
-            if found:
-                failed += 1
-                print(f"{seed}: {'; '.join(found)[:300]}", flush=True)
+    for seed, found in track(_results(play, seeds, chunk), "schedules", len(seeds)):
+        if found:
+            failed += 1
+            print(f"{seed}: {'; '.join(found)[:300]}", flush=True)
     print(f"{len(seeds)} schedules, {failed} with {faults}, {time.perf_counter() - start:.1f} s")
     return bool(failed)
+
+
+def _results(play: Callable[[int], list[str]], seeds: range, chunk: int) -> Iterator[tuple[int, list[str]]]:
+    size = PER_PROCESS * cpus()
+    for some in (seeds[first : first + size] for first in range(0, len(seeds), size)):
+        with ProcessPoolExecutor(cpus()) as pool:
+            yield from zip(some, pool.map(play, some, chunksize=chunk), strict=True)
