@@ -50,6 +50,7 @@ RARE = {
     "a guest is epochs ahead of a resumed run": 1431,
     "only a reader of a note outlives the host": 1762,
     "the run has gone on since the main worker's checkpoint": 1873,
+    "a worker that cannot reconnect leaves with a note to send": 2411,
 }
 
 

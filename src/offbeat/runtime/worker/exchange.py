@@ -285,8 +285,7 @@ class RemoteServer(Exchange):
             host.link.sinks[f.Reply] = self._incoming.receive
 
     def push(self, msg: Message, report: f.Progress, request: LeaseRequest | None) -> None:
-        if not self.servers:
-            raise LinkLost("this worker has not been able to join again")
+        self._require_joined()
         self.pushed, self.fragment, self._has_handed_in = len(report.losses), self.method.fragment(msg), request is None
         report.wire, report.coding = self.servers[0].host.wire, report.coding + self._coding
         for k, server in enumerate(self.servers):
@@ -372,7 +371,12 @@ class RemoteServer(Exchange):
             return True
         return not all(server.host.readable() for server in self.servers)  # the background thread receives replies
 
+    def _require_joined(self) -> None:
+        if not self.servers:
+            raise LinkLost("this worker has not been able to join again")
+
     def ask(self, request: HostRequest[A]) -> A:
+        self._require_joined()
         with self._translated_errors():
             return self.servers[0].host.ask(request)
 
