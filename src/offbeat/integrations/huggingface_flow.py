@@ -81,7 +81,7 @@ class RunFlow:
     # events
 
     def begin(self, step: int) -> None:
-        """Begin a training after so many steps."""
+        """Begin a training whose ``global_step`` is ``step``."""
         self._begun = self._ended = step
 
     def begin_step(self, control: Any, tell: Tell) -> Any:
@@ -112,7 +112,7 @@ class RunFlow:
         return tell("on_epoch_end", control)
 
     def _go_to(self, step: int, control: Any, tell: Tell, lacking: int = 0) -> Any:
-        """End all steps up to ``step``, which is ``lacking`` so many minibatches."""
+        """End all steps up to ``step``. That one has ``lacking`` fewer minibatches than a full step."""
         trainer, state = self.trainer, self.trainer.state
         control.should_training_stop |= step >= state.max_steps
         counted, step = state.global_step, max(step, self._ended)

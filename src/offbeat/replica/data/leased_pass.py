@@ -220,7 +220,7 @@ class LeasedPass:
         self.passes.count(place, max(position, committed), committed)
 
     def _position_of(self, lease: Lease, later: int = 0) -> int:
-        """The position of a leased minibatch, or of the one that is so many ``later``."""
+        """The position of the minibatch that comes ``later`` places after that of ``lease``."""
         if later and self.opening.length:
             number, index = divmod(lease.minibatch + later, self.opening.length)
             lease = Lease(lease.series, lease.number + number, index)

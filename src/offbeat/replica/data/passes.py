@@ -292,7 +292,7 @@ class Passes:
         return self.reached if plan.first is None else plan.first
 
     def count(self, lease: Lease, position: int, committed: int | None = None) -> None:
-        """Count a minibatch that this worker begins, at ``position`` in the run, whose model has ``committed`` so many."""
+        """Count a minibatch that this worker begins at ``position``. ``committed`` is the position of the run's model."""
         if lease.series > 0:  # only the first pass of an epoch counts
             return
         for prepare in self.before_minibatch:

@@ -42,7 +42,7 @@ class RunSettings:
             passes.before_pass.append(lambda number: self.before_minibatch(number) if self._own is None else None)
 
     def _at_position(self, number: int, minibatches: int) -> None:
-        """`before_minibatch`, after so many ``minibatches``. A schedule that was ahead goes back in proportion."""
+        """Call `before_minibatch`. Then bring each schedule that was rewound to the run's place, ``minibatches``."""
         self.before_minibatch(number)
         while self._rewound and (ahead_at := self.passes.ahead_at):
             scheduler, steps = self._rewound.pop()
