@@ -31,8 +31,9 @@ class Departure(Duties):
     def save_objects(self) -> None:
         self.kept.save()
 
-    def close_passes(self) -> None:
-        self.passes.skips.close()
+    def close_passes(self, done: bool) -> None:
+        if done:
+            self.passes.skips.close()
         self.intervals.close()
 
     @property

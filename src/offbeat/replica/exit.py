@@ -94,8 +94,8 @@ class Duties:
     def save_objects(self) -> None:
         """Give the run the objects that the script keeps there."""
 
-    def close_passes(self) -> None:
-        """Account for the last minibatches of a script that is done."""
+    def close_passes(self, done: bool) -> None:
+        """Account for the last minibatches of a script that is ``done``, or whose last steps the run gets."""
 
     @property
     def values(self) -> Values | None:
@@ -224,8 +224,8 @@ class ExitGuard:
 
     def _depart(self, driver: Driver, done: bool, sends: bool, may_return: bool) -> None:
         duties = self._duties
-        if done:
-            duties.close_passes()
+        if done or sends:
+            duties.close_passes(done)
         driver.leave(done, sends, duties.values, may_return)
         duties.save_files(done, sends)
 

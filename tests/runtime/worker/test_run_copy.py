@@ -43,7 +43,7 @@ def test_a_copy_is_written_at_first_when_it_is_old_when_the_host_is_lost_and_at_
     writer = CopyWriter(copy, tmp_path, lambda: bool(stops), make_logger(lines))
 
     def stored_at(now: float) -> float:
-        copy.moment = Moment({"x": torch.tensor([now])}, now)
+        copy.moment = Moment({"x": torch.tensor([now])}, now, joins=int(now > 600))
         writer.write_if_due(now)
         return float(snapshot.read(snapshot.list_snapshots(tmp_path / "snapshots")[0])["x"])
 
@@ -52,6 +52,7 @@ def test_a_copy_is_written_at_first_when_it_is_old_when_the_host_is_lost_and_at_
     assert stored_at(600.0) == 600.0
     copy.is_cut_off = False
     assert [stored_at(600.5), stored_at(601.0)] == [600.5, 600.5]  # the host may have gone back meanwhile
+    assert len(snapshot.list_snapshots(tmp_path / "snapshots")) == 1  # a rollback must not find the abandoned model
     stops.append(True)
     (blocker := tmp_path / "snapshots/000000000005.snapshot.part").mkdir()  # as a full disk
     assert (stored_at(602.0), len(lines)) == (600.5, 1)

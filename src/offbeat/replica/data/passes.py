@@ -119,7 +119,7 @@ class Passes:
         self.before_minibatch: list[Callable[[int, int], None]] = []
         """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
         self._resumed: Done | None = None  # see `resume`
-        self._is_outrun = False  # whether the run has gone on by more than a pass since that checkpoint
+        self._is_outrun = False  # whether the run has left the pass of that checkpoint far behind
         self._script_epochs = ScriptEpochs()
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
@@ -179,7 +179,8 @@ class Passes:
     def resume(self, done: Done, run: Done, first: int, step: int, start: int) -> None:
         """Continue at the ``step`` of a checkpoint, in a pass that follows the position ``first``. The checkpoint has
         ``done`` these minibatches, and all up to the position ``start``. The ``run`` may have done more."""
-        self._is_outrun = run.oldest > max(done.oldest, done.number + 1)
+        beyond = run.minibatches - max(done.minibatches, (done.number + 1) * run.length)
+        self._is_outrun = run.oldest > max(done.oldest, done.number + 1) or beyond > max(run.length // 2, NEAR)
         self._resumed, self.next_training = done, ((done.series, done.number), first)
         self.origin = self.position = self.stepped = step
         self.reached, self.start = first, start

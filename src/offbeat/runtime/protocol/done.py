@@ -36,6 +36,11 @@ class Done(NamedTuple):
         return min((rest.number for rest in self.rests), default=self.passes)
 
     @property
+    def minibatches(self) -> int:
+        """How many minibatches are done, if their `length` is known."""
+        return self.passes * self.length + self.extent[1]
+
+    @property
     def extent(self) -> tuple[int, int]:
         """Grows as the run goes on."""
         return self.passes, -sum((rest.length or rest.next) - rest.next + len(rest.left) for rest in self.rests)

@@ -431,9 +431,11 @@ class Leases:
         if request.ahead and current is not None and (pass_ := self.passes.get(current.key)) is not None:
             left = min(pass_.new + len(pass_.returned) + pass_.offered, self.left)
             share = self._share(worker, request.pace)
-            count = math.ceil(min(count, max(1, left * share)))
+            is_owed = self._is_owed(pass_)
+            own = len(self.held.get(worker, ())) * is_owed  # others take such a pass one by one, and have no reserves
+            count = math.ceil(min(count, max(not is_owed, (left + own) * share - own)))
             present, awaited = self._taking_part(worker)
-            if pass_.length is not None and present > 1:
+            if pass_.length is not None and present > 1 and not is_owed:
                 stride = min(MAX_STRIDE, present / awaited / max(share, 1e-9))
         if (request.ahead or request.opening is None) and current is not None and self._owed_before(current):
             count = 0  # a reserve is of the worker's own pass
@@ -446,13 +448,17 @@ class Leases:
         return grant
 
     def _owed_before(self, opening: Opening) -> list[Key]:
-        """The earlier passes that a run which has gone back repeats first: more is left of them than any reserve."""
+        """The earlier passes that a run which has gone back repeats first."""
         return sorted(
             key
             for key, pass_ in self.passes.items()
             if key[0] == opening.series and key[1] < opening.number and pass_.length == opening.length is not None
-            if pass_.drained and pass_.new > max(self.workers, len(self.held))
+            if self._is_owed(pass_)
         )
+
+    def _is_owed(self, pass_: Pass) -> bool:
+        """Whether a worker has gone on to a later pass, although more is left of this one than any reserve."""
+        return pass_.drained and pass_.new > max(self.workers, len(self.held))
 
     def _share(self, worker: int, pace: float) -> float:
         """A worker's share of the run's steps, if it has this `LeaseRequest.pace`. Unknown paces are like the others."""

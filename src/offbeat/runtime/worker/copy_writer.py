@@ -38,7 +38,7 @@ class CopyWriter:
         self.copy, self.folder, self.stopped = copy, folder / SNAPSHOTS, stopped
         self.reporter = WriteReporter("this machine's copy of the run", folder, log)
         self._written = self._retry_at = -math.inf  # the `Moment.time` of the copy on the disk
-        self._was_cut_off = False  # then. The run may have rolled back since, so the next moment replaces that copy.
+        self._joins: int | None = None  # and its `Moment.joins`
         self._system, self._closing = system, system.event()
 
     def start(self) -> None:
@@ -56,26 +56,28 @@ class CopyWriter:
         self.copy.moment = None
 
     def write_if_due(self, now: float) -> None:
-        moment = self.copy.moment
-        is_cut_off = self.copy.is_cut_off
-        is_due = is_cut_off or self._was_cut_off or self.stopped() or now >= self._written + MAX_AGE
-        if moment is not None and moment.time > self._written and is_due and now >= self._retry_at:
+        if (moment := self.copy.moment) is None:
+            return
+        is_outdated = self._joins not in (None, moment.joins)  # the run may have gone back since that copy
+        is_due = is_outdated or self.copy.is_cut_off or self.stopped() or now >= self._written + MAX_AGE
+        if moment.time > self._written and is_due and now >= self._retry_at:
             try:
-                self._write(moment)
+                self._write(moment, keep=1 if is_outdated else 2)
             except OSError as error:
                 self.reporter.failed(error)
                 self._retry_at = now + RETRY_PAUSE
                 return
             self.reporter.succeeded()
-            self._written, self._was_cut_off = moment.time, is_cut_off
+            self._written, self._joins = moment.time, moment.joins
 
-    def _write(self, moment: Moment) -> None:
+    def _write(self, moment: Moment, keep: int) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         if self.copy.state is not None:
             snapshot.write_whole(self.folder / STATE, self.copy.state)
             self.copy.state = None
         number = max((int(path.stem) for path in snapshot.list_snapshots(self.folder)), default=0)
-        path = snapshot.write(self.folder, number + 1, moment.content | {"x": _computed(moment.content["x"])}, keep=2)
+        content = moment.content | {"x": _computed(moment.content["x"])}
+        path = snapshot.write(self.folder, number + 1, content, keep)
         made = self._system.time_of_day() - (self._system.now() - moment.time)
         os.utime(path, (made, made))  # terminals show this as the age of the copy
 

@@ -50,7 +50,8 @@ class Exchange(Protocol):
         return
 
     def is_hurried(self) -> bool:
-        """Whether the server has asked to end the present round: see `Heartbeat.ends_round`."""
+        """Whether the present round should end now: the server has asked for that (see `Heartbeat.ends_round`), or the
+        connection is lost, so that further steps would be void."""
         return False
 
     def report_divergence(self, problem: str, step: int, report: f.Progress) -> None:
@@ -183,7 +184,7 @@ class RemoteServer(Exchange):
             server.host.has_stepped = True
 
     def is_hurried(self) -> bool:
-        return bool(self.servers) and self.servers[0].host.ends_round
+        return any(server.host.ends_round or server.host.lost is not None for server in self.servers[:1])
 
     def report_divergence(self, problem: str, step: int, report: f.Progress) -> None:
         host = self.servers[0].host

@@ -35,6 +35,7 @@ class Moment(NamedTuple):
 
     content: dict[str, Any]  # of a snapshot
     time: float  # on the network's clock
+    joins: int = 0  # the `Driver.joins` of its worker
 
 
 class RunCopy:
@@ -101,7 +102,7 @@ class RunCopy:
             self._changed, self._looked = _changes(self._frozen), now
         with driver.exclusive():
             x = x.alias() if isinstance(x, Vector) else x.to("cpu", copy=True)
-        self.moment = Moment(outline_of(self._entries) | {"x": x, "changed": self._changed}, now)
+        self.moment = Moment(outline_of(self._entries) | {"x": x, "changed": self._changed}, now, driver.joins)
 
 
 def _changes(frozen: FrozenState) -> list[Any]:
