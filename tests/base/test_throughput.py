@@ -74,11 +74,11 @@ def test_rounds_begin_before_their_messages_arrive_and_have_a_gain() -> None:
 
 def test_steps_that_an_exchange_slows_down_are_not_those_of_a_worker_alone() -> None:
     trace, streamed = ob.Trace(), Throughput()
-    for k in range(41):
-        extra = {"overdue": 1.0} if k % 2 else {}
-        trace.add(ob.Event(1.5 * k + 0.5 * (k % 2), 0, k, 0, 0.0, 0.0, 0.0, 1.0 + k % 2, extra=extra))
+    for k in range(61):  # the reply is due after the second of three steps, and arrives in the third
+        extra = {"overdue": 1.0} if k % 3 == 1 else {}
+        trace.add(ob.Event(2 * k - k // 3, 0, k, 0, 0.0, 0.0, 0.0, 1.0 + bool(k % 3), extra=extra))
         count(trace[-1], streamed)
-    assert relative_work(trace) == streamed.figures()["relative_work"] == pytest.approx(40 / 60, abs=1e-9)
+    assert relative_work(trace) == streamed.figures()["relative_work"] == pytest.approx(60 / 100, abs=1e-9)
 
 
 def test_the_first_and_the_last_exchange_are_a_part_of_the_training() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -23,6 +24,8 @@ PIECE = 1 << 16
 """The most bytes of output that are read at once."""
 TICK = 0.02
 """Seconds between two looks at a process."""
+QUIET = 0.25
+"""The most seconds for which `await_output` waits."""
 
 
 class Child:
@@ -60,16 +63,21 @@ class Child:
         self._endings = set[int]()  # `TERMINATED` and `KILLED`, if this process has caused them
         self._status: int | None = None
 
-    def read(self) -> bytes | None:
-        """What has arrived in the pipe of its standard output: None if that is nothing, and no bytes at its end."""
+    @property
+    def output(self) -> int:
+        """The descriptor of the pipe of its standard output."""
         assert self._process.stdout is not None
+        return self._process.stdout.fileno()
+
+    def read(self) -> bytes | None:
+        """What has arrived in that pipe: None if that is nothing, and no bytes at its end."""
         if sys.platform == "win32":
             from .windows import read_pipe
 
-            return read_pipe(self._process.stdout.fileno(), PIECE)
-        os.set_blocking(descriptor := self._process.stdout.fileno(), False)
+            return read_pipe(self.output, PIECE)
+        os.set_blocking(self.output, False)
         try:
-            return os.read(descriptor, PIECE)
+            return os.read(self.output, PIECE)
         except BlockingIOError:
             return None
 
@@ -110,6 +118,17 @@ class Child:
         """Stop reading its output."""
         if self._process.stdout is not None:
             self._process.stdout.close()
+
+
+def await_output(children: Sequence[Child]) -> None:
+    """Wait for a `TICK`, and then until one of the ``children`` has printed something or closed its output, as it does
+    when it ends. Windows cannot wait for pipes."""
+    time.sleep(TICK)
+    if children and sys.platform != "win32":
+        waiting = select.poll()
+        for child in children:
+            waiting.register(child.output, select.POLLIN)
+        waiting.poll(1000 * QUIET)
 
 
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None

@@ -58,7 +58,8 @@ class WorkerTimes:
 
     gradients: int = 0
     timed: Durations = field(default_factory=Durations)
-    undisturbed: Durations = field(default_factory=Durations)  # those of them that no exchange has outlasted
+    undisturbed: Durations = field(default_factory=Durations)  # those of them in which no reply was due
+    awaits: bool = False  # whether one was due after the last step, and so in the next one
     waited: float = 0.0
     wall: float = 0.0  # seconds between readings of its load
     queued: float = 0.0  # those of them for which it had no core
@@ -139,10 +140,11 @@ class Throughput:
             self._elapsed[worker] = 0.0
         elif 0 < compute < math.inf and 0 <= waited < math.inf:
             pace.timed.add(compute)
-            if overdue != 1:
+            if overdue != 1 and not pace.awaits:
                 pace.undisturbed.add(compute)
             pace.waited += waited
             self._elapsed[worker] += compute + waited
+        pace.awaits = overdue == 1
         # a gradient has the time at which its message arrived, so the quickest message shows best when training began
         self._begin = min(self._begin, seconds - self._elapsed[worker])
 

@@ -14,6 +14,7 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from rich.cells import cell_len
 from rich.console import Console, Group
 from rich.live import Live
 from rich.markup import escape
@@ -69,6 +70,20 @@ def table(titles: Sequence[str], lines: Sequence[Sequence[str]], right: Sequence
     for line in lines:
         table.add_row(*map(escape, line))
     return table
+
+
+def plain_table(titles: Sequence[str], lines: Sequence[Sequence[str]], left: int = 1) -> Text:
+    """A table that is drawn every second, for which `table` takes ten times as long. Its first ``left`` columns are
+    aligned to the left. What does not fit into the terminal is cut."""
+    rows = [[printable(cell) for cell in row] for row in (titles, *lines)]
+    widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
+
+    def aligned(k: int, cell: str) -> str:
+        gap = " " * (widths[k] - cell_len(cell))
+        return cell + gap if k < left else gap + cell
+
+    head, *rest = ("  ".join(aligned(k, cell) for k, cell in enumerate(row)) for row in rows)
+    return Text.assemble((head, "dim"), *(f"\n{row}" for row in rest), no_wrap=True, overflow="ellipsis")
 
 
 def page(result: Any, folder: Path) -> None:
@@ -222,7 +237,7 @@ def device_lines(status: RunStatus) -> Iterator[str]:
         yield f"{names[worker].partition('/')[0]} trains on {device}" if worker in names else f"training on {device}"
 
 
-def worker_table(status: dict[str, Any], width: int) -> Table | Group:
+def worker_table(status: dict[str, Any], width: int) -> Text | Group:
     """The device and the figures of each worker that is in a run. If the table is wider than ``width`` characters, the
     devices follow in lines of their own, so that no figure is cut."""
     from ..experiment.summaries import show  # imports torch
@@ -239,12 +254,12 @@ def worker_table(status: dict[str, Any], width: int) -> Table | Group:
         for w in status["workers"]
     ]
     if sum(2 + max(map(len, column)) for column in zip(titles, *lines, strict=True)) - 2 <= width:
-        return table(titles, lines, right=range(2, len(titles)))
+        return plain_table(titles, lines, left=2)
     users: dict[str, list[str]] = {}
     for worker, device, *_ in lines:
         users.setdefault(device, []).append(worker)
     below = (shown(f"device of {', '.join(workers)}: {device}") for device, workers in users.items())
-    return Group(table([titles[0], *titles[2:]], [[line[0], *line[2:]] for line in lines]), *below)
+    return Group(plain_table([titles[0], *titles[2:]], [[line[0], *line[2:]] for line in lines]), *below)
 
 
 def headline(status: dict[str, Any]) -> str:
@@ -313,7 +328,7 @@ def _board() -> Iterator[Callable[[dict[str, Any]], None]]:
             head = f"{headline(status)}, {timedelta(seconds=round(status['seconds']))} so far{refused}"
             tables = [worker_table(status, err.width)]
             if machines := machine_lines(status.get("machines", ())):
-                tables.insert(0, table(["machine", "workers", "speed", "share", "link"], machines))
+                tables.insert(0, plain_table(["machine", "workers", "speed", "share", "link"], machines))
             live.update(Group(Text(printable(head), no_wrap=False, overflow="fold"), *tables), refresh=True)
 
         yield draw

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._base.awake import kept_awake
-from .._base.children import TICK
+from .._base.children import TICK, await_output
 from .._base.json import numbers
 from .._base.log import LAUNCH, printable
 from .._base.stopping import Request, stop_signals
@@ -133,8 +133,9 @@ class LocalRun:
                 signal.signal(number, handler)
 
     def _events(self) -> Iterator[Event]:
-        """Wait for one tick, and yield what has happened since the last one."""
-        time.sleep(TICK)
+        """Wait for news, but not for long, and yield what has happened since the last call."""
+        processes = self._processes.values()
+        await_output([] if any(p.is_ending for p in processes) else [p.writer for p in processes if p.writer])
         if (pauses := PauseRequest(self.folder).take()) is not None:
             yield Paused(pauses)
         for name, process in self._processes.items():

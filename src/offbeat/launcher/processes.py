@@ -75,6 +75,16 @@ class Process:
         """Whether `poll` has not returned its exit status yet."""
         return self._child is not None
 
+    @property
+    def writer(self) -> Child | None:
+        """The child, as long as its output has not ended."""
+        return self._writer
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether its output has ended, and `poll` has yet to report the end of the process."""
+        return self._child is not None and self._writer is None
+
     def lines(self) -> list[bytes]:
         """The complete lines of its output since the last call."""
         complete: list[bytes] = []

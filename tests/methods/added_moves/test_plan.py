@@ -233,3 +233,24 @@ def test_costs_pass_through_the_figures_of_an_event_and_a_wrong_one_counts_as_0(
     server.inform(0, wrong)
     assert all(map(math.isfinite, server.state.timetable.rows[0].costs))
     assert server.state.timetable.minibatches == 7
+
+
+def overlapping_pace(loses: float, seed: int) -> Pace:
+    """After some rounds in which noisy steps of 0.3 s lose this share of 0.6 s of coding."""
+    draw = random.Random(seed)
+    pace = Pace(0.3, ExchangeTimes(1.8, 0.9, 0.6, 0.6, 0.02, TERNARY, timed=8), undisturbed=0.3)
+    for _ in range(8):
+        pace = pace.after_overlap(5, sum(0.3 * draw.uniform(0.9, 1.1) for _ in range(5)) + loses * 0.6, 0.6)
+    return pace
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_an_exchange_that_takes_the_steps_cores_makes_rounds_longer_and_the_forecast_lower(seed):
+    known = prices(11_000_000, torch.float32)
+    idle, busy = (overlapping_pace(loses, seed) for loses in (0.0, 1.0))
+    assert (idle.stolen(known, TERNARY), busy.stolen(known, TERNARY)) == pytest.approx((0.0, 0.6), abs=0.06)
+    on_gpu, on_cpu = (
+        Planner([pace] * 2, known, 100.0, position=500).plan(Choice(TERNARY, True)) for pace in (idle, busy)
+    )
+    assert on_cpu.seconds > 1.5 * on_gpu.seconds
+    assert on_cpu.speedup < 0.85 * on_gpu.speedup

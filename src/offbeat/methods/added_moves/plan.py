@@ -235,18 +235,18 @@ class Planner(NamedTuple):
         times = self._times(choice)
         fastest, by_link = min(times), sorted(times, key=lambda each: each.exchange)
         awaited = {each._replace(step=fastest.step) for each in (by_link[0], by_link[len(times) // 2], by_link[-1])}
-        lengths = {self.fixed.seconds or self._length(times, each) for each in awaited}
+        lengths = {self.fixed.seconds or self._length(times, each, self._stolen(choice)) for each in awaited}
         plans = (self._evaluate(choice, times, seconds, whole=False) for seconds in sorted(lengths))
         return max(plans, key=lambda plan: plan.speedup)
 
-    def _length(self, times: Sequence[Seconds], awaited: Seconds) -> float:
+    def _length(self, times: Sequence[Seconds], awaited: Seconds, stolen: float) -> float:
         """The seconds of a round at which a longer one would lose as much by its delay as it saves in exchanges.
 
         With overlap that is usually one exchange and one step. The host's link is then busy most of the time.
         """
         step, exchange, blocked = awaited
         others = sum(step / each.step for each in times) - 1
-        lost = blocked * (1 - self.crowding) if self.is_crowded else blocked
+        lost = blocked * (1 - self.crowding) if self.is_crowded else blocked + stolen
         steps = math.sqrt(lost / step / (self._delay_cost(1 + others) * max(others, FEW_OTHERS)))
         seconds = max(blocked + steps * step, exchange + step)
         if others < FEW_OTHERS:
@@ -275,7 +275,12 @@ class Planner(NamedTuple):
         others = max(size - 1, FEW_OTHERS / max(1.0, self.stable_seconds / seconds))
         needed = 1 + self._delay_cost(size) * others * delay
         needed *= 1 + self.prices[choice.codec].error * max(size - 1, FEW_OTHERS)
+        useful *= max(0.1, 1 - self._stolen(choice) / seconds)
         return Plan(choice, seconds, size, useful * fastest / seconds / needed, turns)
+
+    def _stolen(self, choice: Choice) -> float:
+        """The seconds that an exchange takes from a worker's steps on average, because they need the same cores."""
+        return fmean(pace.stolen(self.prices, choice.codec) for pace in self.paces) if choice.overlaps else 0.0
 
     def _exchanges(self, codec: int) -> list[float]:
         """The seconds of each worker's exchange.

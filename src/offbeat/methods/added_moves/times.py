@@ -15,6 +15,8 @@ from .codecs import DENSE, Price
 
 NEWEST, OUTLIER = 0.25, 3.0
 """A measurement has at least the weight `NEWEST` in the usual time, and counts as at most `OUTLIER` times that time."""
+CONTENDED = 0.5
+"""The weight of a measurement in `Pace.contention`."""
 FEW_PACKETS = 1 << 16
 """A message of fewer bytes may pass in one burst, so that it seems to take no time even on a slow link."""
 HOST_EFFORT = 2.0
@@ -141,6 +143,24 @@ class Pace(NamedTuple):
     step: float = 0.0  # seconds; 0: not known yet
     exchange: ExchangeTimes = ExchangeTimes()
     is_near: bool = False  # whether it shares memory with the server
+    undisturbed: float = 0.0  # seconds of a step that overlaps no exchange; 0: not known yet
+    contention: float = 0.0  # the share of an exchange's processor time that its steps lose; 0 where cores are idle
+
+    def processing(self, worker: float, host: float) -> float:
+        """Of the processor times of a ``worker`` and a ``host``, those on this worker's machine."""
+        return worker + host * self.is_near
+
+    def stolen(self, prices: Sequence[Price], codec: int) -> float:
+        """The seconds by which an exchange with ``codec`` slows down the steps that overlap it."""
+        exchange = self.exchange.at(prices, codec)
+        return min(1.0, max(0.0, self.contention)) * self.processing(exchange.worker, exchange.host)
+
+    def after_overlap(self, steps: int, seconds: float, processing: float) -> Pace:
+        """The pace after so many ``steps`` have taken ``seconds``, beside ``processing`` seconds of an exchange."""
+        if not (steps > 0 and processing > 0 and self.undisturbed):
+            return self
+        share = min(2.0, max(-1.0, (seconds - steps * self.undisturbed) / processing))  # steps vary by themselves
+        return self._replace(contention=self.contention + CONTENDED * (share - self.contention))
 
 
 def smoothed(usual: float, measured: float) -> float:

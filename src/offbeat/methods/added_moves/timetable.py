@@ -129,6 +129,15 @@ class Arrival(NamedTuple):
     is_late: bool  # whether the round has ended in which the worker got that reply
 
 
+def _with_contention(row: Row, report: Report) -> Pace:
+    """The pace in a ``row`` that counts the steps of ``report``. Those since the last reply were undisturbed."""
+    pace, fresh = row.pace, min(report.fresh_steps, report.steps)
+    if fresh and row.timed > report.steps:  # the first message has the first step
+        pace = pace._replace(undisturbed=smoothed(pace.undisturbed, report.fresh_seconds / report.fresh_steps))
+    processing = pace.processing(row.costs.worker, row.costs.host)
+    return pace.after_overlap(report.steps - fresh, report.computed - report.fresh_seconds, processing)
+
+
 @dataclass(frozen=True)
 class Timetable:
     """The rounds of a run whose codecs have these ``prices``."""
@@ -166,7 +175,8 @@ class Timetable:
     @property
     def throughput(self) -> float:
         """The steps of all workers in the round, over those of the fastest one without exchanges; 0: not known yet."""
-        steps = [row.pace.step for row in self.rows.values() if row.is_planned]
+        paces = (row.pace for row in self.rows.values() if row.is_planned)
+        steps = [min(pace.step, pace.undisturbed or math.inf) for pace in paces]
         return self.round.work / self.round.seconds * min(steps) if steps and self.round.speedup else 0.0
 
     def longest(self, codec: int) -> ExchangeTimes:
@@ -254,7 +264,7 @@ class Timetable:
         if report.steps:  # a worker's first step compiles and allocates, so the next ones replace it
             step = smoothed(row.pace.step if row.timed > 1 else 0.0, report.computed / report.steps)
             row = row._replace(pace=row.pace._replace(step=step), round=self.version, timed=row.timed + report.steps)
-            pace = row.pace._replace(exchange=self._exchange_after(row, message))
+            pace = _with_contention(row, report)._replace(exchange=self._exchange_after(row, message))
             row = row._replace(pace=pace, costs=NO_COSTS, insists=report.insists)
         rest, step = self.began + self.round.seconds - now - row.exchange, row.pace.step
         waits = not (row.is_planned and message.is_late and not report.is_hurried and rest >= step)
