@@ -35,7 +35,7 @@ def main() -> None:
         DataLoader(test, batch_size=1000),
     )
     accelerator.max_steps = args.epochs * math.ceil(len(loader) / 2)  # so that the run knows its last step
-    for epoch in range(args.epochs):
+    for epoch in accelerator.epochs(args.epochs):
         for x, y in loader:
             with accelerator.accumulate(model):
                 accelerator.backward(F.cross_entropy(model(x), y))

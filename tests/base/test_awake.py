@@ -24,6 +24,7 @@ echo "$*" > {log}; cat; echo released >> {log}
     [
         ("linux", "systemd-inhibit", "nothing", "--what=idle:sleep "),
         ("linux", "systemd-inhibit", "idle:sleep", "--what=idle "),
+        ("linux", "gnome-session-inhibit", "nothing", "--inhibit suspend "),
         ("darwin", "caffeinate", "nothing", "-i "),
     ],
 )
@@ -40,6 +41,13 @@ def test_a_program_holds_the_machine_awake_until_the_end(
         assert wait_until(lambda: log.exists() and log.read_text(), "the request").startswith(asked)
         assert "released" not in log.read_text()
     wait_until(lambda: "released" in log.read_text(), "its end")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it imitates WSL")
+@pytest.mark.parametrize("release", ["6.6.87.2-microsoft-standard-WSL2", "6.8.0-45-generic"])
+def test_only_in_wsl_the_user_is_told_that_the_machine_may_sleep(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(awake.platform, "release", lambda: release)
+    assert ("cannot keep Windows awake" in awake.may_fall_asleep()) == ("WSL" in release)
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="it asks Windows")

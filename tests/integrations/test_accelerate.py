@@ -6,6 +6,7 @@ The states of accelerate belong to a process, so the other worker of these tests
 from __future__ import annotations
 
 import copy
+import itertools
 import json
 import math
 from collections.abc import Iterator
@@ -84,7 +85,7 @@ def script(folder, run=None, worker=0, *, kind=Accelerator, steps=10, resume=Non
     if resume:
         accelerator.load_state(folder / f"step-{resume}")
     first, done = step // length, step % length * size
-    for epoch in range(first, math.ceil(steps / length)):
+    for epoch in (accelerator.epochs if is_ported else range)(first, math.ceil(steps / length)):
         model.train()
         is_cut = epoch == first and done
         for k, x in enumerate(accelerator.skip_first_batches(loader, done) if is_cut and skips == "call" else loader):
@@ -205,11 +206,14 @@ def test_another_worker_saves_nothing_and_evaluates_on_all_data(serve: Serve, tm
     accelerator = ours.accelerator
     assert (accelerator.is_main_process, ours.saved, files(tmp_path / "out")) == (False, [], [])
     assert accelerator.on_main_process(lambda: 1)() is None
+    for view in accelerator, accelerator.state, accelerate.PartialState():
+        assert (view.process_index, view.local_process_index, view.num_processes) == (0, 0, 1)
+        assert (view.is_main_process, view.is_local_main_process) == (False, False)
     assert [len(outputs) for outputs in ours.evaluated] == [7, 7, 7]
     assert len(list(accelerator.prepare(DataLoader(Rows(), 2)))) == 11
 
 
-def test_a_restarted_script_begins_at_its_first_epoch_and_ends_with_the_run(serve: Serve, tmp_path) -> None:
+def test_a_restarted_script_begins_at_the_runs_epoch_and_ends_with_the_run(serve: Serve, tmp_path) -> None:
     def interrupt(seen) -> None:
         if seen.steps[-1] == 10:
             seen.accelerator.replica.leave(done=False)
@@ -221,6 +225,7 @@ def test_a_restarted_script_begins_at_its_first_epoch_and_ends_with_the_run(serv
     again = script(tmp_path, run, steps=20)
     run.join()
     assert (again.steps, again.saved, again.rate) == (list(range(11, 21)), [12, 15, 18], 0)
+    assert len(again.evaluated) == 3  # of five epochs
     assert [json.loads((tmp_path / f"step-{k}" / DATA_STATE).read_text())["step"] for k in (3, 9, 12)] == [3, 9, 12]
 
 
@@ -306,6 +311,116 @@ def test_a_restarted_script_saves_no_epoch_that_it_has_missed(clock: Clock, tmp_
     saved = {path.parent.name: json.loads(path.read_text())["step"] for path in tmp_path.glob(f"out/*/{DATA_STATE}")}
     assert saved == {"epoch-0": 11, "epoch-3": 44}
     assert any("does not save" in text and "epoch-1" in text for text in run.notices())
+
+
+def resumed_by_range(clock, tmp_path, patience=None):
+    """What a script without `epochs` sees and logs in each epoch, when it is started again in the third of four."""
+    run, seen = clock.serve(config(SERVER, 2)), []
+    for is_resumed in False, True:
+        reset()
+        accelerator, step, loader = prepared(run, loader=DataLoader(X, 2))
+        accelerator.max_steps = 44
+        accelerator.trackers = [SimpleNamespace(name="", log=lambda values, step: seen.append(values), finish=bool)]
+        for epoch in range(patience if is_resumed and patience else 4):
+            for x in loader:
+                step(x)
+                if accelerator.global_step == 25 and not is_resumed:
+                    accelerator.replica.leave(done=False)
+                    break
+            if accelerator.replica.worker.left and not is_resumed:
+                break
+            accelerator.log({"epoch": epoch})
+            accelerator.save(epoch + 10 * is_resumed, tmp_path / f"{epoch}.pt")
+    return run, accelerator, seen
+
+
+def test_a_script_that_catches_up_neither_logs_nor_saves_and_is_warned_beforehand(clock: Clock, tmp_path) -> None:
+    run, accelerator, logged = resumed_by_range(clock, tmp_path)
+    accelerator.end_training()
+    assert logged == [{"epoch": epoch} for epoch in range(4)]
+    assert [torch.load(tmp_path / f"{epoch}.pt") for epoch in range(4)] == [0, 1, 12, 13]
+    first, second = (text for text in run.notices() if "accelerator.epochs(...)" in text)
+    assert ("would do that again" in first, "goes through the finished epochs again" in second) == (True, True)
+
+
+def test_a_script_that_stops_early_while_it_catches_up_does_not_stop_the_run(clock: Clock, tmp_path) -> None:
+    run, accelerator, _ = resumed_by_range(clock, tmp_path, patience=1)
+    with pytest.raises(ValueError, match=r"ended its training in epoch 0, .* accelerator\.epochs"):
+        accelerator.end_training()
+    assert not run.machine.leases.stopped
+    accelerator.replica.leave(done=False)
+
+
+def test_epochs_follow_the_run_if_each_has_two_passes(clock: Clock) -> None:
+    run, epochs = clock.serve(config(SERVER)), []
+    for stop in 35, None:
+        reset()
+        accelerator, step, *loaders = prepared(run, a=DataLoader(X, 2, True), b=DataLoader(X[:5], 1, True))
+        accelerator.max_steps = 64
+        for epoch, x in ((epoch, x) for epoch in accelerator.epochs(4) for loader in loaders for x in loader):
+            step(x)
+            epochs.append(epoch)
+            if len(epochs) == stop:
+                accelerator.replica.leave(done=False)
+                break
+    assert (epochs, accelerator.global_step) == (sorted([0, 1, 2, 3] * 16), 64)
+
+
+@pytest.mark.parametrize("reduces", [True, False], ids=["reduce", "len(loader)"])
+def test_a_sum_over_an_epoch_covers_the_run_or_is_named(clock: Clock, reduces) -> None:
+    run = clock.serve(config(SERVER, 2))
+
+    def ours() -> list[float]:
+        accelerator, step, loader = prepared(run, loader=DataLoader(X, 2))
+        accelerator.max_steps, means = 22, []
+        for _ in accelerator.epochs(2):
+            total = torch.zeros(())
+            for x in loader:
+                total += 1
+                run.rendezvous(0).system.sleep(1.0)
+                step(x)
+            means.append(float(accelerator.reduce(total) if reduces else total) / len(loader))
+            accelerator.log({"loss": means[-1]})
+        return means
+
+    def other() -> None:
+        with ob.Replica(model := net(), rendezvous=(place := run.rendezvous(1))) as replica:
+            for epoch in range(2):
+                total = 0
+                for (x,) in Steps(replica, DataLoader(X, 2), epoch, 1, PassPlan(stop=22)):
+                    loss_of(model, x).backward()
+                    place.system.sleep(1.0)
+                    replica.step()
+                    total += 1
+                if reduces and not epoch:
+                    replica.reduce(total)
+
+    means, _ = clock.together(ours, other)
+    assert means == pytest.approx([1, 1]) if reduces else max(means) < 0.7
+    assert any("accelerator.reduce(total)" in text for text in run.notices()) != reduces
+
+
+@pytest.mark.parametrize("is_launched", [False, True], ids=["alone", "launched"])
+def test_a_cycled_loader_with_two_minibatches_in_a_step_ends_and_misses_no_interval(clock: Clock, is_launched) -> None:
+    options = {"rendezvous": clock.serve(config(SERVER)).rendezvous(0)} if is_launched else {}
+    accelerator, model, due = Accelerator(cpu=True, gradient_accumulation_steps=2, **options), net(), []
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.01), DataLoader(X, 2))
+    minibatches, accelerator.max_steps = (x for _ in itertools.count() for x in loader), 10
+    while accelerator.global_step < 10:  # an epoch has 11 minibatches, so the second one is out of phase
+        for x in itertools.islice(minibatches, 2):
+            with accelerator.accumulate(model):
+                accelerator.backward(loss_of(model, x))
+                optimizer.step()
+                optimizer.zero_grad()
+        due += accelerator.every(2)
+    assert (accelerator.global_step, due) == (10, [2, 4, 6, 8, 10])
+
+
+def test_offbeat_keeps_its_state_in_one_attribute(clock: Clock) -> None:
+    plain = set(dir(accelerate.Accelerator(cpu=True)))
+    accelerator, *_ = prepared(clock.serve(config(SERVER)))
+    added = {name for name in set(dir(accelerator)) - plain if not name.startswith("__")}
+    assert added == {"_offbeat", "epochs", "every", "global_step", "max_steps", "new_steps", "replica"}
 
 
 def test_reading_the_step_changes_nothing_and_accumulate_ends_the_training(clock: Clock) -> None:

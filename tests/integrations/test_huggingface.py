@@ -578,7 +578,7 @@ def test_repeated_minibatches_are_refused_for_several_workers(others: Any, serve
     run = serve(RunConfig(method=ob.methods.AsyncAdam(), **others, beat=0.05, timeout=20.0))
     ours = distribute(trainer(tmp_path), rendezvous=run.rendezvous(0))
     ours.args.num_iterations = 3
-    with pytest.raises(ValueError, match=r"num_iterations = 3, .* make gradient_accumulation_steps \(2\) a multiple"):
+    with pytest.raises(ValueError, match=r"num_iterations = 3, .* set num_iterations=1, or"):
         ours.train()
     ours.replica.leave(done=False)
 

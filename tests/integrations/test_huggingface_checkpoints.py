@@ -96,6 +96,13 @@ def test_checkpoints_of_another_experiment_are_neither_loaded_nor_mixed_nor_coun
     assert torch.load(out / "checkpoint-40/training_args.bin", weights_only=False).save_total_limit == 2
 
 
+def test_a_program_with_a_new_folder_at_each_start_keeps_its_log_and_its_best(clock: Clock, tmp_path: Path) -> None:
+    train_until(15, run := clock.serve(CONFIG), tmp_path / "first", **EARLY_BEST)
+    (second := worker(resumed(clock, run), tmp_path / "second", **EARLY_BEST)).train()
+    assert evaluated(second) == [10, 20, 30, 40]
+    assert second.state.best_model_checkpoint == str(tmp_path / "first/checkpoint-10")
+
+
 def test_a_limit_of_one_spares_the_checkpoints_of_another_experiment(clock: Clock, tmp_path: Path) -> None:
     other = experiment(out := tmp_path / "out", max_steps=7)
     worker(clock.serve(CONFIG), out, **EARLY_BEST, save_total_limit=1).train()

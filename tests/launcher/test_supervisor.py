@@ -24,7 +24,7 @@ from offbeat.launcher.events import (
     Start,
     Terminate,
 )
-from offbeat.launcher.records import HEALTHY, PAUSE
+from offbeat.launcher.records import HEALTHY, PACKAGE, PAUSE
 from offbeat.launcher.supervisor import (
     END_PATIENCE,
     GUEST_END_PATIENCE,
@@ -245,6 +245,19 @@ def test_without_restarts_a_crashed_worker_is_given_up() -> None:
     run.exit("worker 1")
     expect_end(run, RunOutcome.OVER)
     assert run.start_count("worker 0") == 1
+
+
+@pytest.mark.parametrize(("code", "starts"), [("raise ValueError(text)", 1), ("first, second = parts", 2)])
+def test_a_script_that_offbeat_refuses_is_not_restarted_even_after_steps(code: str, starts: int) -> None:
+    place = f'  File "{PACKAGE / "replica" / "stepper.py"}", line 9, in step'
+    run = FakeRun.with_joined_workers()
+    run.join(1, steps=3)
+    run.exit(
+        "worker 1", 1, (*TYPO[:2], "    replica.step()", place, f"    {code}", "ValueError: change this"), after=900
+    )
+    run.wait(1)
+    assert run.start_count("worker 1") == starts
+    assert ("because offbeat has refused what its script does" in run.messages()) == (starts == 1)
 
 
 def test_a_program_error_before_the_first_step_gets_two_attempts() -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import platform
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,6 +20,8 @@ INHIBIT = (
     'for what in idle:sleep idle; do systemd-inhibit --what=$what --who=offbeat --why="It trains" cat && break; done'
 )
 """Holds the lock until its input ends. A remote session may be denied the first kind."""
+GNOME = ["gnome-session-inhibit", "--inhibit", "suspend", "--app-id", "offbeat", "--reason", "It trains", "cat"]
+"""Older versions of logind ignore their lock if the desktop of the same user asks for the suspend."""
 
 
 @contextlib.contextmanager
@@ -31,8 +35,15 @@ def kept_awake() -> Iterator[None]:
         finally:
             set_state(ctypes.c_uint32(ES_CONTINUOUS))
     else:
-        with _holding(_command()):
+        with _holding(_command()), _holding(GNOME if shutil.which(GNOME[0]) else []):
             yield
+
+
+def may_fall_asleep() -> str:
+    """A warning if `kept_awake` cannot keep this machine awake; else empty."""
+    if sys.platform == "linux" and "microsoft" in platform.release().lower():
+        return "in WSL, offbeat cannot keep Windows awake: for a long run, set Sleep to Never in its power settings"
+    return ""
 
 
 def _command() -> list[str]:

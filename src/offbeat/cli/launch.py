@@ -334,7 +334,9 @@ class LaunchCommand(Command):
             show_model(folder)
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
-        if unfinished:
+        if unfinished and all(worker.is_refused for worker in end.workers):
+            err.print(f"offbeat: the run is incomplete: {unfinished}. First make the change that the error above names")
+        elif unfinished:
             flags = [*["--resume"] * (not self.resume), *["--out", str(folder)] * (self.out is None)]
             wait = " The other machines wait." * (self.invite and end.ending is not RunOutcome.OVER)
             command = command_line([argv[0], *flags, *argv[1:]])

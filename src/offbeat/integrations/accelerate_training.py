@@ -11,7 +11,10 @@ import contextlib
 import copy
 import json
 import math
+import os
 from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -23,16 +26,23 @@ from .._base.json import dumps_note
 from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
 from ..replica.replica import Replica
-from .trainers import Steps, exchange, noted, replica_of, run_identity
+from ..runtime.protocol.epoch_sums import MAX_NUMBERS
+from .accelerate_count import StepCount
+from .trainers import DATA_STATE, Steps, exchange, noted, replica_of, run_identity
 
 PLACE = "place of the loaded checkpoint"
 """The note with the place at which the script of worker 0 has begun."""
+RHYTHM = "rhythm of the script's epochs"
+"""The note with a `Rhythm`."""
+LOCAL_WORKER = "OFFBEAT_LOCAL_WORKER"
+"""The variable with a worker's number on its machine, if that is not its number in the run."""
 HABIT = 3
 """After this many steps in a row, what a script does is taken for its habit."""
 MAX_NAMED = 5
 """How many missed checkpoints a worker names."""
-MAX_EMPTY = 100_000
-"""How many loops a script may begin after the end of the training."""
+CYCLING, MAX_EMPTY = 10_000, 100_000
+"""A script that begins `CYCLING` loops after the end of the training cycles over its loader, and needs the rest of its
+step to get on. It may begin `MAX_EMPTY`."""
 OWN_COUNT = (
     "its script does not read accelerator.global_step. A counter of its own sees only this worker's steps, so its "
     "checkpoints, logs and limits would be wrong: replace `global_step += 1` by `global_step = accelerator.global_step`, "
@@ -56,10 +66,40 @@ NO_STEP = (
     "on all of them, put the whole loop inside of `with torch.no_grad():`. Prepare the loader for training first"
 )
 ACCUMULATES = (
-    "the script takes a step for {} minibatches, and the Accelerator has gradient_accumulation_steps={}, so the run "
-    "cannot count its steps: give the Accelerator the script's number, and step inside of `with "
-    "accelerator.accumulate(model):`"
+    "the script takes a step for {0} minibatches, and the Accelerator has gradient_accumulation_steps={1}, so the run "
+    "cannot count its steps. Create it as Accelerator(gradient_accumulation_steps={0}), and put the work on each "
+    "minibatch inside of `with accelerator.accumulate(model):`. There, call backward with the undivided loss, and step "
+    "the optimizer without a condition. Replace the script's own condition by `if accelerator.sync_gradients:`"
 )
+USE_EPOCHS = "replace `for epoch in range(...):` by `for epoch in accelerator.epochs(...):`"
+WILL_REPEAT = (
+    "its script does something at the end of each epoch. After a restart or a resume, it would do that again for each "
+    f"finished epoch, with a later model: {USE_EPOCHS}"
+)
+REPEATS = (
+    "the run is at epoch {}, so its script first goes through the finished epochs again, with a later model. Meanwhile "
+    "is_main_process is false, and the accelerator neither saves nor logs. Whatever else the script does at the end of an "
+    f"epoch is repeated: {USE_EPOCHS}"
+)
+ENDS_BEHIND = (
+    "the script has ended its training in epoch {}, which the run had finished, as early stopping does when it sees the "
+    f"same model again and again. The run is not stopped: {USE_EPOCHS}, and resume the run"
+)
+OWN_SHARE = (
+    "its script {} after an epoch. What it has collected in that epoch covers only this worker's minibatches: for the "
+    "sum of all workers, call `total = accelerator.reduce(total)` right after the loop, at every worker"
+)
+
+
+@dataclass
+class Rhythm:
+    """How the epochs of a script and the passes of its run go together."""
+
+    epoch: int = 0
+    number: int = 0  # of the first pass in that epoch
+    first: int = 0  # the run's steps before it
+    passes: int = 0  # in each epoch; 0: unknown
+    steps: int = 0
 
 
 class SharedLoader:
@@ -81,18 +121,20 @@ class SharedLoader:
         return self.training.loop(self)
 
     def __len__(self) -> int:
+        self.training.has_read_length = True
         return len(self.rest)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__["prepared"], name)
 
 
-class AccelerateTraining:
+class AccelerateTraining(StepCount):
     """One worker's part in the training of an ``accelerator``."""
 
-    def __init__(self, accelerator: Any, options: dict[str, Any], numbered: Callable[[int], None]) -> None:
-        """``options`` are arguments of `Replica`. ``numbered`` is called with the worker's number when it has joined."""
-        self.accelerator, self.options, self.numbered = accelerator, options, numbered
+    def __init__(self, accelerator: Any, options: dict[str, Any]) -> None:
+        """``options`` are arguments of `Replica`."""
+        super().__init__(accelerator)
+        self.options = options
         self.replica: Replica | None = None
         self.is_counted = False
         """Whether the script takes its step count from the run."""
@@ -100,8 +142,9 @@ class AccelerateTraining:
         """Whether the script's last loop was over a pass that the run had left behind."""
         self.is_step_open = False
         """Whether no exit of ``accumulate`` will complete the last step: it was outside, or other optimizers may follow."""
-        self.saved_place: dict[str, Any] | None = None
-        """Inside of `saving`, what the checkpoint must know to continue."""
+        self.has_read_length = False
+        """Whether the script has asked for the length of a loader since its last minibatch."""
+        self._saved_place: dict[str, Any] | None = None  # inside of `saving`
         self._loaders: list[Any] = []  # as accelerate has prepared them, in order
         self._beside: list[Any] = []  # those in loops that are not shared, and that do not evaluate
         self._loaded: dict[str, Any] | None = None  # the place of a checkpoint, until the first loop
@@ -114,12 +157,40 @@ class AccelerateTraining:
         self._steps: Steps | None = None  # of the present pass
         self._loader: Any = None  # of that pass
         self._losses: list[Tensor] = []  # since the last step
-        self._stepped = set[int]()  # optimizers that have stepped since the last exchange
         self._minibatches = 0  # with a gradient since the last step
         self._is_new = self._ends_step = self._has_stepped = False  # about the present minibatch
         self._gradients = self._taken = self._irregular = self._empty = 0  # counts of this process
-        self._has_intervals = False  # whether the script calls `every`
+        self._has_intervals = self._has_epochs = False  # whether the script calls `every`, and `epochs`
+        self._has_effects = False  # whether it does anything between two passes that the accelerator sees
+        self._is_unseen = False  # whether a step was taken since the last call of `every`
+        self._may_skip = False  # whether it may skip minibatches of its next pass by itself, after loading a checkpoint
+        self._own = self._whole = 0  # steps of the last pass: this worker's, and those of all
+        self._is_summed = self._has_evaluated = False  # since that pass
+        self._fillers = 0  # minibatches after the end of the training: see `CYCLING`
         self._is_last = self._is_broken = self._is_over = False
+
+    # who is main
+
+    @property
+    def worker(self) -> int:
+        return (self.options["rendezvous"].worker or 0) if self.replica is None else self.replica.id
+
+    @property
+    def is_main_process(self) -> bool:
+        return not (self.worker or self._is_catching_up)
+
+    @property
+    def is_local_main_process(self) -> bool:
+        return not int(os.environ.get(LOCAL_WORKER, self.worker))
+
+    @property
+    def _is_catching_up(self) -> bool:
+        return self.is_behind and not (self._is_last or self._is_over)
+
+    @property
+    def has_resumed(self) -> bool:
+        """Whether the run has had steps of this worker before this process."""
+        return self.replica is not None and bool(self.replica.worker.terms.step)
 
     # the beginning
 
@@ -127,11 +198,11 @@ class AccelerateTraining:
         self._loaders.append(prepared)
         return SharedLoader(self, prepared)
 
-    def continue_at(self, place: dict[str, Any]) -> bool:
-        """Begin at the ``place`` of a checkpoint. Returns False if it is too late for that."""
+    def continue_at(self, place: dict[str, Any]) -> None:
+        """Begin at the ``place`` of a checkpoint, unless it is too late for that."""
         if not (self._taken or self._is_over):
             self._loaded = place
-        return self._loaded is place
+            super().continue_at(place)
 
     def before_loading(self) -> None:
         """Keep what a checkpoint is about to replace. Only the run can tell whether it is one of its own."""
@@ -148,7 +219,7 @@ class AccelerateTraining:
         WORKER.warning(f"{folder} is only on worker 0's machine: this worker continues with the run's model")
         may_join = self.accelerator._optimizers and not (self._taken or self._is_over)
         if may_join and (place := noted(self._join().passes.first_note(PLACE, None), dict)):
-            self.accelerator._continue_at(place)
+            self.continue_at(place)
 
     def _join(self) -> Replica:
         if self.replica is not None:
@@ -158,7 +229,6 @@ class AccelerateTraining:
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         replica = replica_of(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
         self.replica = accelerator.replica = replica
-        self.numbered(replica.id)
         self._identity = run_identity(replica.passes)
         replica._rates.reports = True  # of a scheduler that was not prepared
         for prepared in accelerator._schedulers:
@@ -182,7 +252,7 @@ class AccelerateTraining:
         """
         place, self._loaded, passes = self._loaded, None, replica.passes
         assert place is not None
-        step = self.accelerator._steps if place["step"] is not None else self.accelerator.global_step
+        step, self._may_skip = super().global_step, True
         self._number, self._first = place.get("pass", 0), place.get("first", 0)
         while length and self._first + length <= step:
             self._number, self._first = self._number + 1, self._first + length
@@ -199,7 +269,7 @@ class AccelerateTraining:
             passes.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
         if self._number > (epoch := passes.run_epoch()):
             self._number, self._first = epoch, epoch * (length or 0)
-        self.accelerator._steps = self.accelerator._listed = passes.origin = self._first
+        self.steps = self._listed = passes.origin = self._first
         for part, before in self._unloaded:
             if is_own and isinstance(part, torch.optim.Optimizer):  # its state is as good as any, unlike its rates
                 before = before | {"state": part.state_dict()["state"]}
@@ -207,6 +277,44 @@ class AccelerateTraining:
         replica._share_groups()
 
     # loops
+
+    def epochs(self, epochs: range) -> Iterator[int]:
+        self._has_epochs = True
+        if not (self._loaders and self.accelerator._optimizers):
+            raise ValueError("epochs: call accelerator.prepare with the model, the optimizer and the loader before it")
+        first, is_noted = self._go_to_run(epochs) if epochs and not self._is_over else epochs.start, False
+        for epoch in range(first, epochs.stop):
+            number, steps = self._number, self._first
+            yield epoch
+            if self._is_over:
+                return
+            if not is_noted and self._number > number and self.replica is not None:
+                rhythm, is_noted = Rhythm(epoch, number, steps, self._number - number, self._first - steps), True
+                self.replica.passes.first_note(RHYTHM, dumps_note(asdict(rhythm)))
+
+    def _go_to_run(self, epochs: range) -> int:
+        """Go to the epoch in which the run is, or to the last one of the training. Returns that epoch."""
+        replica = self._join()
+        if self._loaded is not None:
+            self._resume(replica, self._steps_in(self._usual_loader()))
+        elif replica.main:
+            replica.passes.first_note(PLACE, "{}")
+        number, rhythm = replica.passes.run_epoch(), noted(replica.passes.note(RHYTHM), Rhythm)
+        if rhythm.passes < 1:
+            return epochs.start
+        later = min((number - rhythm.number) // rhythm.passes, epochs.stop - 1 - rhythm.epoch)
+        if (stop := self.accelerator.max_steps) is not None and rhythm.steps > 0:
+            later = min(later, (stop - 1 - rhythm.first) // rhythm.steps)
+        if later < 0 or rhythm.number + later * rhythm.passes <= self._number:
+            return epochs.start
+        self._number, self._first = rhythm.number + later * rhythm.passes, rhythm.first + later * rhythm.steps
+        WORKER.warning(f"the run is at epoch {rhythm.epoch + later}, and this worker begins there")
+        return max(epochs.start, rhythm.epoch + later)
+
+    def _steps_in(self, prepared: Any) -> int | None:
+        """The steps of a pass over a loader, unless it is a stream."""
+        minibatches = _length(prepared)
+        return None if minibatches is None else math.ceil(minibatches / self.accelerator.gradient_accumulation_steps)
 
     def loop(self, loader: SharedLoader) -> Iterator[Any]:
         """The minibatches of a loop that begins now."""
@@ -218,6 +326,8 @@ class AccelerateTraining:
             trains = may_train and (_shuffles(loader.prepared) or loader.prepared is self._usual_loader())
         if trains and self._steps is None and self.accelerator._optimizers:
             return self._shared(loader)
+        self.note_effect()
+        self._has_evaluated = True
         return self._beside_training(loader) if may_train else self._evaluated(loader)
 
     def _usual_loader(self) -> Any:
@@ -242,25 +352,29 @@ class AccelerateTraining:
         from accelerate.utils import send_to_device  # type: ignore[import-untyped]
 
         if self._is_over:
-            self._count_empty_loop()
+            yield from self._after_end(loader)
             return
         accelerator, prepared, replica = self.accelerator, loader.prepared, self._join()
-        size, passes, skipped = accelerator.gradient_accumulation_steps, replica.passes, 0
-        length = None if (minibatches := _length(prepared)) is None else math.ceil(minibatches / size)
-        start = self._first + loader.skip // size
+        size, passes, length = accelerator.gradient_accumulation_steps, replica.passes, self._steps_in(prepared)
         if self._loaded is not None:
             self._resume(replica, length)
-            start, skipped = 0, minibatches or 0
         elif self._joined_in is None and replica.main:
             passes.first_note(PLACE, "{}")
+        start, skipped = (0, _length(prepared) or 0) if self._may_skip else (self._first + loader.skip // size, 0)
+        self._may_skip = False
         self._unloaded = []
         passes.max_steps = stop = accelerator.max_steps
         if self._joined_in is None:
             self._joined_in = passes.run_epoch(math.ceil(stop / length) if stop and length else 0)
+        if not self._has_epochs and self._number < self._joined_in:
+            passes.warn_host("repeats", REPEATS.format(self._joined_in))
+        elif not self._has_epochs and self._has_effects and replica.main:
+            passes.warn_host("repeats", WILL_REPEAT)
         plan = PassPlan(None if length is None else self._first, start, stop, set_epoch=prepared.set_epoch)
         steps = self._steps = Steps(replica, prepared.base_dataloader, self._number, size, plan)
         self._loader, self.is_behind, self._is_broken = prepared, self._number < self._joined_in, True
         gradients, count = self._gradients, 0
+        self._own, self._whole, self._is_summed, self._has_evaluated = 0, 0, False, False
         try:
             for step in steps:
                 accelerator.step = size - len(step)  # so that `accumulate` also ends a short step
@@ -268,6 +382,7 @@ class AccelerateTraining:
                     if prepared.device is not None:
                         minibatch = send_to_device(minibatch, prepared.device, accelerator.non_blocking)
                     self._is_new, self._ends_step, self._has_stepped, count = True, k == len(step), False, count + 1
+                    self.has_read_length = False
                     yield minibatch
                     while self._gradients == gradients and (skipped := skipped - 1) > 0:
                         yield minibatch  # the script skips what its checkpoint has done, which the run has left out
@@ -279,6 +394,8 @@ class AccelerateTraining:
             raise ValueError(NO_STEP)
         if not self._is_over:
             self._reach_end(steps)
+            if self.is_behind and not count and passes.run_epoch() <= self._number:  # the model is still that epoch's
+                self.is_behind = False
             # after a long absence
             self.is_behind |= not passes.is_near(steps.end, steps.end - steps.first, passes.global_step)
             self.end_if_due()
@@ -296,15 +413,27 @@ class AccelerateTraining:
             self._is_broken = False
             passes.repeat_epoch()
 
-    def _count_empty_loop(self) -> None:
+    def _after_end(self, loader: SharedLoader) -> Iterator[Any]:
+        """The minibatches of a loop that begins after the training. They change no weight."""
         self._empty += 1
+        if self._empty == CYCLING:
+            for minibatch in islice(loader.rest, self.accelerator.gradient_accumulation_steps - 1):
+                self._fillers += 1
+                yield minibatch
         if self._empty > MAX_EMPTY:
             raise RuntimeError(
-                f"the training has ended at step {self.accelerator._steps}, and the script keeps asking for minibatches: "
+                f"the training has ended at step {self.steps}, and the script keeps asking for minibatches: "
                 "end its loop when accelerator.global_step reaches accelerator.max_steps"
             )
 
     # steps
+
+    @property
+    def global_step(self) -> int:
+        self.is_counted = True
+        if self.is_step_open:  # the script may leave its loop next, and save without telling the accelerator
+            self.end_if_due(ends_step=True)
+        return super().global_step
 
     @contextlib.contextmanager
     def accumulating(self) -> Iterator[None]:
@@ -325,6 +454,8 @@ class AccelerateTraining:
 
     def step(self, optimizer: Any, own_step: Callable[..., None], closure: Any) -> None:
         """Take the step of a prepared ``optimizer``, which accelerate would take by ``own_step``."""
+        if self._fillers:
+            return
         self._check_step()
         replica, optimizers = self._join(), self.accelerator._optimizers
         self._gradients += 1  # a script may call `backward` itself
@@ -370,8 +501,9 @@ class AccelerateTraining:
 
     def _after_step(self) -> None:
         assert self.replica is not None
-        self._losses, self._has_stepped, self._taken = [], True, self._taken + 1
-        self.accelerator._steps, self.is_step_open = self.replica.global_step, not self._depth
+        self._losses, self._taken, self._own = [], self._taken + 1, self._own + 1
+        self._has_stepped = self._is_unseen = True
+        self.steps, self.is_step_open = self.replica.global_step, not self._depth
         if self._steps is not None and not self._steps.has_more():
             self._reach_end(self._steps)
         if self.accelerator.max_steps is None:
@@ -384,13 +516,14 @@ class AccelerateTraining:
         if not (is_stopped := passes.stopped()):
             passes.position = passes.stepped = max(passes.position, steps.end)
             passes.reached = steps.end
-        self.accelerator._steps, self._is_last = passes.global_step, is_stopped or steps.end == passes.max_steps
+        self._whole = steps.end - steps.first
+        self.steps, self._is_last = passes.global_step, is_stopped or steps.end == passes.max_steps
 
     def every(self, interval: int) -> list[int]:
-        """See `Accelerator.every`."""
         self.is_counted = self._has_intervals = True
         self.end_if_due(ends_step=True)
-        if self.replica is None or not (self._has_stepped or self._steps is None):
+        is_unseen, self._is_unseen = self._is_unseen, False
+        if self.replica is None or not (self._has_stepped or is_unseen or self._steps is None):
             return []
         return [step for step in self.replica.every(interval) if step and step % interval == 0]
 
@@ -406,41 +539,85 @@ class AccelerateTraining:
             elif at_interval and not self._has_intervals:
                 replica.passes.warn_host("interval", OWN_INTERVAL)
 
+    # between two passes
+
+    @property
+    def _is_between_passes(self) -> bool:
+        return bool(self._own or self._whole) and (self._steps is None or self._is_over)
+
+    def note_effect(self) -> None:
+        """Record that the script evaluates, logs or saves."""
+        self._has_effects |= self._is_between_passes
+
+    def note_log(self) -> None:
+        self.note_effect()
+        if self.has_read_length and not self._is_summed:
+            self._warn_of_own_share("reads len(loader) and logs")
+
+    def note_gather(self) -> None:
+        if not self._has_evaluated:
+            self._warn_of_own_share("gathers")
+
+    def reduced(self, value: Tensor, reduction: str) -> Tensor:
+        """The sum of all workers' ``value``, if that is asked for right after a pass. Otherwise ``value`` itself."""
+        replica = self.replica
+        if (
+            replica is None
+            or not self._is_between_passes
+            or self._has_evaluated
+            or not replica.worker.terms.has_several
+        ):
+            return value
+        if reduction != "sum" or value.numel() > MAX_NUMBERS:
+            self._warn_of_own_share(f"reduces {value.numel():,} numbers by {reduction!r}")
+            return value
+        self._is_summed = True
+        if not self._is_over:
+            return replica.reduce(value).to(value.dtype)
+        if not 0 < self._own < self._whole:
+            return value
+        text = f"the result of reduce after the last epoch is an estimate from its {self._own} of {self._whole} steps"
+        replica.passes.warn_host("estimate", f"{text}, because the run is over")
+        estimate = value * (self._whole / self._own)
+        return estimate if value.is_floating_point() else estimate.round().to(value.dtype)
+
+    def _warn_of_own_share(self, what: str) -> None:
+        if self.replica is not None and self.is_main_process and self._is_between_passes and self._own < self._whole:
+            self.replica.passes.warn_host("own share", OWN_SHARE.format(what))
+
     # the run's model, and the end
 
     def shipped(self) -> contextlib.AbstractContextManager[None]:
         """A context in which the models have the parameters of the run's current model."""
         return contextlib.nullcontext() if self.replica is None else self.replica.shipped()
 
-    def is_past(self, file: Path) -> bool:
-        """Whether a checkpoint would get the name of an epoch that the run has left behind, or replace an earlier one
-        there. ``file`` is that for its place."""
-        if self.replica is None or not self.is_behind:
-            return False
-        is_saved = False
+    def name_missed(self, folder: Any) -> None:
+        """Tell the user if the main worker leaves out a checkpoint in ``folder`` that it has not saved before."""
+        if self.replica is None or self.worker or folder is None:
+            return
         with contextlib.suppress(OSError, ValueError):
-            is_saved = json.loads(file.read_bytes()).get("run", self._identity) == self._identity
-        if is_saved or self._steps is not None or self._is_over:
-            return is_saved
+            if json.loads(Path(folder, DATA_STATE).read_bytes()).get("run", self._identity) == self._identity:
+                return
         self._missed += 1
         if self._missed <= MAX_NAMED:
-            text = f"it does not save {file.parent}, because the run's model has moved on from epoch {self._number - 1}"
-            self.replica.passes.warn_host(
-                str(file), text + ", nor any further such checkpoint" * (self._missed == MAX_NAMED)
-            )
-        return True
+            text = f"it does not save {folder}, because the run's model has moved on from that epoch"
+            last = ", nor any further such checkpoint" * (self._missed == MAX_NAMED)
+            self.replica.passes.warn_host(str(folder), text + last)
+
+    def place(self) -> dict[str, Any] | None:
+        return self._saved_place or super().place()
 
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:
-        """`shipped`, with the `saved_place` of that model."""
+        """`shipped`, with the `place` of that model."""
         if self.replica is not None:
-            own = {"step": self.accelerator._steps, "pass": self._number, "first": self._first}
-            self.saved_place = self.replica.data_state() | own | {"run": self._identity}
+            own = {"step": self.steps, "pass": self._number, "first": self._first}
+            self._saved_place = self.replica.data_state() | own | {"run": self._identity}
         try:
             with self.shipped():
                 yield
         finally:
-            self.saved_place = None
+            self._saved_place = None
 
     def show_after_break(self) -> None:
         """After a loop that the script has left, load the run's current model, as the end of a pass does."""
@@ -465,6 +642,8 @@ class AccelerateTraining:
         replica = self._join()
         if self._stepped:
             self._exchange()
+        if self._is_catching_up and replica.passes.run_epoch() > self._number:
+            raise ValueError(ENDS_BEHIND.format(self._number - 1))
         if replica.main and not self._is_last and (self._is_broken or self.accelerator.max_steps is not None):
             replica.stop()  # the script has ended the training early
         self._is_over, self._loaded, self._unloaded = True, None, []

@@ -35,6 +35,7 @@ from ..runtime.rendezvous import Rendezvous
 from .huggingface_checkpoints import (
     RunCheckpoints,
     TrainerStart,
+    saved_step,
 )
 from .huggingface_flow import RunHandler
 from .huggingface_logs import RunLogs
@@ -200,6 +201,9 @@ class _Distributed:
         if several:
             _refuse_repeats(self.args)
         prepared = this._prepare_for_training(max_steps, loader, self._offbeat.resumed)
+        resumed, restored = self._offbeat.resumed, self.replica._restored
+        if restored is not None and restored >= ((resumed and saved_step(Path(resumed))) or 0):
+            self.replica._restore_optimizers()  # the trainer has moved their states, or loaded older ones
         name = type(self.lr_scheduler).__name__
         # these two step after the evaluations of worker 0, whose new learning rate becomes that of all workers
         if not (isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR"):
@@ -443,11 +447,14 @@ def _set_epoch(loader: Any, epoch: int) -> None:
 def _refuse_repeats(args: Any) -> None:
     """Raise ``ValueError`` if a trainer of TRL reuses what it has generated for longer than a step."""
     iterations, parts = getattr(args, "num_iterations", 1), getattr(args, "steps_per_generation", None) or 1
-    if args.gradient_accumulation_steps % (iterations * parts):
+    size = args.gradient_accumulation_steps
+    if size % (iterations * parts):
+        cure = "set num_iterations=1" if iterations > 1 else ""
+        if size % parts:
+            cure += f"{' and ' if cure else 'set '}steps_per_generation={size}, as gradient_accumulation_steps"
         raise ValueError(
             f"num_iterations = {iterations}, steps_per_generation = {parts}: {iterations * parts} minibatches in a row "
-            "reuse the same completions, but their steps would go to different workers: make "
-            f"gradient_accumulation_steps ({args.gradient_accumulation_steps}) a multiple of that, or use one worker"
+            f"reuse the same completions, but their steps would go to different workers: {cure}, or train on one machine"
         )
 
 

@@ -35,6 +35,8 @@ KNOWN = "trainer.json"
 ASIDE = "other-checkpoints"
 """The folder that gets a checkpoint of another experiment when this run needs its name."""
 START, PROGRESS = "start of the trainer", "checkpoints of the trainer"
+FOLDERS, MAX_FOLDERS = "output folders of the trainer", 50
+"""The note with the last folders into which worker 0 has saved. A program may choose a new one at each start."""
 EARLIER = "time of the checkpoints before the run"
 """The note of releases whose checkpoints have no identity: those of their run are the newer ones."""
 PENDING = 2
@@ -91,6 +93,10 @@ class RunCheckpoints:
     def __init__(self, passes: Passes, folder: Path) -> None:
         self.passes, self.folder = passes, folder
         is_main = not passes.worker.terms.worker
+        known = (name for name in noted(passes.note(FOLDERS), list) if isinstance(name, str)) if is_main else ()
+        self._earlier = [Path(name) for name in known if not _is_same(folder, name)][-MAX_FOLDERS:]
+        if is_main:
+            passes.note(FOLDERS, dumps_note([str(path) for path in (*self._earlier, folder)]))
         is_earlier = is_main and not passes.note(IDENTITY)
         self.identity = run_identity(passes)
         if is_earlier and ((before := passes.note(EARLIER)) or passes.worker.terms.step):
@@ -123,8 +129,9 @@ class RunCheckpoints:
         return _identity_of(checkpoint) == self.identity
 
     def _own(self) -> dict[Path, int]:
-        """This run's checkpoints with their numbers, in rising order."""
-        return {path: step for path, step in checkpoints_in(self.folder).items() if self.is_own(path)}
+        """This run's checkpoints with their numbers, in rising order, also those in earlier folders."""
+        found = (item for folder in (*self._earlier, self.folder) for item in checkpoints_in(folder).items())
+        return {path: step for path, step in sorted(found, key=lambda item: item[1]) if self.is_own(path)}
 
     def complete(self) -> dict[int, Path]:
         """This run's complete checkpoints by step, in rising order, except those of steps that it has to repeat."""

@@ -22,7 +22,7 @@ from ..replica.first import main_process_first
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .lightning_callbacks import KEY, CallbackStates
-from .lightning_loops import LightningFit, attach
+from .lightning_loops import LightningFit, attach, stand_in
 from .trainers import exchange, extend, join, report_skipped_step
 
 if TYPE_CHECKING:
@@ -166,7 +166,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
     # the training
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        return self._trainer.fit_loop.stand_in(dataloader)
+        return stand_in(self._trainer, dataloader)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         output = super().training_step(*args, **kwargs)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -25,7 +26,7 @@ NOTE = "callbacks"
 
 def attach(trainer: Any) -> None:
     """Extend the loops of ``trainer``. They work as always unless its strategy has a `LightningFit` that trains."""
-    extend(trainer.fit_loop, _FitLoop)
+    vars(extend(trainer.fit_loop, _FitLoop)).setdefault("_offbeat", _Setup())
     extend(trainer.fit_loop.epoch_loop, _EpochLoop)
 
 
@@ -149,45 +150,52 @@ class _Unread:
         return iter(())
 
 
+@dataclass
+class _Setup:
+    """What the loop over the epochs keeps before the training begins."""
+
+    is_running: bool = False  # whether the Trainer sets up its training data
+    loaded: dict[str, int] | None = None  # the fields of the `FitPlace` in a checkpoint
+
+
+def stand_in(trainer: Any, loader: Any) -> Any:
+    """What the ``trainer`` is to set up in the place of ``loader``."""
+    return _Unread(loader) if trainer.fit_loop._offbeat.is_running else loader
+
+
 class _FitLoop:
     """A mixin for the loop over the epochs."""
 
-    __added__ = "_is_setting_up", "_loaded", "stand_in", "_follow_run"
     trainer: Any
     epoch_loop: Any
     epoch_progress: Any
     _combined_loader: Any
-    _is_setting_up = False
-    _loaded: dict[str, int] | None = None  # the fields of the `FitPlace` in a checkpoint
-
-    def stand_in(self, loader: Any) -> Any:
-        """What the Trainer is to set up in the place of ``loader``."""
-        return _Unread(loader) if self._is_setting_up else loader
+    _offbeat: _Setup
 
     def setup_data(self) -> None:
         this: Any = super()
-        self._is_setting_up = True
+        self._offbeat.is_running = True
         try:
             this.setup_data()
         finally:
-            self._is_setting_up = False
+            self._offbeat.is_running = False
         if (combined := self._combined_loader) is not None:
             combined.flattened = [one.loader if isinstance(one, _Unread) else one for one in combined.flattened]
 
     def on_save_checkpoint(self) -> dict[str, Any]:
         fit = self.trainer.strategy.fit
-        place = self._loaded if fit is None else fit.place._asdict()
+        place = self._offbeat.loaded if fit is None else fit.place._asdict()
         return {} if place is None else {"offbeat": place}  # not the loader's own state: a copy of it is read
 
     def on_load_checkpoint(self, state: dict[str, Any]) -> None:
         earlier: Any = next(iter(state.get("combined_loader", ())), {})  # where earlier releases have the place
-        self._loaded = state.get("offbeat", earlier if earlier.keys() == {"epoch", "done"} else None)
+        self._offbeat.loaded = state.get("offbeat", earlier if earlier.keys() == {"epoch", "done"} else None)
 
     def reset(self) -> None:
         """Begin where the checkpoint is, or where the run is if that is further."""
         this: Any = super()
         this.reset()
-        trainer, fit, loaded, self._loaded = self.trainer, self.trainer.strategy.fit, self._loaded, None
+        trainer, fit, loaded, self._offbeat.loaded = self.trainer, self.trainer.strategy.fit, self._offbeat.loaded, None
         if fit is None:
             return
         if len(self._combined_loader.flattened) > 1:
@@ -203,23 +211,8 @@ class _FitLoop:
             done = batches.current.ready // trainer.accumulate_grad_batches if is_within else 0
             fit.place = FitPlace(self.epoch_progress.current.processed, trainer.global_step - done, done)
         fit.restore_callbacks()
-        self.epoch_loop.count_earlier_steps(fit.replica.worker.terms.step)
-        self._follow_run(fit)
-
-    def _follow_run(self, fit: LightningFit) -> None:
-        """Skip the epochs that the other workers have completed, but not the last one, which validates and saves."""
-        this: Any = super()
-        trainer, current, length = self.trainer, self.epoch_progress.current, fit.epoch_length
-        last = fit.epochs - 1
-        if length and trainer.max_steps >= 0:
-            last = min(last, fit.place.epoch + (trainer.max_steps - fit.place.first - 1) // length)
-        fit.is_over = fit.replica.passes.stopped()
-        epoch = int(min(fit.replica.passes.run_epoch(max(trainer.max_epochs, 0)), last))
-        if epoch > current.processed:
-            fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
-            current.ready = current.started = current.processed = current.completed = epoch
-            this.on_iteration_done()  # it no longer resumes within an epoch
-            self.epoch_loop.on_iteration_done()
+        _count_earlier_steps(self.epoch_loop, fit.replica.worker.terms.step)
+        _follow_run(self, fit)
 
     @property
     def done(self) -> bool:
@@ -232,7 +225,7 @@ class _FitLoop:
         this.on_advance_end()
         if (fit := self.trainer.strategy.fit) is not None and fit.is_training:
             fit.note_callbacks()
-            self._follow_run(fit)
+            _follow_run(self, fit)
 
     def on_run_end(self) -> None:
         this: Any = super()
@@ -252,6 +245,31 @@ class _FitLoop:
         states = result.share(NOTE, fit.states.dump())
         if not fit.replica.main:
             fit.states.load(states, saves=False)
+
+
+def _follow_run(loop: Any, fit: LightningFit) -> None:
+    """Skip the epochs that the other workers have completed, but not the last one, which validates and saves."""
+    trainer, current, length = loop.trainer, loop.epoch_progress.current, fit.epoch_length
+    last = fit.epochs - 1
+    if length and trainer.max_steps >= 0:
+        last = min(last, fit.place.epoch + (trainer.max_steps - fit.place.first - 1) // length)
+    fit.is_over = fit.replica.passes.stopped()
+    epoch = int(min(fit.replica.passes.run_epoch(max(trainer.max_epochs, 0)), last))
+    if epoch > current.processed:
+        fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
+        current.ready = current.started = current.processed = current.completed = epoch
+        loop.on_iteration_done()  # it no longer resumes within an epoch
+        loop.epoch_loop.on_iteration_done()
+
+
+def _count_earlier_steps(loop: Any, steps: int) -> None:
+    """Let ``global_step`` continue from the ``steps`` that this worker has taken before a restart."""
+    if steps > loop._batches_that_stepped:
+        loop._batches_that_stepped = steps
+        automatic = loop.automatic_optimization.optim_progress.optimizer.step.total
+        manual = loop.manual_optimization.optim_step_progress.total
+        automatic.ready = automatic.completed = steps
+        manual.ready = manual.completed = steps * len(loop.trainer.optimizers)
 
 
 class _Epoch:
@@ -314,22 +332,12 @@ class _Epoch:
 class _EpochLoop:
     """A mixin for the loop over the minibatches of an epoch."""
 
-    __added__ = "_epoch", "count_earlier_steps"
+    __added__ = ("_offbeat",)
     trainer: Any
     batch_progress: Any
     automatic_optimization: Any
     manual_optimization: Any
-    _batches_that_stepped: int
-    _epoch: _Epoch | None = None
-
-    def count_earlier_steps(self, steps: int) -> None:
-        """Let ``global_step`` continue from the ``steps`` that this worker has taken before a restart."""
-        if steps > self._batches_that_stepped:
-            self._batches_that_stepped = steps
-            automatic = self.automatic_optimization.optim_progress.optimizer.step.total
-            manual = self.manual_optimization.optim_step_progress.total
-            automatic.ready = automatic.completed = steps
-            manual.ready = manual.completed = steps * len(self.trainer.optimizers)
+    _offbeat: _Epoch | None = None
 
     def run(self, data_fetcher: Any) -> None:
         this: Any = super()
@@ -340,7 +348,7 @@ class _EpochLoop:
             return
         fetcher = type(data_fetcher)()
         fetcher.prefetch_batches = 0  # `_Epoch` knows the last minibatch without loading another one
-        self._epoch = epoch = _Epoch(fit, fetcher)
+        self._offbeat = epoch = _Epoch(fit, fetcher)
         try:
             fetcher.setup(epoch)
             this.run(iter(fetcher))
@@ -349,19 +357,19 @@ class _EpochLoop:
                 epoch.end()
                 self.on_advance_end(fetcher)
         finally:
-            self._epoch = None
+            self._offbeat = None
             epoch.steps.close()
 
     def _accumulated_batches_reached(self) -> bool:
         this: Any = super()
-        epoch = self._epoch
+        epoch = self._offbeat
         return bool(
             this._accumulated_batches_reached() if epoch is None or epoch.ends_step is None else epoch.ends_step
         )
 
     def _num_ready_batches_reached(self) -> bool:
         this: Any = super()
-        is_dealt = self._epoch is not None and self._epoch.ends_step is not None
+        is_dealt = self._offbeat is not None and self._offbeat.ends_step is not None
         return bool(self.batch_progress.is_last_batch if is_dealt else this._num_ready_batches_reached())
 
     def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
@@ -369,13 +377,13 @@ class _EpochLoop:
         this: Any = super()
         if self.trainer.is_global_zero or not update_plateau_schedulers:  # others have validated on one minibatch
             this.update_lr_schedulers(interval, update_plateau_schedulers)
-        if (epoch := self._epoch) is not None and epoch.steps.exhausted and not epoch.is_ended:
+        if (epoch := self._offbeat) is not None and epoch.steps.exhausted and not epoch.is_ended:
             epoch.end()
 
     def _should_check_val_fx(self, data_fetcher: Any) -> bool:
         """Whether the run has passed a multiple of ``val_check_interval`` since the last check."""
         this: Any = super()
-        trainer, epoch, interval = self.trainer, self._epoch, self.trainer.val_check_batch
+        trainer, epoch, interval = self.trainer, self._offbeat, self.trainer.val_check_batch
         if epoch is None or epoch.ends_step is None or interval in (None, math.inf) or trainer.should_stop:
             return bool(this._should_check_val_fx(data_fetcher))
         before = 0
@@ -387,7 +395,7 @@ class _EpochLoop:
 
     def on_advance_end(self, data_fetcher: Any) -> None:
         this: Any = super()
-        if (epoch := self._epoch) is None:
+        if (epoch := self._offbeat) is None:
             this.on_advance_end(data_fetcher)
             return
         fit = epoch.fit

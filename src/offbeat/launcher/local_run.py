@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from .._base.awake import kept_awake
+from .._base.awake import kept_awake, may_fall_asleep
 from .._base.children import TICK, await_output
 from .._base.json import numbers
 from .._base.log import LAUNCH, printable
@@ -88,7 +88,6 @@ class LocalRun:
     """The number of the first worker."""
     _announced: set[str] | None = field(default=None, init=False)  # the names of the notices in the last status
 
-    @kept_awake()
     def run(self) -> Supervisor:
         """Start all processes, and return when none is left. The supervisor then knows how the run has ended.
 
@@ -111,7 +110,11 @@ class LocalRun:
         self._commands = {worker.name: self._worker_command() for worker in supervisor.workers}
         signals: list[int] = []  # handlers only append: a lock might be held by the code that they interrupt
         handlers = {n: signal.signal(n, lambda number, frame: signals.append(number)) for n in stop_signals()}
+        self._awake = contextlib.ExitStack()
         try:
+            self._keep_awake(True)
+            if (self.invited or self.guest) and (warning := may_fall_asleep()):
+                self._carry_out([Notify(warning)])
             self._carry_out(supervisor.begin(time.perf_counter()))
             while not supervisor.ended:
                 for event in (*self._events(), None):
@@ -131,12 +134,20 @@ class LocalRun:
                 process.close()
             for number, handler in handlers.items():
                 signal.signal(number, handler)
+            self._awake.close()
+
+    def _keep_awake(self, is_needed: bool) -> None:
+        self._awake.close()
+        if is_needed:
+            self._awake.enter_context(kept_awake())
 
     def _events(self) -> Iterator[Event]:
         """Wait for news, but not for long, and yield what has happened since the last call."""
         processes = self._processes.values()
         await_output([] if any(p.is_ending for p in processes) else [p.writer for p in processes if p.writer])
         if (pauses := PauseRequest(self.folder).take()) is not None:
+            if self.guest is not None:  # a host serves the others while it is paused
+                self._keep_awake(not pauses)
             yield Paused(pauses)
         for name, process in self._processes.items():
             code = process.poll()

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import builtins
 import math
+import os
 import re
 import signal
 from dataclasses import dataclass
 from enum import Enum, auto
+from pathlib import Path
 
 SHOWN_LINES = 8
 """Lines at the end of a process's output that are shown to the user."""
@@ -29,6 +31,7 @@ PROGRAM_ERRORS = (
     NotImplementedError,
 )
 """Exceptions that the same program raises again when it is restarted."""
+PACKAGE = Path(__file__).parent.parent
 
 
 class ProcessState(Enum):
@@ -104,6 +107,15 @@ class ProcessRecord:
         """Whether `error` is one that a restart would not cure."""
         kind = getattr(builtins, self.error.partition(":")[0].strip(), None)
         return isinstance(kind, type) and issubclass(kind, PROGRAM_ERRORS)
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether `error` is a ``ValueError`` that offbeat has raised on purpose. It says what to change."""
+        frames = [k for k, line in enumerate(self.lines[:-1]) if line.startswith('  File "')]
+        if not (frames and self.error.startswith("ValueError: ")):
+            return False
+        place, code = self.lines[frames[-1] : frames[-1] + 2]
+        return place.startswith(f'  File "{PACKAGE}{os.sep}') and code.lstrip().startswith("raise ")
 
     def count_failure(self) -> None:
         """Count a failure before the first step. An error that differs from the last one starts a new count."""

@@ -434,6 +434,8 @@ class Supervisor:
             return "because the scripts have ended early"
         if p.joined and p.number in self._status.sent_away:
             return "after the host had sent it away"
+        if p.is_refused and not p.is_server:
+            return "because offbeat has refused what its script does"
         program = p.is_program_error
         if p.code > 0 and not p.stepped and (program or p.ended - p.started < QUICK):
             p.count_failure()

@@ -135,7 +135,8 @@ class Parameters:
                 raise RuntimeError(
                     f"parameter {name} is {part.dtype} on {part.device} of shape {tuple(part.shape)}, and was "
                     f"{dtype} on {device} of shape {tuple(shape)} when its Replica was made: move, cast or "
-                    "resize the module first, then make the Replica"
+                    "resize the module first, then make the Replica. A layer of bitsandbytes casts its bias by itself: "
+                    "freeze that, or run one forward pass first"
                 )
 
     def gradient(self) -> Tensor:

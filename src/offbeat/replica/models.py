@@ -54,3 +54,12 @@ def _unwrapped(model: nn.Module, ranks: bool) -> nn.Module:
         )
     inner: nn.Module = model.module
     return inner
+
+
+def cast_quantized_biases(model: nn.Module) -> None:
+    """Give the trained biases of bitsandbytes' 4-bit layers the dtype to which their first forward pass would cast them."""
+    for layer in model.modules():
+        if type(layer).__module__.startswith("bitsandbytes.") and getattr(layer, "compute_type_is_set", False):
+            bias, dtype = vars(layer)["_parameters"].get("bias"), vars(layer).get("compute_dtype")
+            if bias is not None and bias.requires_grad and dtype is not None:
+                bias.data = bias.data.to(dtype)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self, SupportsFloat, TypeVar, overload
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
@@ -24,6 +24,7 @@ from ..model.layout import unwrapped_name
 from ..model.parameters import Parameters
 from ..runtime.protocol.requests import StopRun
 from ..runtime.rendezvous import Rendezvous
+from ..runtime.worker.describe import adapts_pretrained
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
@@ -53,7 +54,7 @@ from .joining import (
 )
 from .kept import KeptObjects
 from .model_sync import ModelSync
-from .models import Model, callable_modules, one_module
+from .models import Model, callable_modules, cast_quantized_biases, one_module
 from .optim.combined import CombinedOptimizer
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
 from .optim.scaling import ScalerReader
@@ -172,6 +173,7 @@ class Replica(Optimizer):
         wish = choose_method(method, default, optimizer is not None, rendezvous, 1 if group is None else group.size())
 
         # the script's model and optimizer
+        cast_quantized_biases(module)
         self.flat = flat = parameters_of(module, wish.may_be_clocked, keep_gradients)
         self.ranks = ranks = _ranks_of(group, flat)
         refuse_second(rendezvous)
@@ -202,7 +204,9 @@ class Replica(Optimizer):
         self.passes = passes = Passes(worker, ranks, guard, self._sync, skips, is_alone, max_steps)
         folder = worker_folder(rendezvous)
         self._files = WorkerFiles(folder, worker, binding) if folder and ranks.size == 1 else None
-        restored = self._restore_optimizers()
+        self._restored = restored = self._restore_optimizers()
+        if restored is not None:
+            worker.log.info(f"worker {worker.terms.worker} continues with its optimizer's state")
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it
         self._rates = RunRates(partial(_groups, binding.given, holder), passes, not binding.optional)
         self._schedulers = Schedulers(passes, self._rates)
@@ -377,7 +381,8 @@ class Replica(Optimizer):
 
         The run's current model is the server's, or this worker's own if the method has no server. The buffers are this
         worker's. Keys have no prefixes of wrappers, so the plain module can load the result with ``strict=True``. The
-        last steps of all workers are included only after `finish`.
+        last steps of all workers are included only after `finish`. Frozen parameters are copied to main memory. Those
+        of a pretrained model under PEFT's adapters are not copied at all, as in a ``state_dict``.
 
         This call does not change the model, except in the automatic mode, where it ends the worker's round. There, if
         the script has changed weights since its last step, the result is the model as it is. Raises ``ValueError`` for
@@ -394,10 +399,13 @@ class Replica(Optimizer):
         x = self._sync.read_shipped(self._is_after_pass)
         parts = {id(p): part for p, part in zip(self.flat.tensors, self.flat.parts(x), strict=True)}
         state = {}
+        is_base_fixed = adapts_pretrained(self.model)
         for key, value in self.model.state_dict(keep_vars=True).items():
             name = key if key.endswith("_extra_state") else unwrapped_name(self.model, key)
             if id(value) in parts:
                 state[name] = parts[id(value)]
+            elif isinstance(value, nn.Parameter):
+                state[name] = value.detach() if is_base_fixed else value.detach().to("cpu", copy=True)
             else:
                 state[name] = value.detach().clone() if isinstance(value, Tensor) else value
         return state

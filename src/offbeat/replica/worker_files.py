@@ -61,7 +61,6 @@ class WorkerFiles:
         for masters, places in zip(self._binding.masters, content["masters"], strict=True):
             masters.places.update(places)
             masters.follow()
-        self._worker.log.info(f"worker {self._worker.terms.worker} continues with its optimizer's state")
         return int(content["step"])
 
     def keep_average(self, average: AveragedModel, decay: RunDecay) -> None:

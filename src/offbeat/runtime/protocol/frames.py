@@ -110,6 +110,8 @@ class Hello(Frame, tag=1):
     """What is wrong with the worker's machine, such as a GPU that it does not use; empty: nothing."""
     keeps_copy: bool = False
     """Whether the worker keeps a copy of the run, for which it needs `Outline` frames."""
+    is_adapter: bool = False
+    """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result."""
 
 
 class Refused(Frame, tag=2):

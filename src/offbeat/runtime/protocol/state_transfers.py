@@ -1,8 +1,9 @@
 """How a host receives frozen parameters and buffers, and passes them on to workers whose own differ.
 
-The host has the small ones, and those that a worker on its own machine has sent. If a newcomer needs another one, the
-host asks a worker that has joined, the *supplier*. It sends them over a separate connection while it trains. The host
-keeps them, because they have proven to differ between processes: no script could make them again.
+The host has the small ones, and those that a worker on its own machine has sent, unless they are the pretrained
+model under adapters. If a newcomer needs another one, the host asks a worker that has joined, the *supplier*.
+It sends them over a separate connection while it trains. The host keeps them, because they have proven to
+differ between processes: no script could make them again.
 """
 
 from __future__ import annotations
@@ -42,6 +43,15 @@ class Supply:
     entries: list[int]
     deadline: float  # until which the supplier must connect
     connection: Session | None = None  # over which it sends them
+
+
+def _base_of(hello: f.Hello, account: StateAccount) -> set[int]:
+    """The frozen parameters under a worker's adapters, except those that the adapter's file has too."""
+    if not hello.is_adapter:
+        return set()
+    keys = {key for _, key in hello.description.names}
+    saved = {name for key, name in account.keys if key in keys}
+    return {k for k, entry in enumerate(account.entries) if not (entry.buffer or entry.name in saved)}
 
 
 class StateTransfers(Generic[S]):
@@ -89,8 +99,9 @@ class StateTransfers(Generic[S]):
             set(range(len(state.entries))) - set(state.data) - {*provided, *account.sealed, *self._awaited_entries()}
         )
         requested = lacking & account.small
-        if session.is_local and account.whole and self._has_room(lacking - requested):
-            requested = lacking
+        wanted = lacking - _base_of(hello, account)
+        if session.is_local and account.whole and self._has_room(wanted - requested):
+            requested |= wanted
         session.missing_entries, session.sealed = requested, set(account.sealed)
         session.inherited = {k: changed.data for k in provided if (changed := state.latest(k)) is not None}
         session.unsent = deque((k, offset) for k in provided for offset in offsets(state.entries[k].bytes))

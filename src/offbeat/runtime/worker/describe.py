@@ -42,6 +42,7 @@ class Introduction(TypedDict, total=False):
     optimizer_name: str
     device: str
     warning: str
+    is_adapter: bool
 
 
 def task_hello(problem: Problem) -> Introduction:
@@ -67,7 +68,15 @@ def module_hello(model: nn.Module) -> Introduction:
         "description": description._replace(dtypes=dtypes),
         "device": describe_devices(devices),
         "warning": "" if is_sharded else unused_gpu(devices),
+        "is_adapter": adapts_pretrained(model),
     }
+
+
+def adapts_pretrained(model: nn.Module) -> bool:
+    """Whether PEFT has put adapters into a model that transformers or diffusers have loaded from files."""
+    modules = [vars(module) for module in model.modules()]
+    names = (own.get("name_or_path") or getattr(own.get("_internal_dict"), "_name_or_path", "") for own in modules)
+    return any("peft_config" in own for own in modules) and any(names)
 
 
 def describe(model: Any) -> ModelDescription:

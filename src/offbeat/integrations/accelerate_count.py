@@ -1,0 +1,69 @@
+"""`StepCount`: the steps of an `Accelerator`, as it counts them without a run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+
+class StepCount:
+    """All that offbeat keeps for an ``accelerator`` that trains alone. `AccelerateTraining` extends it for a run."""
+
+    def __init__(self, accelerator: Any) -> None:
+        self.accelerator = accelerator
+        self.steps: int | None = 0
+        """None: a checkpoint was loaded that does not say."""
+        self._listed = self._origin = 0  # the step at the last call of `new_steps`, and that of a loaded checkpoint
+        self._stepped = set[int]()  # the optimizers of the last step
+        self._asked: dict[int, int] = {}  # by interval: the step at the last call of `every`
+
+    @property
+    def global_step(self) -> int:
+        """See `Accelerator.global_step`."""
+        if self.steps is None:
+            raise ValueError(
+                "the loaded checkpoint does not say at which step it was saved: after load_state, assign that number to "
+                "accelerator.global_step"
+            )
+        return self.steps
+
+    def epochs(self, epochs: range) -> Iterator[int]:
+        """See `Accelerator.epochs`."""
+        return iter(epochs)
+
+    def every(self, interval: int) -> list[int]:
+        """See `Accelerator.every`. A loop that draws several minibatches at once may ask in the middle of a step."""
+        step, asked = self.global_step, self._asked.get(interval, self._origin)
+        self._asked[interval] = step
+        first = (
+            step if self._stepped and self.accelerator.sync_gradients and asked == step else max(asked + 1, step - 1)
+        )
+        return [due for due in range(first, step + 1) if due % interval == 0]
+
+    def new_steps(self) -> range:
+        """See `Accelerator.new_steps`."""
+        last, self._listed = self._listed, self.accelerator.global_step
+        return range(last + 1, self._listed + 1)
+
+    def step(self, optimizer: Any, own_step: Callable[..., None], closure: Any) -> None:
+        """Let a prepared ``optimizer`` take its ``own_step``. Optimizers that follow each other take one step of the
+        training."""
+        own_step(closure)
+        if id(optimizer) in self._stepped or not self._stepped:
+            self.steps, self._stepped = None if self.steps is None else self.steps + 1, set()
+        self._stepped.add(id(optimizer))
+
+    def place(self) -> dict[str, Any] | None:
+        """What a checkpoint must know to continue."""
+        return None if self.steps is None else {"step": self.steps}
+
+    def continue_at(self, place: dict[str, Any]) -> None:
+        """Begin at the `place` of a checkpoint."""
+        self.steps, self._stepped, self._asked = place["step"], set(), {}
+        self._listed = self._origin = place["step"] or 0
+
+    def step_of_optimizers(self) -> int | None:
+        """The steps that the loaded optimizers have counted, if they do. They miss those that a scaler has skipped."""
+        states = (state for one in self.accelerator._optimizers for state in one.state.values())
+        counts = [state["step"] for state in states if "step" in state]
+        return int(max(counts)) if counts and self.accelerator.scaler is None else None
