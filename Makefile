@@ -7,7 +7,7 @@ PARALLEL := --numprocesses auto --dist loadfile --no-loadscope-reorder
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: install demo test test-system test-all test-clusters test-windows test-gpu lint check bench performance docs dist clean
+.PHONY: install demo test test-system test-matrix test-all test-clusters test-windows test-gpu lint check bench performance docs dist clean
 
 install: .venv/installed
 
@@ -43,16 +43,17 @@ test-system: install
 	$(BIN)/python -m pytest $(PARALLEL) $(addprefix --ignore ,$(QUICK) $(DEFAULT)) -m "not matrix"
 	$(BIN)/python -m pytest $(PARALLEL) $(QUICK) $(DEFAULT) -m "further and not matrix"
 
-# And every method over every transport, each port under each method, the trainers of other libraries, and both Trainers
-# and the dependencies at the lowest versions that pyproject.toml allows.
+# The matrix has every method over every transport, and each port under each method. The commit chooses a share of it.
+test-matrix: install
+	$(BIN)/python -m pytest $(PARALLEL) -m matrix --share-of=$(shell git rev-parse HEAD)
+
+# All tests with the whole matrix. Then both Trainers and the dependencies at the lowest versions that pyproject.toml allows.
 OLDEST := transformers==5.8.0 huggingface_hub==1.33.0 tokenizers==0.22.2 accelerate==1.10.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0
 test-all: install
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[trainers]'
 	$(BIN)/python -m pytest $(PARALLEL) --hypothesis-profile fresh
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target build/oldest $(OLDEST)
 	PYTHONPATH=build/oldest $(BIN)/python -m pytest $(PARALLEL) -W ignore::DeprecationWarning \
-		tests/integrations/test_huggingface.py tests/integrations/test_lightning.py tests/integrations/test_accelerate.py \
-		-k "not another_library"
+		tests/integrations/test_huggingface.py tests/integrations/test_lightning.py tests/integrations/test_accelerate.py
 	$(BIN)/python tests/project/lowest.py $(PARALLEL)
 
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.

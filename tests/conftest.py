@@ -21,7 +21,7 @@ import offbeat as ob
 from offbeat.replica.exit import ExitGuard, _process
 from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.worker.host_link import HostLink
-from tests.support.cases import COLLECTED
+from tests.support.cases import COLLECTED, is_in_share
 from tests.support.endpoints import Endpoint, open_files
 from tests.support.runs import (
     ForkServer,
@@ -46,6 +46,10 @@ SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "t
 """Files that run first, so that no pytest process is still busy with one of them when all others have finished."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--share-of", metavar="COMMIT", help="run only the share of the cases that this commit tests")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Collect the tests without garbage collection, which would take a third of that time and free next to nothing."""
@@ -63,6 +67,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.nodeid in left_out or item.nodeid.startswith(SLOW):
             item.add_marker(pytest.mark.further)
+    if commit := config.getoption("--share-of"):
+        items[:] = [item for item in items if is_in_share(item.nodeid, commit)]
     items.sort(key=lambda item: item.path.name not in SLOW_FILES)
 
 

@@ -45,6 +45,7 @@ jobs:
       - run: python -m pytest --numprocesses auto --dist loadfile -m "$CASES"
         env:
           CASES: ${{ contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && 'matrix or not matrix' || 'not matrix' }}
+      - run: python -m pytest --numprocesses auto --dist loadfile -m matrix --share-of="$GITHUB_SHA"
       - if: matrix.python == '3.11'  # the lowest version of each other dependency too
         run: python tests/project/lowest.py --numprocesses auto --dist loadfile
 

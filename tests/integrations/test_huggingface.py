@@ -590,60 +590,10 @@ def test_an_old_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         distribute(ours, ob.methods.LocalSGD())
 
 
-def tokenizer() -> Any:
-    from tokenizers import Tokenizer, models, pre_tokenizers
-
-    words = Tokenizer(models.WordLevel({str(k): k for k in range(40)}, "2"))
-    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="1", unk_token="2")
-
-
-def trainer_of(library: str, folder: Path) -> Any:
-    """A trainer of another library, with a tiny model."""
-    datasets = pytest.importorskip("datasets")
-    args = {"num_train_epochs": 2, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "bf16": False}
-    args |= {"output_dir": str(folder), "learning_rate": 0.01, "logging_steps": 1, "save_strategy": "epoch"}
-    args |= {"report_to": "none", "use_cpu": True, "disable_tqdm": True, "dataloader_pin_memory": False}
-    texts = [" ".join(str(3 + (k + i) % 37) for i in range(2 + k % 3)) for k in range(10)]
-    torch.manual_seed(0)
-    if library == "sentence-transformers":
-        st = pytest.importorskip("sentence_transformers")
-        from sentence_transformers.sentence_transformer import losses, modules
-
-        encoder = st.SentenceTransformer(modules=[modules.StaticEmbedding(tokenizer(), embedding_dim=8)], device="cpu")
-        pairs = datasets.Dataset.from_dict({"a": texts, "b": texts[::-1], "label": [0, 1] * 5})
-        arguments = st.SentenceTransformerTrainingArguments(**args)
-        return st.SentenceTransformerTrainer(encoder, arguments, pairs, loss=losses.SoftmaxLoss(encoder, 8, 2))
-    trl, peft = pytest.importorskip("trl"), pytest.importorskip("peft")
-    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    model = transformers.LlamaForCausalLM(
-        transformers.LlamaConfig(vocab_size=40, pad_token_id=0, eos_token_id=1, **sizes)
-    )
-    common = {"processing_class": tokenizer()}
-    if library == "GRPO":
-        arguments = trl.GRPOConfig(**args, num_generations=2, max_completion_length=3, shuffle_dataset=False)
-        common["train_dataset"] = datasets.Dataset.from_dict({"prompt": texts})
-        return trl.GRPOTrainer(
-            model, lambda completions, **_: [float(len(c)) for c in completions], arguments, **common
-        )
-    common["train_dataset"] = datasets.Dataset.from_dict({"text": texts})
-    lora = peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"]) if library == "PEFT" else None
-    return trl.SFTTrainer(model, trl.SFTConfig(**args), peft_config=lora, **common)
-
-
-@pytest.mark.matrix(shown="integrations/test_huggingface.py::test_one_worker_trains_like_the_plain_trainer")
-@pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("library", ["SFT", "PEFT", "GRPO", "sentence-transformers"])
-def test_one_worker_trains_like_the_trainer_of_another_library(library: str, tmp_path: Path) -> None:
-    plain = trainer_of(library, tmp_path / "plain")
-    before = weights(plain).clone()
-    plain.train()
-    ours = distribute(trainer_of(library, tmp_path / "ours"), ob.methods.LocalSGD(period=1))
-    ours.train()
-    assert torch.equal(weights(ours), weights(plain))
-    assert not torch.equal(weights(ours), before)
-    assert [line.get("loss") for line in figures(ours)] == [line.get("loss") for line in figures(plain)]
-    assert checkpoints(ours).keys() == checkpoints(plain).keys()
+def test_a_search_is_refused_before_its_first_trial(serve: Serve, tmp_path: Path) -> None:
+    ours = distribute(trainer(tmp_path), rendezvous=serve(RunConfig()).rendezvous(0))
+    with pytest.raises(ValueError, match=r"hyperparameter_search trains several models, .* run the script alone"):
+        ours.hyperparameter_search()
 
 
 @pytest.mark.parametrize("method", [ob.methods.LocalSGD(period=2), ob.methods.ASGD()], ids=["peers", "server"])

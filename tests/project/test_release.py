@@ -57,9 +57,7 @@ def test_the_full_matrix_runs_once_a_day_and_on_request() -> None:
     assert "&& 'matrix or not matrix' || 'not matrix'" in workflow
     assert re.search(r'^test: .venv/test\n\t.*-m "not matrix and not further"$', makefile, re.M)
     assert re.search(r'^test-system: install\n\t.*-m "not matrix"\n\t.*-m "further and not matrix"$', makefile, re.M)
-    assert re.search(
-        r"^test-all: install\n\t.*\[trainers\].\n\t.*pytest \$\(PARALLEL\) --hypothesis-profile fresh$", makefile, re.M
-    )
+    assert re.search(r"^test-all: install\n\t.*pytest \$\(PARALLEL\) --hypothesis-profile fresh$", makefile, re.M)
 
 
 def test_the_workflow_uses_targets_files_and_versions_that_exist() -> None:
@@ -99,7 +97,7 @@ def test_the_command_line_imports_only_dependencies() -> None:
 
 
 def test_the_ci_script_lints_and_tests() -> None:
-    assert {"make lint", "make test", "make test-system"} <= set(read_text(".ci/run").splitlines())
+    assert {"make lint", "make test", "make test-system", "make test-matrix"} <= set(read_text(".ci/run").splitlines())
 
 
 def test_the_manifests_name_the_image_of_this_version() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable
 from typing import Any
 
@@ -9,6 +10,13 @@ import pytest
 
 COLLECTED: pytest.StashKey[list[pytest.Item]] = pytest.StashKey()
 """All collected cases, including those that `-m` deselects later."""
+SHARES = 16
+"""`make test-matrix` runs one of so many shares of the matrix."""
+
+
+def is_in_share(case: str, commit: str) -> bool:
+    """Whether the ``case`` with this ID is in the share that a ``commit`` tests."""
+    return zlib.crc32(case.encode()) % SHARES == zlib.crc32(commit.encode()) % SHARES
 
 
 def matrix_except(cases: Iterable[Any], *kept: Any) -> list[Any]:

@@ -11,6 +11,13 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 TEXT = "to be or not to be that is the question " * 100
 
 
+def number_tokenizer() -> PreTrainedTokenizerFast:
+    """A tokenizer whose words are the numbers below 40."""
+    words = Tokenizer(models.WordLevel({str(k): k for k in range(40)}, "2"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    return PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="1", unk_token="2")
+
+
 def save_tiny_model(folder: Path) -> list[str]:
     """Save model, tokenizer and text in ``folder``. Returns the arguments with which ``finetune.py`` trains on them."""
     words = {word: k for k, word in enumerate(sorted(set(TEXT.split())))}

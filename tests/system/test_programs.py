@@ -78,12 +78,12 @@ def test_the_command_of_trl_runs_unchanged(processes: Processes) -> None:
     pytest.importorskip("trl")
     import transformers
 
-    from tests.integrations.test_huggingface import tokenizer
+    from tests.support.pretrained import number_tokenizer
 
     folder, sizes = processes.folder, {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
     config = transformers.LlamaConfig(vocab_size=40, pad_token_id=0, eos_token_id=1, num_hidden_layers=1, **sizes)
     transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
-    tokenizer().save_pretrained(folder / "model")
+    number_tokenizer().save_pretrained(folder / "model")
     (folder / "data").mkdir()
     texts = (" ".join(str(3 + (k + i) % 37) for i in range(6)) for k in range(80))
     (folder / "data/train.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))

@@ -29,7 +29,9 @@ from .._base.json import dumps, dumps_note
 from ..core.method import Method
 from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
+from ..replica.data.sources import inner_loader
 from ..replica.first import main_process_first
+from ..replica.joining import ONE_MODEL
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .huggingface_checkpoints import (
@@ -161,6 +163,12 @@ class _Distributed:
         with contextlib.ExitStack() as run.ending:
             return this.train(*args, **kwargs)
 
+    def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
+        this: Any = super()
+        if self._offbeat.options["rendezvous"].servers:
+            raise ValueError(f"hyperparameter_search trains several models, and {ONE_MODEL}")
+        return this.hyperparameter_search(*args, **kwargs)
+
     # the beginning
 
     def _init_training_state(
@@ -197,8 +205,12 @@ class _Distributed:
     def _prepare_for_training(self, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
         this: Any = super()
         assert self.replica is not None
-        several = self.replica.worker.terms.has_several
-        if several:
+        if name := inner_loader(loader):
+            raise ValueError(
+                f"{type(self).__name__} trains on a {type(loader).__name__}, whose minibatches cannot be shared because it "
+                f"wraps a DataLoader (its {name}): let get_train_dataloader return a DataLoader, or train without offbeat"
+            )
+        if self.replica.worker.terms.has_several:
             _refuse_repeats(self.args)
         prepared = this._prepare_for_training(max_steps, loader, self._offbeat.resumed)
         resumed, restored = self._offbeat.resumed, self.replica._restored

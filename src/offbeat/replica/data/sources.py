@@ -286,12 +286,11 @@ class StreamSource:
     def __init__(self, items: Iterable[Any], accumulate: int | None, most: int | None = None) -> None:
         """``most`` is the maximum number of ``items`` in a pass. With ``accumulate`` they come in lists."""
         self.items, self.accumulate, self.most, self.name = items, accumulate, most, type(items).__name__
-        for name, value in getattr(items, "__dict__", {}).items():
-            if isinstance(value, DataLoader) and not isinstance(items, DataLoader):
-                raise ValueError(
-                    f"shard: the loader is inside of a {type(items).__name__} (its {name}), where its minibatches "
-                    "cannot be shared: shard the loader itself, and wrap the result, as in tqdm(replica.shard(loader))"
-                )
+        if name := inner_loader(items):
+            raise ValueError(
+                f"shard: the loader is inside of a {type(items).__name__} (its {name}), where its minibatches "
+                "cannot be shared: shard the loader itself, and wrap the result, as in tqdm(replica.shard(loader))"
+            )
 
     def read(self, generators: GeneratorStates) -> Iterator[Any]:
         """All items, drawn with ``generators``."""
@@ -303,6 +302,12 @@ class StreamSource:
             if not group:
                 return
             yield group if self.accumulate else group[0]
+
+
+def inner_loader(items: Any) -> str:
+    """The attribute in which ``items`` wrap a ``DataLoader``; empty if they do not."""
+    attributes = {} if isinstance(items, DataLoader) else getattr(items, "__dict__", {})
+    return next((name for name, value in attributes.items() if isinstance(value, DataLoader)), "")
 
 
 def _length(sized: Any) -> int | None:
