@@ -247,17 +247,37 @@ def test_without_restarts_a_crashed_worker_is_given_up() -> None:
     assert run.start_count("worker 0") == 1
 
 
-@pytest.mark.parametrize(("code", "starts"), [("raise ValueError(text)", 1), ("first, second = parts", 2)])
-def test_a_script_that_offbeat_refuses_is_not_restarted_even_after_steps(code: str, starts: int) -> None:
+def raised_by_offbeat(code: str = "raise ValueError(text)") -> tuple[str, ...]:
     place = f'  File "{PACKAGE / "replica" / "stepper.py"}", line 9, in step'
+    bar = " 3%|#   | 3/100 [00:01<00:30]"
+    return "loading", bar + TYPO[0], TYPO[1], "    replica.step()", place, f"    {code}", "ValueError: change this"
+
+
+def test_a_host_whose_script_is_refused_waits_for_no_further_guest() -> None:
+    run = FakeRun.with_joined_workers(workers=1, has_others=True)
+    run.more["invites"], run.incarnations[1] = True, 1
+    run.exit("worker 0", 1, raised_by_offbeat())
+    run.has_others, run.more["last_left"] = False, 1
+    run.send_status()
+    expect_end(run, RunOutcome.FAILED)
+
+
+def test_an_error_is_found_behind_a_progress_bar() -> None:
+    run = FakeRun.with_joined_workers()
+    run.exit("worker 1", 1, (*raised_by_offbeat("a, b = c"), "goodbye"))
+    assert run.machine.workers[1].error == "ValueError: change this"
+
+
+@pytest.mark.parametrize("outer", [(), DISK * 5], ids=["a script", "inside of a command"])
+@pytest.mark.parametrize(("code", "starts"), [("raise ValueError(text)", 1), ("first, second = parts", 2)])
+def test_a_script_that_offbeat_refuses_is_not_restarted_even_after_steps(code: str, starts: int, outer) -> None:
     run = FakeRun.with_joined_workers()
     run.join(1, steps=3)
-    run.exit(
-        "worker 1", 1, (*TYPO[:2], "    replica.step()", place, f"    {code}", "ValueError: change this"), after=900
-    )
+    run.exit("worker 1", 1, (*raised_by_offbeat(code), *outer), after=900)
     run.wait(1)
     assert run.start_count("worker 1") == starts
-    assert ("because offbeat has refused what its script does" in run.messages()) == (starts == 1)
+    for text in "because offbeat has refused what its script does", "change this":
+        assert (text in run.messages()) == (starts == 1)
 
 
 def test_a_program_error_before_the_first_step_gets_two_attempts() -> None:

@@ -334,7 +334,7 @@ class LaunchCommand(Command):
             show_model(folder)
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
-        if unfinished and all(worker.is_refused for worker in end.workers):
+        if unfinished and all(worker.refusal for worker in end.workers):
             err.print(f"offbeat: the run is incomplete: {unfinished}. First make the change that the error above names")
         elif unfinished:
             flags = [*["--resume"] * (not self.resume), *["--out", str(folder)] * (self.out is None)]

@@ -32,6 +32,10 @@ PROGRAM_ERRORS = (
 )
 """Exceptions that the same program raises again when it is restarted."""
 PACKAGE = Path(__file__).parent.parent
+REFUSAL = re.compile(rf'^  File "{re.escape(f"{PACKAGE}{os.sep}")}.*\n +raise .*\n(?:    .*\n)*ValueError: (.*)', re.M)
+"""The end of a traceback whose last frame is a ``raise`` of offbeat."""
+TRACEBACK = "Traceback (most recent call last):"
+"""It may follow a progress bar in the same line."""
 
 
 class ProcessState(Enum):
@@ -91,14 +95,15 @@ class ProcessRecord:
 
     @property
     def output(self) -> str:
-        """The end of its output, to append to a message."""
-        lines = "".join(f"\n    {line}" for line in self.lines[-SHOWN_LINES:])
+        """The `refusal`, or else the end of its output, to append to a message."""
+        shown = [f"ValueError: {self.refusal}"] if self.refusal else self.lines[-SHOWN_LINES:]
+        lines = "".join(f"\n    {line}" for line in shown)
         return lines or f" (it has printed nothing; its log is {self.log})"
 
     @property
     def error(self) -> str:
         """The line of the exception at the end of a traceback, or else the last line of the output."""
-        start = max((i for i, line in enumerate(self.lines) if line.startswith("Traceback (")), default=-1)
+        start = max((i for i, line in enumerate(self.lines) if line.endswith(TRACEBACK)), default=-1)
         below = [line for line in self.lines[start + 1 :] if line.strip() and not line[0].isspace()]
         return (below[0] if start >= 0 else below[-1]) if below else ""
 
@@ -109,13 +114,13 @@ class ProcessRecord:
         return isinstance(kind, type) and issubclass(kind, PROGRAM_ERRORS)
 
     @property
-    def is_refused(self) -> bool:
-        """Whether `error` is a ``ValueError`` that offbeat has raised on purpose. It says what to change."""
-        frames = [k for k, line in enumerate(self.lines[:-1]) if line.startswith('  File "')]
-        if not (frames and self.error.startswith("ValueError: ")):
-            return False
-        place, code = self.lines[frames[-1] : frames[-1] + 2]
-        return place.startswith(f'  File "{PACKAGE}{os.sep}') and code.lstrip().startswith("raise ")
+    def refusal(self) -> str:
+        """The message of a ``ValueError`` that offbeat has raised on purpose, which says what to change; else empty.
+
+        It need not be the last `error`: a command that has started the script adds its own.
+        """
+        found = REFUSAL.findall("\n".join(self.lines)) if self.code > 0 else []
+        return found[-1] if found else ""
 
     def count_failure(self) -> None:
         """Count a failure before the first step. An error that differs from the last one starts a new count."""

@@ -320,7 +320,8 @@ class Supervisor:
             return
         first = self.servers[0]  # assigns the minibatches
         succeeded = [w.name for w in self.workers if w.code == 0 or w.number in self._status.finished]
-        has_others = self._status.is_busy or (self._status.invites and len(self._status.joins) > len(self.workers))
+        may_return = self._status.invites and len(self._status.joins) > len(self.workers)
+        has_others = self._status.is_busy or (may_return and not self.workers[0].refusal)  # guests have the same script
         if not succeeded and (self.is_guest or not has_others):
             self._stop(now, RunOutcome.FAILED, "no worker is left" + " on this machine" * self.is_guest)
         elif (
@@ -434,7 +435,7 @@ class Supervisor:
             return "because the scripts have ended early"
         if p.joined and p.number in self._status.sent_away:
             return "after the host had sent it away"
-        if p.is_refused and not p.is_server:
+        if p.refusal and not p.is_server:
             return "because offbeat has refused what its script does"
         program = p.is_program_error
         if p.code > 0 and not p.stepped and (program or p.ended - p.started < QUICK):
