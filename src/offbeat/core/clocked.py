@@ -55,20 +55,24 @@ class Costs(NamedTuple):
     host: float  # seconds for which the server was computing in its last round, for all workers
     minibatches: float = 0.0  # of the whole run; 0: unknown
     crowding: float = 0.0  # the share of its time without a core, when the worker was ready to run; 0: unknown
+    earlier: float = 0.0  # minibatches in the script's checkpoint from which the run has begun; not in a trace
 
     def figures(self) -> dict[str, float]:
         """The costs as figures for the message's event in a trace."""
-        return {f"cost_{name}": float(value) for name, value in zip(self._fields, self.cleaned(), strict=True)}
+        return {f"cost_{name}": float(value) for name, value in zip(TRACED_COSTS, self.cleaned(), strict=False)}
 
     @classmethod
     def of(cls, figures: Mapping[str, float]) -> Costs | None:
         """The costs among the ``figures`` of an event; None if it has none."""
-        values = [figures.get(f"cost_{name}", math.nan) for name in cls._fields]
+        values = [figures.get(f"cost_{name}", math.nan) for name in TRACED_COSTS]
         return None if any(map(math.isnan, values)) else cls(*values)
 
     def cleaned(self) -> Costs:
         """The costs with 0 in place of each number that is negative or not finite."""
         return Costs(*(value if 0 <= value < math.inf else 0.0 for value in self))
+
+
+TRACED_COSTS = Costs._fields[: Costs._fields.index("earlier")]
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat.core.clocked import Costs
 from offbeat.core.compression import Malformed
 from offbeat.core.loops import Node, last_messages
 from offbeat.core.server import ParameterServer
@@ -198,6 +199,17 @@ def test_the_gain_of_a_round_holds_when_a_worker_leaves(no_warm_up):
     server.leave(0)
     after = server.join(4).orders
     assert (after.size, after.rate) == (before.size, before.rate) == (3, 1.5)
+
+
+@pytest.mark.parametrize(("earlier", "rate"), [(0, 0.5), (500, 1.5)])
+def test_a_run_from_a_checkpoint_does_not_warm_up_again(earlier, rate):
+    server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=32), Slope().x0())
+    states = {k: server.method.init(server.join(k)) for k in range(2)}
+    server.inform(0, Costs(0, 0, 0, 0, minibatches=500, earlier=earlier))
+    codecs_of_rounds(server, states)
+    hub = server.state
+    steep = hub.situation._replace(feedback=hub.situation.feedback._replace(onset=1.0))
+    assert hub.timetable.decide(steep).gain.rate == pytest.approx(rate)
 
 
 def test_a_move_that_jumps_ends_the_calm():

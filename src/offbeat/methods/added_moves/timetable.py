@@ -155,6 +155,7 @@ class Timetable:
     closes: float = 0.0  # when it ends, if it has a message
     changed: float = 0.0  # when the number of workers in the plan last changed
     minibatches: float = 0.0  # `Costs.minibatches`
+    earlier: float = 0.0  # `Costs.earlier`
     crowding: float = 0.0  # the last `Costs.crowding` that was known
 
     @property
@@ -253,7 +254,8 @@ class Timetable:
     def informed(self, place: int, costs: Costs) -> Timetable:
         """The timetable with the ``costs`` of the message that arrives next."""
         new = self._with_row(place, self.rows[place]._replace(costs=costs._replace(host=max(costs.host, INSTANT))))
-        return replace(new, minibatches=costs.minibatches, crowding=min(1.0, costs.crowding) or self.crowding)
+        crowding = min(1.0, costs.crowding) or self.crowding
+        return replace(new, minibatches=costs.minibatches, earlier=costs.earlier, crowding=crowding)
 
     def arrived(self, place: int, message: Arrival) -> tuple[Timetable, bool]:
         """The timetable with a message that arrives now, and whether its sender waits for the end of the round.
@@ -356,10 +358,11 @@ class Timetable:
         else:
             plan = planner.plan(planner.choice(present, is_exact=not situation.feedback.compared))
         works = [turn.work for turn in plan.turns]
-        damping = damping_for(plan.late, situation.position)
+        age, total = self.earlier + situation.position, self.minibatches and self.earlier + self.minibatches
+        damping = damping_for(plan.late, age)
         workers = plan.size, max(works), whole_workers(works)
         gain = situation.feedback.gain(*workers, situation.keeps_momentum, damping)
-        gain = situation.feedback.warmed(gain, plan.size, situation.position, self.minibatches)
+        gain = situation.feedback.warmed(gain, plan.size, age, total)
         times = self.patience(plan, planner.is_measured), self.dense_delay(plan.choice.codec)
         turns = dict(zip(places, plan.turns, strict=True))
         return RoundPlan(*plan.choice, plan.seconds, plan.size, plan.speedup, *times, gain, turns, standby, is_probing)

@@ -188,7 +188,7 @@ class ClockedServerMachine(ServerMachine):
             self._turns.observe(session.reply_bytes, report.wire)
         crowding = 0.0 if report.load is None else report.load.crowding
         costs = Costs(size, wire, report.coding, self.computed - before, self.leases.foreseen or 0, crowding)
-        self.started.inform(session.worker, costs)
+        self.started.inform(session.worker, costs._replace(earlier=self.leases.skipped))
         return costs.figures()
 
     def _not_finite(self, session: WorkerSession, visit: Visit, error: NotFinite) -> Refusal:
