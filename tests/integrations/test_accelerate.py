@@ -366,15 +366,16 @@ def test_epochs_follow_the_run_if_each_has_two_passes(clock: Clock) -> None:
     assert (epochs, accelerator.global_step) == (sorted([0, 1, 2, 3] * 16), 64)
 
 
+@pytest.mark.parametrize("kind", [torch.tensor, float, int])
 @pytest.mark.parametrize("reduces", [True, False], ids=["reduce", "len(loader)"])
-def test_a_sum_over_an_epoch_covers_the_run_or_is_named(clock: Clock, reduces) -> None:
+def test_a_sum_over_an_epoch_covers_the_run_or_is_named(clock: Clock, reduces, kind) -> None:
     run = clock.serve(config(SERVER, 2))
 
     def ours() -> list[float]:
         accelerator, step, loader = prepared(run, loader=DataLoader(X, 2))
         accelerator.max_steps, means = 22, []
         for _ in accelerator.epochs(2):
-            total = torch.zeros(())
+            total = kind(0.0)
             for x in loader:
                 total += 1
                 run.rendezvous(0).system.sleep(1.0)
@@ -414,6 +415,10 @@ def test_a_cycled_loader_with_two_minibatches_in_a_step_ends_and_misses_no_inter
                 optimizer.zero_grad()
         due += accelerator.every(2)
     assert (accelerator.global_step, due) == (10, [2, 4, 6, 8, 10])
+
+
+def test_a_script_that_reduces_a_number_also_runs_alone() -> None:
+    assert [Accelerator(cpu=True).reduce(total) for total in (3, 0.5, torch.ones(()))] == [3, 0.5, 1]
 
 
 def test_offbeat_keeps_its_state_in_one_attribute(clock: Clock) -> None:

@@ -22,6 +22,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from .._base.json import dumps
 from ..core.method import Method
 from ..replica.first import main_process_first
@@ -129,6 +131,13 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def new_steps(self) -> range:
         """The steps of the training since the last call: see `Replica.new_steps`."""
         return self._offbeat.new_steps()
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        """As in accelerate, and it also takes a number. Right after a pass of a run, a sum covers all workers."""
+        if isinstance(tensor, int | float):
+            return self.reduce(torch.tensor(tensor, device=self.device), reduction, scale).item()
+        covered = recursively_apply(lambda part: self._offbeat.reduced(part, reduction), tensor)
+        return super().reduce(covered, reduction, scale)
 
     def prepare_optimizer(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         """As in accelerate."""
@@ -272,12 +281,7 @@ class _Worker:
         if self.is_main_process:
             this.log(values, step, *args, **kwargs)
 
-    # sums over the workers
-
-    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
-        this: Any = super()
-        covered = recursively_apply(lambda part: self._offbeat.reduced(part, reduction), tensor)
-        return this.reduce(covered, reduction, scale)
+    # values of one worker
 
     def gather(self, tensor: Any) -> Any:
         this: Any = super()

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from torch import Tensor
+
 
 class StepCount:
     """All that offbeat keeps for an ``accelerator`` that trains alone. `AccelerateTraining` extends it for a run."""
@@ -52,6 +54,10 @@ class StepCount:
         if id(optimizer) in self._stepped or not self._stepped:
             self.steps, self._stepped = None if self.steps is None else self.steps + 1, set()
         self._stepped.add(id(optimizer))
+
+    def reduced(self, value: Tensor, reduction: str) -> Tensor:
+        """``value`` with the parts of other workers."""
+        return value
 
     def place(self) -> dict[str, Any] | None:
         """What a checkpoint must know to continue."""

@@ -573,7 +573,7 @@ class AccelerateTraining(StepCount):
             return value
         self._is_summed = True
         if not self._is_over:
-            return replica.reduce(value).to(value.dtype)
+            return replica.reduce(value)
         if not 0 < self._own < self._whole:
             return value
         text = f"the result of reduce after the last epoch is an estimate from its {self._own} of {self._whole} steps"

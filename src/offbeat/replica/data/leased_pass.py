@@ -286,7 +286,7 @@ class LeasedPass:
             if self._other[1] is None:
                 self._own_only = True
                 return None
-            if not self._served:
+            if not (self._served or self.passes.has_plain_epochs):  # an integration says so in its own words
                 self.passes.warn_once(
                     "late",
                     f"shard: pass {self.opening.number} was over before this worker began it, so its loop gets one "
