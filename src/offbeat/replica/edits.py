@@ -56,7 +56,9 @@ class StepMonitor:
 
     def close(self) -> None:
         """Leave all later steps alone."""
-        self._ids = set()
+        with _monitors_lock:
+            assert _monitors is not None
+            _monitors.discard(self)
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Handle a step of ``optimizer`` that begins. Called for each optimizer of the process, as is `after_step`."""
