@@ -97,6 +97,26 @@ def test_a_run_that_is_stopped_twice_has_the_bits_of_a_plain_loop(clock, tmp_pat
     assert [file.name for file in (tmp_path / "own").iterdir()] == ["average.pt"]
 
 
+def test_a_worker_that_is_stopped_while_it_waits_for_a_lost_host_saves_its_files(clock, tmp_path, each_size):
+    run = clock.serve(RunConfig(ob.AddedMoves(seconds=0.5), has_invitation=True, beat=0.05))
+    script = Script().join(run, tmp_path / "own")
+    process = script.replica._guard._system
+
+    def train():
+        for i in range(STEPS):
+            script.backward(i)
+            process.sleep(1.0)
+            if i == 5:
+                run.process.kill()
+                clock.world.at(clock.now() + 3.0, setattr, process, "is_asked_to_stop", True)
+            script.replica.step()
+            script.average.update_parameters(script.model)
+
+    with pytest.raises(SystemExit):
+        train()
+    assert {file.name for file in (tmp_path / "own").iterdir()} == {"average.pt", "optimizer.pt"}
+
+
 def test_the_average_survives_a_crash(clock, tmp_path, monkeypatch):
     for name in ("SHORTEST", "LONGEST"):
         monkeypatch.setattr(worker_files, name, 0.0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ..runtime.protocol.values import Values
+from .custody import Contents
 from .data.passes import Passes
 from .exit import Duties
 from .intervals import Intervals
@@ -42,7 +43,9 @@ class Departure(Duties):
 
     def save_files(self, done: bool, sends: bool) -> None:
         if self.files is not None:
-            self.files.save(self.passes.global_step, done, sends)
+            # a stop has ended its wait for a lost host, and the optimizer had completed its step before
+            was_waiting = self.sync.custody.unfinished is Contents.REPLY and self.passes.guard.terminating()
+            self.files.save(self.passes.global_step, done, sends or was_waiting)
 
     def close(self) -> None:
         self.stepper.close()

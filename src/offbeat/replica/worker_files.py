@@ -84,7 +84,7 @@ class WorkerFiles:
             self._due = now + max(usual, (now - began) / TIME_SHARE)
 
     def save(self, step: int, done: bool, is_intact: bool) -> None:
-        """Write the files of a worker that has left at this ``step`` of the run. Unless its model ``is_intact``, it may be
+        """Write the files of a worker that has left at this ``step`` of the run. Unless its state ``is_intact``, it may be
         in the middle of anything, and the files stay as they are."""
         if is_intact:
             self._write_average()

@@ -44,6 +44,7 @@ class Samples:
         self._doubted: dict[int, tuple[Seen, Seen]] = {}  # by newcomer: its sample, and the earlier one that differs
         self._refusals: dict[int, str] = {}  # by worker, until it has left
         self._refused: dict[int, tuple[Sample, str]] = {}  # the same with its sample, in case it is restarted
+        self._odd: set[int] = set()  # workers whose data have differed in a pass; no other is compared with theirs
 
     def compare(self, worker: int, series: int, number: int, length: int | None, sample: Sample) -> str:
         """Compare a worker's data for a pass with those that the run has seen. Returns a warning, or an empty text.
@@ -60,10 +61,13 @@ class Samples:
         self._senders.add((worker, series))
         first = next((seen for seen in alike if seen.number == number or (joins_later and series >= 0)), None)
         if first is None:
-            self._seen.append(new)
+            if worker not in self._odd:
+                self._seen.append(new)
             return ""
         if not any(differing := differences(sample, first.sample)):
             return ""
+        if worker and first.worker != worker and first.number == number:
+            self._odd.add(worker)
         if all(differing) and first.worker != worker:
             if first.number == number:
                 raise ValueError(_text(new, first))
@@ -99,6 +103,7 @@ class Samples:
 
     def forget(self, worker: int) -> None:
         """Drop what is pending about a worker that leaves. Its next process is a newcomer again."""
+        self._odd.discard(worker)
         if self._doubted.pop(worker, None) or self._refusals.pop(worker, ""):
             self._senders = {sender for sender in self._senders if sender[0] != worker}
 
