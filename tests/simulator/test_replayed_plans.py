@@ -23,4 +23,4 @@ def test_a_new_trace_has_the_costs_of_each_message():
     trace = ob.simulate(ob.Automatic(), ob.tasks.Quadratic(d=400), cluster, gradients=100).trace
     costs = [Costs.of(event.extra) for event in trace if event.extra["size"] > 0]
     assert len(costs) > 10
-    assert costs == [pytest.approx((each.bytes, each.bytes / 1e4, 0.02, 0.06, 100, 0)) for each in costs]
+    assert costs == [pytest.approx(Costs(each.bytes, each.bytes / 1e4, 0.02, 0.06, 100, 0)) for each in costs]
