@@ -118,7 +118,7 @@ def test_help_of_simulate_has_the_flags_of_the_chosen_method(capsys: pytest.Capt
     text = output(capsys, "simulate", "--method", method, "--help", "--task", "quadratic")
     for field in fields(ob.methods.find(method)):
         flag = field.name.replace("_", "-")
-        assert f" --{flag} " in text or f" --method.{flag} " in text
+        assert re.search(rf" --(method\.)?{flag},? ", text)  # a comma precedes the opposite of a switch
     assert "--condition" in text
 
 

@@ -44,7 +44,8 @@ each_method = pytest.mark.parametrize("cls", matrix_except_every(4, METHODS), id
 def stable(cls: type[ob.Method]) -> ob.Method:
     """The method with its defaults, and a learning rate at which no method diverges."""
     short = {"period": 4, "overtime": 0} if cls is ob.methods.SparseLoCo else {}  # else a run has hardly an exchange
-    return with_rate(cls(**short), 0.01)
+    busy = {"use_all": True} if cls is ob.AddedMoves else {}  # else workers stand by on these slow links
+    return with_rate(cls(**short, **busy), 0.01)
 
 
 @cache
@@ -404,10 +405,12 @@ def test_crashes_are_a_function_of_seed_worker_and_step(cls: type[ob.Method]) ->
     """A run has exactly the crashes that the fault returns, whatever other faults there are."""
     crashes, exchange = Crashes(0.1, 2.0), steps_in_an_exchange(cls)
     others = [(), (Straggler(1, 5.0), Partition((0,), end=9.0), Loss(0.2))]
-    patterns = set()
+    patterns, method = set(), stable(cls)
+    if cls is ob.AddedMoves:  # else its plan says how many steps an exchange has
+        method = replace(method, overlap=False)
     for seed in (0, 1):
         for faults in others:
-            run = simulate(stable(cls), crashes, *faults, seed=seed)
+            run = simulate(method, crashes, *faults, seed=seed)
             for worker, (last, missing) in missing_steps(run).items():
                 crashed = {step for step in range(last) if crashes.crash(seed, worker, step)}
                 unserved = {step - 1 - k for step in crashed for k in range(exchange)}

@@ -7,6 +7,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partialmethod
 from random import Random
 from typing import Any
 
@@ -45,7 +46,8 @@ COSTLY = Network(
 def stable(cls: type[ob.Method]) -> ob.Method:
     """The method with its defaults, except for a learning rate at which no method diverges."""
     short = {"period": 4, "overtime": 0} if cls is ob.methods.SparseLoCo else {}  # else a run has hardly an exchange
-    return with_rate(cls(**short), 0.01)
+    busy = {"use_all": True} if cls is ob.AddedMoves else {}  # else workers stand by on these slow links
+    return with_rate(cls(**short, **busy), 0.01)
 
 
 def simulate(
@@ -451,9 +453,9 @@ def test_a_message_has_the_size_of_its_tensors(
 ) -> None:
     """An event counts the bytes that its worker has sent since its last event."""
     sent, count = defaultdict[int, float](float), 0
-    send, reduce = Transport.send, Reductions._complete
+    reduce = Reductions._complete
 
-    def count_send(self: Any, source: int, to: int, message: Any, act: Any, *args: Any) -> None:
+    def count_send(self: Any, send: Any, source: int, to: int, message: Any, act: Any, *args: Any) -> None:
         nonlocal count
         if source in self.workers:
             sent[source] += size(message, width)
@@ -472,7 +474,8 @@ def test_a_message_has_the_size_of_its_tensors(
     def watch(event: ob.Event) -> None:
         assert event.sent == pytest.approx(sent.pop(event.worker, 0.0), rel=1e-12)
 
-    monkeypatch.setattr(Transport, "send", count_send)
+    for name in "send", "send_measured":
+        monkeypatch.setattr(Transport, name, partialmethod(count_send, getattr(Transport, name)))
     monkeypatch.setattr(Reductions, "_complete", count_reduce)
     run = simulate(stable(cls), Network(0.1, 1e3, dtype=dtype), 3, 75, problem=Bowl(dtype=torch.float32), watch=watch)
     assert count > 5 or not run.trace.column("sent").any()
@@ -487,6 +490,9 @@ def test_half_the_bytes_are_as_good_as_twice_the_bandwidth(cls: type[ob.Method])
         return
     if cls is ob.methods.SparseLoCo:  # so have these, but the counters in replies change the order of events
         assert half.trace.column("sent").unique().equal(fast.trace.column("sent").unique())
+        return
+    if cls is ob.AddedMoves:  # its first plans expect messages in the model's own precision
+        assert (2 * half.trace.column("sent").unique()).equal(fast.trace.column("sent").unique())
         return
     assert [e._replace(sent=2 * e.sent) for e in half.trace] == list(fast.trace)
     assert torch.equal(half.x, fast.x)
