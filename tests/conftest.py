@@ -31,7 +31,7 @@ from tests.support.runs import (
     time_limit,
     wait_for_threads,
 )
-from tests.support.sweeps import SLOW, further
+from tests.support.sweeps import SLOW, in_matrix
 from tests.support.virtual_runs import Clock
 from tests.support.world import Process
 
@@ -63,9 +63,11 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     config.stash[COLLECTED] = list(items)
-    left_out = further(item.nodeid for item in items if not item.get_closest_marker("matrix"))
+    swept = in_matrix(item.nodeid for item in items if not item.get_closest_marker("matrix"))
     for item in items:
-        if item.nodeid in left_out or item.nodeid.startswith(SLOW):
+        if item.nodeid in swept:
+            item.add_marker(pytest.mark.matrix)
+        if item.nodeid.startswith(SLOW):
             item.add_marker(pytest.mark.further)
     if commit := config.getoption("--share-of"):
         items[:] = [item for item in items if is_in_share(item.nodeid, commit)]

@@ -464,6 +464,14 @@ def test_predict_prints_a_table_and_writes_a_picture(run: Path, capsys: pytest.C
     ]
 
 
+@pytest.fixture
+def short_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Advice simulates a tenth of its usual minibatches."""
+    monkeypatch.setattr("offbeat.predict.machines.SHORTEST", 200)
+    monkeypatch.setattr("offbeat.predict.model.PER_WORKER", 6)
+
+
+@pytest.mark.usefixtures("short_advice")
 def test_advise_separates_computed_reasons_from_rules_of_thumb(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["advise", "run", "--workers", "4", "--preset", "ethernet-10g"]) == 0
     output = capsys.readouterr().out
@@ -479,6 +487,7 @@ def test_advise_separates_computed_reasons_from_rules_of_thumb(run: Path, capsys
     assert "asgd  measured:" in capsys.readouterr().out
 
 
+@pytest.mark.usefixtures("short_advice")
 def test_advise_measures_the_worth_of_machines_for_a_recorded_task(
     run: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

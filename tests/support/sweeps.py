@@ -1,4 +1,4 @@
-"""Which cases `make test` leaves to `make test-system`, by giving them the marker `further`."""
+"""Which cases belong to the matrix without a marker of their own, and which `make test` leaves to `make test-system`."""
 
 from __future__ import annotations
 
@@ -11,16 +11,23 @@ SWEEPS = (
     "tests/simulator/",
     "tests/core/test_topology.py",
     "tests/methods/test_conformance.py",
+    "tests/methods/test_async_local.py",
+    "tests/methods/test_edges.py",
+    "tests/methods/test_fragments.py",
+    "tests/methods/test_peer_laws.py",
+    "tests/methods/test_timed_rounds.py",
     "tests/methods/added_moves/test_method.py",
     "tests/methods/added_moves/test_plan.py",
+    "tests/reproduce/",
     "tests/runtime/protocol/test_checks.py",
     "tests/runtime/protocol/test_peer_weights.py",
     "tests/auto/test_watchdog.py",
+    "tests/system/test_disaster.py::test_every_promise_is_kept",
     "tests/system/test_ledger.py",
 )
 """Where the cases of a test show one fact for many methods, fleets or seeds, and each takes a whole run."""
 EVERY = 5
-"""`make test` runs one in so many of these cases. It is a prime, so that it does not fall in step with a parameter."""
+"""One in so many of these cases stays out of the matrix. It is a prime, so that it does not fall in step with a parameter."""
 SLOW = (
     "tests/kernels/",
     "tests/core/test_membership.py::TestMembership",
@@ -35,8 +42,8 @@ SLOW = (
 DEFAULT_METHOD = re.compile(r"added-?moves|automatic", re.IGNORECASE)
 
 
-def further(cases: Iterable[str]) -> set[str]:
-    """Those of these IDs that `make test` leaves out. It keeps a case of each test, and all that name the default method.
+def in_matrix(cases: Iterable[str]) -> set[str]:
+    """Those of these IDs that belong to the matrix. A case of each test does not, nor any that names the default method.
 
     Each test begins at another place in its list, so that each method is in some of them.
     """

@@ -152,8 +152,10 @@ class Pace(NamedTuple):
 
     def stolen(self, prices: Sequence[Price], codec: int) -> float:
         """The seconds by which an exchange with ``codec`` slows down the steps that overlap it."""
+        if self.contention <= 0:
+            return 0.0
         exchange = self.exchange.at(prices, codec)
-        return min(1.0, max(0.0, self.contention)) * self.processing(exchange.worker, exchange.host)
+        return min(1.0, self.contention) * self.processing(exchange.worker, exchange.host)
 
     def after_overlap(self, steps: int, seconds: float, processing: float) -> Pace:
         """The pace after so many ``steps`` have taken ``seconds``, beside ``processing`` seconds of an exchange."""
