@@ -35,7 +35,7 @@ for epoch in range(step // 30, 3):
             scheduler.step()
             optimizer.zero_grad()
         if accelerator.sync_gradients:
-            Gate().wait(accelerator.process_index, accelerator.replica.passes.guard.terminating)
+            Gate().wait(accelerator.replica.id, accelerator.replica.passes.guard.terminating)
             step = accelerator.global_step
             for step in accelerator.every(20):
                 accelerator.save_state(f"step-{step}")

@@ -179,6 +179,7 @@ def test_a_round_copies_the_model_once_from_the_device_and_once_to_it(pair):
         copied.append((scripts[0].worker.exchanges - exchanges, (fake_device.copies["numbers"] - before) / D))
     assert sum(exchanges for exchanges, _ in copied[2:]) >= 6
     assert all(models <= exchanges + 0.1 for exchanges, models in copied[2:]), copied
+    scripts[0].step()  # so that its exchange is the last, whichever round the other one has met
     scripts[0].replica.model_state()
     assert torch.equal(state().base, run.x()), "the worker has the server's model bit for bit"
 
