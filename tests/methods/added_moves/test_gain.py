@@ -116,7 +116,7 @@ def test_a_run_whose_first_moves_agree_warms_up_and_the_momentum_does_not_make_u
 def test_a_short_run_has_a_short_warm_up():
     steep = after(3, 0.5)
     gain = steep.gain(2.0, 4.0, 2.0)
-    assert steep.warmed(gain, 2.0, 60, 160) == gain
+    assert steep.warmed(gain, 2.0, 15, 160) == gain != steep.warmed(gain, 2.0, 15, 360)
     assert steep.warmed(gain, 2.0, 60, 10_000) == steep.warmed(gain, 2.0, 60) != gain
 
 

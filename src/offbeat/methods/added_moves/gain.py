@@ -32,8 +32,8 @@ for two workers, and of less than 4.6 for any number."""
 WARM_UP, WARM_RATE, FULL_ONSET = 180, 0.5, 0.2
 """The factor of the learning rate is at most 1 after `WARM_UP` minibatches, and in proportion before and after, but not
 below `WARM_RATE`. That holds in full if `Feedback.onset` is at least `FULL_ONSET`."""
-WARM_SHARE = 1 / 4
-"""A short run has that factor after this share of its minibatches instead."""
+SHORT_RUN = 720
+"""A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length."""
 TOLERATED, RAMP = 0.35, 80
 """The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker."""
 JOLT = 0.6
@@ -169,7 +169,8 @@ class Feedback(NamedTuple):
         """The ``gain`` of workers with the combined speed ``size``, as far as the warm-up allows it after ``position`` of
         ``total`` minibatches (0: unknown). The server's momentum does not make up for the lower rate, because that does
         the same harm."""
-        allowed = max(WARM_RATE, 1 / size, position / min(WARM_UP, WARM_SHARE * total or math.inf))
+        length = WARM_UP * min(1.0, (total or math.inf) / SHORT_RUN) ** 2
+        allowed = max(WARM_RATE, 1 / size, position / length)
         factor = min(1.0, allowed / gain.rate) ** min(1.0, max(0.0, self.onset / FULL_ONSET) ** 2)
         return gain._replace(total=factor * gain.total, rate=factor * gain.rate)
 
