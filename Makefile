@@ -61,7 +61,7 @@ test-clusters: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[clusters]'
 	$(BIN)/python -m pytest $(PARALLEL) tests/system/clusters
 
-# On Windows, under Wine: the quick tests, those of sockets, real runs, and "Two PCs" with Linux, both ways round.
+# On Windows, under Wine: the tests of what depends on the system, real runs, and "Two PCs" with Linux, both ways round.
 # See tests/system/wine/install.sh for what it needs.
 build/wine/installed: pyproject.toml constraints.txt tests/system/wine/install.sh | .venv/installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt uv
@@ -69,8 +69,11 @@ build/wine/installed: pyproject.toml constraints.txt tests/system/wine/install.s
 	touch $@
 
 SOCKETS := $(addprefix tests/runtime/io/test_,chunks.py selector.py stream.py)
+KERNELS := $(addprefix tests/kernels/test_,background.py cache.py cores.py)
+PORTABLE := tests/base tests/model tests/core/test_core.py tests/simulator/test_simulation.py tests/replica/test_replica.py \
+	tests/replica/test_custody.py tests/system/test_every_system.py $(SOCKETS) $(KERNELS)
 test-windows: install build/wine/installed
-	build/wine/python -m pytest $(PARALLEL) $(QUICK) $(SOCKETS) tests/system/test_every_system.py -m "not matrix" </dev/null
+	build/wine/python -m pytest $(PARALLEL) $(PORTABLE) -m "not matrix" </dev/null
 	$(BIN)/python -m pytest tests/system/wine
 
 # On a machine with a GPU: see docs/gpus.md.

@@ -22,6 +22,11 @@ SWEEPS = (
     "tests/runtime/protocol/test_checks.py",
     "tests/runtime/protocol/test_peer_weights.py",
     "tests/auto/test_watchdog.py",
+    "tests/replica/test_devices.py::test_a_fused_rule",
+    "tests/replica/test_devices.py::test_each_method",
+    "tests/system/test_counts.py::test_a_method_holds",
+    "tests/system/test_device_counts.py",
+    "tests/system/test_differential.py::test_a_ported_script",
     "tests/system/test_disaster.py::test_every_promise_is_kept",
     "tests/system/test_ledger.py",
 )
