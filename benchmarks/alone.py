@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from itertools import pairwise
 
 from matplotlib.figure import Figure
@@ -12,6 +14,8 @@ from .measure import Curve, Row
 from .record import Record
 
 ALONE = "alone"
+SHORTEST, LONGEST = 1 / 16, 2
+"""The lengths of the runs alone, relative to that of the run with which they are compared."""
 
 
 def seconds_alone(alone: Curve, loss: float) -> float:
@@ -27,6 +31,22 @@ def seconds_alone(alone: Curve, loss: float) -> float:
         if low <= loss < high:
             return short * (long / short) ** ((high - loss) / (high - low))
     return runs[0][0] if loss == runs[0][1] else min(runs, key=lambda run: run[1])[0]
+
+
+def needed_alone(steps: int, loss: float, loss_after: Callable[[int], float]) -> tuple[float, str]:
+    """The steps that one machine needs for the ``loss`` of a run of so many ``steps``, and a note if that is only a lower
+    bound. ``loss_after`` gives its loss after a whole schedule of some length."""
+
+    def run_of(share: float) -> tuple[int, float]:
+        return (length := math.ceil(share * steps)), loss_after(length)
+
+    share, runs = 1.0, [run_of(1.0)]
+    while loss < runs[-1][1] and share < LONGEST:
+        runs.append(run_of(share := 2 * share))
+    while loss > runs[0][1] and share > SHORTEST:
+        runs.insert(0, run_of(share := share / 2))
+    is_within = runs[-1][1] <= loss <= runs[0][1]
+    return seconds_alone(tuple(runs), loss), "" if is_within else "a lower bound: no run alone has such a loss"
 
 
 def speed_up(what: str, alone: Curve, runs: Curve, group: str, aim: float) -> Row:

@@ -33,12 +33,15 @@ FAILURES = Failed, OSError, subprocess.CalledProcessError
 
 class Fleet:
     """The processes of one run on ``size`` machines, which may take ``patience`` seconds. Their files and their output
-    are in ``folder``. Each process has one thread.
+    are in ``folder``. Each process has one thread. If the fleet ``is_pinned``, each machine has one core of its own.
 
     The script uses `peers.starting_line` to learn its machine, to wait for the others, and to hand in its result.
     """
 
-    def __init__(self, size: int, folder: Path, patience: float) -> None:
+    def __init__(self, size: int, folder: Path, patience: float, is_pinned: bool = False) -> None:
+        self._cores = sorted(os.sched_getaffinity(0)) if is_pinned else None
+        if self._cores is not None and len(self._cores) < size:
+            raise Failed(f"{size} machines need as many cores, and this one has {len(self._cores)}")
         self.size, self.folder, self._patience, self._began = size, folder, patience, time.perf_counter()
         self._processes: list[subprocess.Popen[bytes]] = []
 
@@ -64,6 +67,11 @@ class Fleet:
             self._start(script, RANK=str(rank), WORLD_SIZE=str(self.size), **group)
         return self._results()
 
+    def plainly(self, script: Sequence[str]) -> list[dict[str, Any]]:
+        """Run the ``script`` on the only machine. Returns its result, in a list."""
+        self._start(script)
+        return self._results()
+
     def trace(self) -> ob.Trace:
         """The trace of `with_offbeat`."""
         return ob.Trace.read(self.folder / "pc0" / "trace.jsonl")
@@ -72,8 +80,9 @@ class Fleet:
         """Start ``python WORDS`` on the next machine."""
         rank, paths = len(self._processes), filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])
         variables |= {"FLEET_RANK": str(rank), "FLEET_SIZE": str(self.size), "FLEET_FOLDER": str(self.folder)}
-        variables |= {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
-        command = ["ip", "netns", "exec", f"{namespaces.BRIDGE}-{rank}", sys.executable, *words]
+        variables |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "PYTHONPATH": os.pathsep.join(paths)}
+        pinned = [] if self._cores is None else ["taskset", "-c", str(self._cores[rank])]
+        command = ["ip", "netns", "exec", f"{namespaces.BRIDGE}-{rank}", *pinned, sys.executable, *words]
         with open(self.folder / f"{rank}.txt", "wb") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             self._processes.append(subprocess.Popen(command, env=os.environ | variables, **streams))
@@ -111,12 +120,12 @@ class Fleet:
 
 
 @contextmanager
-def fleet(size: int, rate: str, patience: float, keep: Path | None = None) -> Iterator[Fleet]:
+def fleet(size: int, rate: str, patience: float, keep: Path | None = None, is_pinned: bool = False) -> Iterator[Fleet]:
     """A `Fleet` whose links have this ``rate``. Its logs, its trace and its page are copied to ``keep`` at the end."""
     if sys.platform != "linux" or os.geteuid() or not (shutil.which("ip") and shutil.which("tc")):
         raise Failed("network namespaces need Linux, root, and the commands `ip` and `tc` of iproute2")
     with tempfile.TemporaryDirectory() as folder, namespaces.machines([rate] * size):
-        machines = Fleet(size, Path(folder), patience)
+        machines = Fleet(size, Path(folder), patience, is_pinned)
         try:
             yield machines
         finally:

@@ -41,7 +41,7 @@ from typing import Any
 import torch
 
 from . import recipes
-from .alone import seconds_alone
+from .alone import needed_alone
 from .fleet import FAILURES, fleet, round_of
 from .measure import Row
 from .record import Record
@@ -49,8 +49,6 @@ from .record import Record
 SCRIPT = "racer.py"
 LONGEST_STEP = 0.1
 AVERAGES_IN_A_PERIOD = 4
-SHORTEST, LONGEST = 1 / 16, 2
-"""The lengths of the runs alone, relative to that of the race."""
 
 
 @dataclass(frozen=True)
@@ -138,17 +136,7 @@ def loss_alone(recipe: str, steps: int, seed: int) -> float:
 
 def steps_alone(race: Race, loss: float) -> tuple[float, str]:
     """The steps that one machine needs for ``loss``, and a note if that is only a lower bound."""
-
-    def run_of(share: float) -> tuple[int, float]:
-        return (steps := math.ceil(share * race.steps)), loss_alone(race.recipe, steps, race.seed)
-
-    share, runs = 1.0, [run_of(1.0)]
-    while loss < runs[-1][1] and share < LONGEST:
-        runs.append(run_of(share := 2 * share))
-    while loss > runs[0][1] and share > SHORTEST:
-        runs.insert(0, run_of(share := share / 2))
-    is_within = runs[-1][1] <= loss <= runs[0][1]
-    return seconds_alone(tuple(runs), loss), "" if is_within else "a lower bound: no run alone has such a loss"
+    return needed_alone(race.steps, loss, lambda steps: loss_alone(race.recipe, steps, race.seed))
 
 
 def rows_of(race: Race, results: Sequence[dict[str, Any]]) -> list[Row]:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import offbeat as ob
-from benchmarks import automatic, gpu, internet, namespaces, pace, page, race, recipes, stacks, straggler
+from benchmarks import automatic, gpu, internet, namespaces, pace, page, race, real, recipes, stacks, straggler
 from benchmarks.__main__ import benchmarks, main
 from benchmarks.alone import seconds_alone, speed_up
 from benchmarks.measure import Row, over
@@ -191,7 +191,7 @@ def test_a_recipe_learns(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_all_scripts_exist_and_are_used() -> None:
-    scripts = {automatic.SCRIPT, pace.SCRIPT, race.SCRIPT, straggler.DDP.script}
+    scripts = {automatic.SCRIPT, pace.SCRIPT, race.SCRIPT, real.TRAINER.name, real.LOOP.name, straggler.DDP.script}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
     shared = {"many_tensors.py", "finetuner.py", "stack.py", "starting_line.py", "torchft_manager.py"}
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}

@@ -1,0 +1,148 @@
+"""Training jobs with real models and real data, each with the usual settings of a Hugging Face Trainer.
+
+All use AdamW without weight decay, clip gradients to the length 1, warm up over a twentieth of their steps, and then
+lower the rate linearly to 0. A step takes a few tenths of a second of one core.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset, StackDataset, Subset
+
+from offbeat.tasks import cifar, language, translation
+from offbeat.tasks.data import folder
+
+CLIP, WARM_SHARE = 1.0, 20
+GPT2, ENCODER, T5 = "distilbert/distilgpt2", "sentence-transformers/all-MiniLM-L6-v2", "google/flan-t5-small"
+SPEAKERS = 20
+IGNORED = -100
+"""The label of padding."""
+
+Examples = Dataset[dict[str, Any]]
+
+
+class Material(NamedTuple):
+    """A model that returns its loss, and its data. All examples have one length."""
+
+    model: nn.Module
+    train: Examples
+    test: Examples
+
+
+class Job(NamedTuple):
+    about: str
+    make: Callable[[], Material]
+    batch: int
+    rate: float
+    steps: int
+
+    def build(self, seed: int) -> Material:
+        torch.manual_seed(seed)
+        return self.make()
+
+    def rate_at(self, step: int, steps: int) -> float:
+        """The learning rate of a ``step``, counted from 0, of a training with so many ``steps``."""
+        warm = steps // WARM_SHARE
+        return self.rate * (step / warm if step < warm else (steps - step) / (steps - warm))
+
+    @torch.no_grad()
+    def held_out(self, model: nn.Module, test: Examples) -> float:
+        model.eval()
+        batches = list(DataLoader(test, 8 * self.batch))
+        return fmean([float(model(**batch).loss) for batch in batches], [len(batch["labels"]) for batch in batches])
+
+
+def _split(examples: StackDataset[Any], every: int) -> tuple[Examples, Examples]:
+    """The examples for training, and one of ``every`` for tests."""
+    rows = range(len(examples))
+    return Subset(examples, [k for k in rows if k % every]), Subset(examples, rows[::every])
+
+
+def _plays() -> str:
+    return language.SHAKESPEARE.read(folder())["input.txt"].text()
+
+
+def _tokens(name: str, texts: Sequence[str], length: int) -> dict[str, Tensor]:
+    from transformers import AutoTokenizer
+
+    options = {"max_length": length, "padding": "max_length", "truncation": True, "return_tensors": "pt"}
+    return dict(AutoTokenizer.from_pretrained(name)(list(texts), **options))
+
+
+def _with_lora(material: Material, **options: Any) -> Material:
+    from peft import LoraConfig, get_peft_model
+
+    config = LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", **options)
+    return material._replace(model=get_peft_model(material.model, config))
+
+
+def gpt2() -> Material:
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    rows = torch.tensor(AutoTokenizer.from_pretrained(GPT2)(_plays(), verbose=False).input_ids).unfold(0, 64, 64)
+    return Material(AutoModelForCausalLM.from_pretrained(GPT2), *_split(StackDataset(input_ids=rows, labels=rows), 50))
+
+
+def lora() -> Material:
+    return _with_lora(gpt2(), fan_in_fan_out=True)
+
+
+def encoder() -> Material:
+    from transformers import AutoModelForSequenceClassification
+
+    speeches = re.findall(r"^(.+):\n((?:.+\n)+)", _plays(), re.MULTILINE)
+    lines = [(speaker, line) for speaker, speech in speeches for line in speech.splitlines()]
+    number = {name: k for k, (name, _) in enumerate(Counter(name for name, _ in lines).most_common(SPEAKERS))}
+    labels, texts = zip(*((number[name], line) for name, line in lines if name in number), strict=True)
+    model = AutoModelForSequenceClassification.from_pretrained(ENCODER, num_labels=SPEAKERS)
+    return Material(model, *_split(StackDataset(**_tokens(ENCODER, texts, 16), labels=torch.tensor(labels)), 5))
+
+
+def t5() -> Material:
+    from transformers import AutoModelForSeq2SeqLM
+
+    files = translation.MULTI30K.read(folder())
+    german, english = (files[f"train.{name}"].text().splitlines() for name in ("de", "en"))
+    targets = _tokens(T5, english, 20)
+    labels = targets["input_ids"].masked_fill(targets["attention_mask"] == 0, IGNORED)
+    pairs = StackDataset(**_tokens(T5, german, 24), labels=labels)
+    return _with_lora(Material(AutoModelForSeq2SeqLM.from_pretrained(T5), *_split(pairs, 72)))
+
+
+class Pixels(Dataset[Tensor]):
+    """Images of bytes, as numbers with about the mean 0 and the variance 1."""
+
+    def __init__(self, images: Tensor) -> None:
+        self.images = images
+
+    def __len__(self) -> int:
+        return len(self.images)
+
+    def __getitem__(self, index: int) -> Tensor:
+        return self.images[index] / 64 - 1.9
+
+
+def resnet() -> Material:
+    from transformers import ResNetConfig, ResNetForImageClassification
+
+    config = ResNetConfig(layer_type="basic", depths=[2] * 4, hidden_sizes=[64, 128, 256, 512], num_labels=10)
+    data = cifar.load10(folder())
+    train, test = (StackDataset(pixel_values=Pixels(x), labels=y) for x, y in (data.train, data.test))
+    return Material(ResNetForImageClassification(config), train, Subset(test, range(3000)))
+
+
+JOBS = {
+    "lora": Job("LoRA on DistilGPT2 learns Shakespeare", lora, 2, 1e-3, 200),
+    "gpt2": Job("all 82 M weights of DistilGPT2 learn Shakespeare", gpt2, 2, 1e-4, 160),
+    "encoder": Job("MiniLM, 23 M weights, learns who speaks a line of Shakespeare", encoder, 16, 5e-5, 320),
+    "limit": Job("that encoder at six times the learning rate", encoder, 16, 3e-4, 320),
+    "resnet": Job("ResNet-18 learns CIFAR-10 from scratch", resnet, 32, 1e-3, 600),
+    "t5": Job("LoRA on Flan-T5 small learns to translate German", t5, 4, 1e-3, 200),
+}

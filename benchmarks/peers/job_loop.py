@@ -1,0 +1,53 @@
+"""A job of `benchmarks.jobs` on several machines over gloo: with DDP, or with ``--period`` by torch's post-local SGD."""
+
+from __future__ import annotations
+
+import argparse
+import time
+
+import torch
+from torch import distributed, nn
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.utils.data import DataLoader
+
+from benchmarks.jobs import CLIP, JOBS
+from benchmarks.peers.starting_line import RANK, SIZE, hand_in, wait_for_all
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    for name, kind in {"job": str, "steps": int, "seed": int, "factor": float}.items():
+        parser.add_argument(name, type=kind)
+    parser.add_argument("--period", type=int)
+    args = parser.parse_args()
+
+    job, own = JOBS[args.job], args.steps // SIZE
+    model, train, test = job.build(args.seed)
+    trained = [weight for weight in model.parameters() if weight.requires_grad]
+    optimizer = torch.optim.AdamW(trained, weight_decay=0.0, fused=True)
+    distributed.init_process_group("gloo")
+    if args.period:  # the last average is that of the last step
+        averager, wrapped = PeriodicModelAverager(args.period, warmup_steps=(own - 1) % args.period), model
+    else:  # all machines have the same weights already
+        averager, wrapped = None, nn.parallel.DistributedDataParallel(model, init_sync=False)
+    generator = torch.Generator().manual_seed(args.seed)
+    epochs = (torch.randperm(len(train), generator=generator) for _ in range(1 + args.steps * job.batch // len(train)))
+    order = torch.cat(list(epochs))[: own * SIZE * job.batch].view(own, SIZE, job.batch)[:, RANK]
+    torch.manual_seed(SIZE * args.seed + RANK)
+    wrapped.train()
+    began = wait_for_all()
+    for step, minibatch in enumerate(DataLoader(train, batch_sampler=order.tolist())):
+        optimizer.param_groups[0]["lr"] = args.factor * job.rate_at(step * SIZE, args.steps)
+        wrapped(**minibatch).loss.backward()
+        nn.utils.clip_grad_norm_(trained, CLIP)
+        optimizer.step()
+        if averager is not None:
+            averager.average_parameters(trained)
+        optimizer.zero_grad()
+    ended = time.perf_counter()
+    distributed.destroy_process_group()
+    hand_in(steps=own * SIZE, began=began, ended=ended, loss=None if RANK else job.held_out(model, test))
+
+
+if __name__ == "__main__":
+    main()
