@@ -87,7 +87,7 @@ class StepMonitor:
 
 
 _monitors: weakref.WeakSet[StepMonitor] | None = None  # None until the first replica
-_monitors_lock = threading.Lock()
+_monitors_lock = threading.RLock()  # the garbage collector may close a replica while it is held
 
 
 def _register(monitor: StepMonitor) -> None:
