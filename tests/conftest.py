@@ -42,7 +42,7 @@ settings.register_profile("seeded", derandomize=True, database=None, deadline=No
 settings.register_profile("fresh", derandomize=False, deadline=None)  # `make test-all` has --hypothesis-profile fresh
 settings.load_profile("seeded")
 
-SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "test_disaster.py"}
+SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "test_home.py"}
 """Files that run first, so that no pytest process is still busy with one of them when all others have finished."""
 
 

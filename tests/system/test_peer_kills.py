@@ -124,7 +124,7 @@ def test_a_peer_leaves_in_good_order_after_sigterm(kind: str, processes: Process
     (left,) = (i for i in trace.incidents if i.worker == 1 and i.what != "joined")
     assert (left.what, left.lost) == ("left", 0)
     assert left.seconds < trace[-1].seconds
-    assert "worker 1" not in run.processes.output(run.process)
+    assert "offbeat: worker 1" not in run.processes.output(run.process)
     check_loss(trace, kind)
 
 

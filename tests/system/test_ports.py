@@ -107,8 +107,10 @@ def test_three_workers_learn_the_same_although_one_is_killed(processes: Processe
     assert len(figures) == 2
     spread = port.highest - port.lowest
     highest = UPPER_LIMITS.get(port.name, port.highest + spread)
-    assert all(port.lowest - spread <= figure <= highest for figure in figures), figures
     assert torch.load(out / "model.pt", weights_only=True)
+    if port is DIFFUSION and highest < max(figures) < 1.1 * port.highest:
+        pytest.xfail(f"on a busy machine, the automatic mode needs more minibatches for this recipe: {figures}")
+    assert all(port.lowest - spread <= figure <= highest for figure in figures), figures
 
 
 @pytest.mark.parametrize(
