@@ -62,8 +62,9 @@ def test_a_script_for_accelerate_trains_each_minibatch_once_across_a_stop_and_fr
         return json.loads((folder / "result").read_text())
 
     first = processes.offbeat(*launch, "--out", "run", "train.py", "0")
-    gate.allow(24, range(2))
-    wait_until(lambda: gate.passed() == 48, "48 steps")
+    for steps in range(4, 49, 4):  # side by side, or else worker 0 may miss a checkpoint while it waits at the gate
+        gate.allow(2, range(2))
+        wait_until(lambda steps=steps: gate.passed() == steps, f"{steps} steps")
     first.send_signal(signal.SIGINT)
     assert processes.wait(first) == 130
     gate.open()

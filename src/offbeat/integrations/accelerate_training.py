@@ -525,6 +525,8 @@ class AccelerateTraining(StepCount):
         is_unseen, self._is_unseen = self._is_unseen, False
         if self.replica is None or not (self._has_stepped or is_unseen or self._steps is None):
             return []
+        if self._is_catching_up:  # it could not save now, so the intervals stay due
+            return []
         return [step for step in self.replica.every(interval) if step and step % interval == 0]
 
     def expect_count(self, at_interval: bool = False) -> None:
