@@ -158,7 +158,8 @@ class Pace(NamedTuple):
         return min(1.0, self.contention) * self.processing(exchange.worker, exchange.host)
 
     def after_overlap(self, steps: int, seconds: float, processing: float) -> Pace:
-        """The pace after so many ``steps`` have taken ``seconds``, beside ``processing`` seconds of an exchange."""
+        """The pace with an updated `contention`. The ``steps`` took ``seconds`` in total, and overlapped an exchange
+        that used ``processing`` seconds of processor time."""
         if not (steps > 0 and processing > 0 and self.undisturbed):
             return self
         share = min(2.0, max(-1.0, (seconds - steps * self.undisturbed) / processing))  # steps vary by themselves
