@@ -351,6 +351,30 @@ def test_a_script_that_stops_early_while_it_catches_up_does_not_stop_the_run(clo
     accelerator.replica.leave(done=False)
 
 
+def test_an_interval_that_is_due_while_a_script_catches_up_waits_until_it_may_save(clock: Clock, tmp_path) -> None:
+    run = clock.serve(config(SERVER, 2))
+
+    def train(stop=None):
+        def save():
+            for due in accelerator.every(12):
+                accelerator.save(due, tmp_path / f"{due}.pt")
+
+        reset()
+        accelerator, step, loader = prepared(run, loader=DataLoader(X, 2))
+        for _ in range(3):
+            for x in loader:
+                step(x)
+                if accelerator.global_step == stop:
+                    return accelerator.replica.leave(done=False)
+                save()
+            save()
+        return accelerator.end_training()
+
+    train(stop=24)
+    train()
+    assert sorted(path.name for path in tmp_path.glob("*.pt")) == ["12.pt", "24.pt"]
+
+
 def test_epochs_follow_the_run_if_each_has_two_passes(clock: Clock) -> None:
     run, epochs = clock.serve(config(SERVER)), []
     for stop in 35, None:
