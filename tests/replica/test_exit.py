@@ -7,6 +7,7 @@ import gc
 import multiprocessing
 import os
 import signal
+import socket
 import subprocess
 import sys
 import weakref
@@ -19,6 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
+from offbeat import cli
 from offbeat._base.stopping import Request, Requests
 from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
 from offbeat.replica.model_sync import ModelSync
@@ -545,6 +547,19 @@ def test_a_stopped_worker_that_loses_its_run_ends_with_its_stop_status(
     with pytest.raises(SystemExit if is_stopped else ob.errors.LinkLost, match="75" if is_stopped else "disconnected"):
         replica.step()
     replica.leave(done=False)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_worker_that_is_stopped_before_its_host_listens_ends_with_its_stop_status(is_stopped, monkeypatch) -> None:
+    monkeypatch.setattr("offbeat.replica.exit.ExitGuard.terminating", lambda guard: is_stopped)
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        settings = {"SERVER": f"127.0.0.1:{unused.getsockname()[1]}", "TOKEN": "a" * 32, "PATIENCE": "0.1"}
+        for name, value in (settings | {"STOP_STATUS": "75"}).items():
+            monkeypatch.setenv(f"OFFBEAT_{name}", value)
+        with pytest.raises(SystemExit if is_stopped else ob.errors.LinkLost, match="^75$" if is_stopped else "gave up"):
+            ob.Replica(nn.Linear(1, 1), ob.methods.ASGD())
+        assert cli.main(["worker", "--task", "quadratic"]) == (75 if is_stopped else cli.FAILED)
 
 
 def test_an_invalid_stop_status_is_refused_when_the_replica_is_made(monkeypatch: pytest.MonkeyPatch) -> None:

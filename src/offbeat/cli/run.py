@@ -338,7 +338,8 @@ class Work(Command):
                 train(worker, problem, self.speed, self.faults, guard.terminating)
             except (LinkLost, Failure) as error:
                 err.print(f"offbeat: {shown(error)}")
-                return FAILED
+                if not (isinstance(error, LinkLost) and guard.terminating()):
+                    return FAILED
             finally:
                 guard.forget()
         return guard.stop_status if guard.terminating() else 0

@@ -72,7 +72,8 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
         process.kill()
         lock.close()
         output = (out / "server.log").read_text(errors="replace").strip().splitlines()[-3:]
-        raise LinkLost(f"the run cannot be hosted at port {job.port}: " + "\n".join(output))
+        reason = "\n".join(output) or f"its server has ended with status {process.wait()}"
+        raise LinkLost(f"the run cannot be hosted at port {job.port}: {reason}")
     atexit.register(server.wait)
 
 

@@ -172,11 +172,15 @@ class ExitGuard:
             try:
                 yield
             except LinkLost as lost:
-                if not self.terminating():
-                    raise
-                self.log.warning(str(lost))
-                self.end(lost)
-                raise SystemExit(self.stop_status) from None
+                self.exit_if_stopped(lost)
+                raise
+
+    def exit_if_stopped(self, lost: LinkLost) -> None:
+        """Raise ``SystemExit`` if the process was asked to stop. Its host may have been too, so ``lost`` is no failure."""
+        if self.terminating():
+            self.log.warning(str(lost))
+            self.end(lost)
+            raise SystemExit(self.stop_status) from None
 
     def check(self) -> None:
         """Raise ``RuntimeError`` in a forked process, and when the worker has left; ``SystemExit`` if it left because

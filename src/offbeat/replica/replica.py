@@ -18,6 +18,7 @@ from torch.optim.swa_utils import AveragedModel
 from .._base.log import WORKER
 from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
+from ..errors import LinkLost
 from ..launcher.hosting import worker_folder
 from ..model.block_parameters import parameters_of
 from ..model.layout import unwrapped_name
@@ -193,8 +194,10 @@ class Replica(Optimizer):
         try:
             self.worker = worker = join_run(self, rendezvous, wish, hello, binding, ranks, self._frozen, guard)
             self._sync = ModelSync(flat, worker, guard, binding, self._buffers, ranks, is_alone)
-        except BaseException:
+        except BaseException as error:
             guard.leave(done=False)
+            if isinstance(error, LinkLost):
+                guard.exit_if_stopped(error)
             raise
         super().__init__(flat.tensors, {"lr": binding.lr})
         self._share_groups()

@@ -176,19 +176,20 @@ def submit_example(slurm: Slurm, passes: int, *options: str) -> str:
 
 
 def test_a_run_can_exceed_the_time_limit_of_its_job(slurm: Slurm) -> None:
-    """SLURM sends SIGTERM some time before the limit. The workers leave, and the batch script requeues the job."""
-    job = submit_example(slurm, 30, "-N2", "--time=2")
-    slurm.wait_until(lambda: slurm.state(job) != "PENDING", "the first start", job=job)
-    folder, starts = Path(f"runs/slurm-{job}.0"), 1
-    while not Path("final.pt").exists():
-        slurm.wait_until(lambda: Path("final.pt").exists() or slurm.state(job) == "PENDING", "the time limit", 180, job)
-        if not Path("final.pt").exists():
-            starts += 1
-            GATE.open()
-            slurm.run("scontrol", "update", f"jobid={job}", RESTART)
-            slurm.wait_until(lambda: slurm.state(job) != "PENDING", "the next start", job=job)
+    """SLURM sends SIGTERM some time before the limit. The workers leave, and the batch script requeues the job.
+
+    The limit comes near only once all train, however long they take to start.
+    """
+    job = submit_example(slurm, 30, "-N2", "--time=30")
+    folder = Path(f"runs/slurm-{job}.0")
+    slurm.wait_until(lambda: len(gradient_counts(folder / "trace.jsonl")) == 3, "steps of all", job=job)
+    slurm.run("scontrol", "update", f"jobid={job}", "EndTime=now+85")
+    slurm.wait_until(lambda: slurm.state(job) == "PENDING", "the time limit", 180, job)
+    assert not Path("final.pt").exists()
+    GATE.open()
+    slurm.run("scontrol", "update", f"jobid={job}", "TimeLimit=30", RESTART)
     slurm.wait(job)
-    assert starts > 1
+    assert Path("final.pt").exists()
     assert "resumed from" in (folder / "server.log").read_text()
     check_run(str(folder), 30)
 
