@@ -17,6 +17,8 @@ from offbeat.core.compression import Malformed, decoded, encoded
 from offbeat.core.sketch import sketch
 from offbeat.kernels import compiler, fusion
 from offbeat.kernels.vector import Vector, dense, evaluate, measure
+from offbeat.methods.added_moves.codecs import FOUR_BITS, TERNARY, decode, encode
+from offbeat.methods.added_moves.rule import Descent
 from tests.kernels.test_vector import random
 
 M = ob.methods
@@ -95,7 +97,7 @@ def test_loops_for_the_plainest_processor_give_the_same_bits(monkeypatch):
     import llvmlite.binding as llvm
 
     def result():
-        a, b = Vector.of(random(0)), Vector.of(random(1))
+        a, b = (decode(codec, encode(codec, random(codec)), Vector.of(random(0))) for codec in (FOUR_BITS, TERNARY))
         return dense(torch.addcmul(torch.add(a, b, alpha=0.3), a, SCALAR).abs().sqrt() / (a * b + 3))
 
     ours = result()
@@ -134,6 +136,21 @@ def test_a_message_is_decoded_merged_and_encoded_again_in_one_call(calls, monkey
     torch.testing.assert_close(dense(rest), plain - decoded(codec, encoded(codec, plain), plain))
 
 
+def test_a_round_of_the_host_takes_two_loops_and_decodes_each_message_once(monkeypatch, no_torch):
+    def round_of(x, owed, velocity):
+        descent = Descent(x, owed, velocity).coasted(0.5)
+        for codec in FOUR_BITS, TERNARY:
+            descent = descent.added(decode(codec, encode(codec, random(codec, 64)), x), 0.5, 0.5)
+        return descent.published(TERNARY)
+
+    loops, address, plain = [], compiler.Compiler.address, [random(k, 64) for k in (3, 4, 5)]
+    monkeypatch.setattr(compiler.Compiler, "address", lambda self, loop: loops.append(loop) or address(self, loop))
+    evaluate(result := round_of(*map(Vector.of, plain)))
+    assert [sum(isinstance(step, fusion.Digits) for step, _ in loop.steps) for loop in loops] == [2, 1]
+    assert [len(loop.outputs) for loop in loops] == [2, 2]
+    torch.testing.assert_close(list(map(dense, result[0])), list(round_of(*plain)[0]))
+
+
 # ---------------------------------------------------------------- codecs
 
 CODECS = st.one_of(
@@ -164,6 +181,17 @@ def test_kernels_decode_the_bits_of_the_codec_and_encode_as_well_as_it(codec, n,
     ours, theirs = (float((x - decoded(codec, packed, x)).double().norm()) / scale for packed in (data, plain))
     assert ours == pytest.approx(theirs, rel=0.01, abs=1e-4)
     assert decoded(codec, data, x).abs().max() <= 2 * x.abs().max(), "`Kernel` promises that"
+
+
+@pytest.mark.parametrize("codec", [M.Ternary(), M.Ternary(20), M.Levels(4), M.Levels(8)], ids=repr)
+def test_a_loop_decodes_any_byte_in_any_place_as_the_codec_does(codec, monkeypatch, no_torch):
+    """Some bytes come from no encoder. Chunks begin at odd addresses, and end inside of a byte and of a group."""
+    monkeypatch.setattr("offbeat.kernels.blocks.BLOCK", 1 << 18)
+    monkeypatch.setattr("offbeat.core.compression.CHUNK", 21_003)
+    x = torch.zeros(45_001)
+    data = (torch.arange(len(encoded(codec, x))) % 257).to(torch.uint8)
+    ours, plain = dense(decoded(codec, data, Vector.of(x))), decoded(codec, data, x)
+    torch.testing.assert_close(ours, plain, rtol=0, atol=0, equal_nan=True)
 
 
 @EACH_CODEC

@@ -35,7 +35,7 @@ class Entries(NamedTuple):
 
 
 class Kernel(NamedTuple):
-    """A pair of functions of `kernels.codecs`. Their decoded numbers are at most twice as large as the largest input."""
+    """The compiled form of a codec, in `kernels.encoding`. Its decoded numbers are at most twice as large as the largest input."""
 
     name: str
     options: tuple[int, ...]

@@ -1,7 +1,7 @@
 """Computes blocks from their formulas: several at once, in one pass over memory, and in one call without the GIL.
 
 Elementwise operations that follow each other become one loop (`fusion`). What passes between a loop and another kernel,
-such as that of a codec, stays in a few scratch blocks that fit into the processor's cache. A formula without a kernel is
+such as an encoder, stays in a few scratch blocks that fit into the processor's cache. A formula without a kernel is
 computed by torch, after the calls that it depends on.
 """
 
@@ -16,10 +16,10 @@ from torch import Tensor
 
 from ..core.compression import Malformed
 from . import pages
-from .blocks import Block, Formula, Gather, KeptBlock, KernelCall, Operation, copied, is_constant
+from .blocks import Block, Decoding, Formula, Gather, KeptBlock, KernelCall, Operation, copied, is_constant
 from .compiler import Compiler, compiler, is_loaded
 from .cores import together
-from .fusion import Loop
+from .fusion import TYPES, Loop
 
 ROWS = 8
 """Rows in a batch. More need the GIL less often, but the memory that they write to has left the cache."""
@@ -81,6 +81,20 @@ def _compiler() -> Compiler:
     return loaded
 
 
+def _fits_loop(formula: Formula) -> bool:
+    return isinstance(formula.compute, Operation | Decoding) and formula.compute.step is not None
+
+
+def _in_stages(order: list[tuple[Block, Formula]]) -> list[tuple[Block, Formula]]:
+    """The formulas of ``order``, still inputs first, with each operation in the first loop that can compute it. A later
+    one would read the same inputs again. Odd stages are loops, and even ones have all else."""
+    stages: dict[Block, int] = {}
+    for block, formula in order:
+        stage = max([stages.get(source, 0) for source in formula.inputs], default=0)
+        stages[block] = stage if stage % 2 == _fits_loop(formula) else stage + 1
+    return sorted(order, key=lambda each: stages[each[0]])
+
+
 class _Batch:
     """The calls for some rows. The tensors that `add` returns have their numbers after `run`."""
 
@@ -111,7 +125,7 @@ class _Batch:
         order: list[tuple[Block, Formula]] = []
         for block in (*row.stored, *row.wanted):
             self._visit(block, order)
-        for block, formula in order:
+        for block, formula in _in_stages(order):
             self._plan(block, formula)
         self._end_loop()
         for values in self._taken:
@@ -136,7 +150,7 @@ class _Batch:
 
     def _plan(self, block: Block, formula: Formula) -> None:
         compute, inputs = formula
-        if isinstance(compute, Operation) and compute.step and not self._are_constant(inputs):
+        if isinstance(compute, Decoding) or (_fits_loop(formula) and not self._are_constant(inputs)):
             self._loop[block] = formula
             return
         if any(source in self._loop for source in inputs):
@@ -192,16 +206,16 @@ class _Batch:
     def _plan_loop(self, formulas: dict[Block, Formula], size: int) -> None:
         used = [source for formula in formulas.values() for source in formula.inputs]
         sources = [source for source in dict.fromkeys(used) if source not in formulas]
-        inputs = [t if is_constant(t := self._values[source]) else self._contiguous(source) for source in sources]
+        inputs = [self._loop_input(source) for source in sources]
         places = {block: k for k, block in enumerate((*sources, *formulas))}
         for source in used:
             self._release(source)
         steps, outputs, words, scalars = [], [], [size, *map(Tensor.data_ptr, inputs)], list[int]()
         for block, (operation, operands) in formulas.items():
-            assert isinstance(operation, Operation) and operation.step  # noqa: PT018
+            assert isinstance(operation, Operation | Decoding) and operation.step  # noqa: PT018
             steps.append((operation.step, tuple([places[source] for source in operands])))
             scalars += operation.scalars
-            if self._stored and operation.result() is not None:
+            if self._stored and isinstance(operation, Operation) and operation.result() is not None:
                 self._stored.add(block)
             if self._uses[block] or block in self._results or block in self._stored:
                 outputs.append(places[block])
@@ -209,6 +223,10 @@ class _Batch:
         loop = Loop(tuple([(t.dtype, is_constant(t)) for t in inputs]), tuple(steps), tuple(outputs))
         self._calls += (_compiler().address(loop), len(words) + len(scalars), *words, *scalars)
         self._alive += inputs
+
+    def _loop_input(self, block: Block) -> Tensor:
+        values = self._values[block]
+        return values if is_constant(values) and values.dtype in TYPES else self._contiguous(block)
 
     def _contiguous(self, block: Block) -> Tensor:
         values = self._values[block]

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from . import pages
-from .fusion import VECTOR, Step
+from .fusion import VECTOR, Digits, Step
 
 BLOCK = 1 << 18
 """Elements in a block: few enough that several blocks fit into the CPU's cache, and enough to hide Python's
@@ -31,7 +31,7 @@ CPU = torch.device("cpu")
 class Formula(NamedTuple):
     """How the numbers of a block follow from those of ``inputs``."""
 
-    compute: Callable[..., Tensor] | KernelCall
+    compute: Compute
     inputs: tuple[Block, ...]
 
 
@@ -183,3 +183,14 @@ class KernelCall(NamedTuple):
     words: tuple[int, ...]  # after the addresses of its input and its output
     dtype: torch.dtype  # of its output
     needs: tuple[Tensor, ...] = ()  # whose addresses are among the words
+
+
+class Decoding(NamedTuple):
+    """Decodes its input within a loop, as the ``compute`` of a formula. Its fields are as those of an `Operation`."""
+
+    step: Digits
+    scalars: tuple[int]
+    dtype: torch.dtype
+
+
+Compute = Callable[..., Tensor] | KernelCall | Decoding

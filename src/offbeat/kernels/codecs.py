@@ -1,7 +1,8 @@
 """Kernels for the codecs, and for summaries of a block, on float32. Each is tested against the pure function that defines it.
 
 Decoding gives the same bits as `Codec.decode`. Encoding may round its sums differently, which does no harm, since all
-receivers get the bytes of one sender. Only `compiler.codec_kernels` imports this module.
+receivers get the bytes of one sender. Quantized numbers are decoded by the loops that use them (`fusion.Digits`). Only
+`compiler.codec_kernels` imports this module.
 """
 
 from __future__ import annotations
@@ -28,10 +29,6 @@ OPTIONS = {"fastmath": {"reassoc", "nsz"}, "error_model": "numpy"}
 MAGNITUDE = 0x7FFFFFFF
 """The bits of a float32 without its sign. As integers they are ordered like the magnitudes, and NaN comes last."""
 TINY = float(np.finfo(F).tiny)
-SIGNS = np.array([[byte // 3**k % 3 - 1 for k in range(8)] for byte in range(256)], np.int8).view(U).ravel()
-"""For each byte of `Ternary`, its five signs in the first bytes of a word."""
-DIGITS = sum(3 ** (4 - k) << 8 * k for k in range(5))
-"""Multiplies a word with five digits in its first bytes so that their value is in the fifth byte."""
 
 inlined = numba.njit(inline="always", **OPTIONS)
 _kernels: dict[str, Any] = {}
@@ -48,25 +45,15 @@ def addresses() -> dict[str, int]:
     return {name: each.address for name, each in _kernels.items()}
 
 
-def _word_at(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-    data = context.make_array(signature.args[0])(context, builder, args[0]).data
-    return builder.bitcast(builder.gep(data, [args[1]]), ir.IntType(64).as_pointer())
-
-
 @intrinsic
 def load_word(_: Any, data: Any, at: Any) -> Any:
     """The 8 bytes of ``data`` from ``at`` on, which need not be aligned."""
-    return types.uint64(data, types.int64), lambda *call: call[1].load(_word_at(*call), align=1)
 
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        first = context.make_array(signature.args[0])(context, builder, args[0]).data
+        return builder.load(builder.bitcast(builder.gep(first, [args[1]]), ir.IntType(64).as_pointer()), align=1)
 
-@intrinsic
-def store_word(_: Any, data: Any, at: Any, word: Any) -> Any:
-    """The reverse of `load_word`."""
-
-    def generate(context: Any, builder: Any, signature: Any, args: Any) -> None:
-        builder.store(args[2], _word_at(context, builder, signature, args), align=1)
-
-    return types.void(data, types.int64, types.uint64), generate
+    return types.uint64(data, types.int64), generate
 
 
 @inlined
@@ -94,7 +81,7 @@ def encode_ternary(pointers: Any, numbers: Any) -> int:
     n, width = numbers[2], numbers[3]
     length, groups = -(-n // 5), -(-n // width)
     x, data = carray(pointers[0], n, F), carray(pointers[1], length + 2 * groups, np.uint8)
-    digits = np.ones(width + 8, np.uint8)
+    digits = np.empty(width, np.uint8)
     for g in range(groups):
         group, total, nonzero, kept_total, kept = x[g * width : (g + 1) * width], F(0), F(0), F(0), F(0)
         for i in range(len(group)):
@@ -106,29 +93,13 @@ def encode_ternary(pointers: Any, numbers: Any) -> int:
             kept_total += sign * group[i]
             kept += abs(sign)
             digits[i] = I(sign + F(1))
-        store_word(digits, len(group), U(0x0101010101010101))  # a last group is padded with zeros
+        for i in range(len(group), width):  # a last group is padded with zeros
+            digits[i] = 1
         codes = data[g * (width // 5) : min(length, (g + 1) * (width // 5))]
         for i in range(len(codes)):
-            codes[i] = load_word(digits, 5 * i) * U(DIGITS) >> U(32)
+            k = 5 * i
+            codes[i] = digits[k] + 3 * (digits[k + 1] + 3 * (digits[k + 2] + 3 * (digits[k + 3] + 3 * digits[k + 4])))
         put_bfloat16(data, length + 2 * g, kept_total / max(kept, F(1)))
-    return 0
-
-
-@kernel
-def decode_ternary(pointers: Any, numbers: Any) -> int:
-    n, width = numbers[2], numbers[3]
-    length, groups = -(-n // 5), -(-n // width)
-    data, x = carray(pointers[0], length + 2 * groups, np.uint8), carray(pointers[1], n, F)
-    together = max(1, 4096 // width)  # groups; a processor is slow to read in one piece what it has just stored in many
-    signs = np.empty(together * width + 8, np.int8)
-    for first in range(0, groups, together):
-        codes = data[first * (width // 5) : min(length, (first + together) * (width // 5))]
-        for i in range(len(codes)):
-            store_word(signs, 5 * i, SIGNS[codes[i]])
-        for g in range(first, min(groups, first + together)):
-            group, own, size = x[g * width : (g + 1) * width], signs[(g - first) * width :], get_bfloat16(data, length + 2 * g)  # fmt: skip
-            for i in range(len(group)):
-                group[i] = F(own[i]) * size
     return 0
 
 
@@ -156,24 +127,6 @@ def encode_levels(pointers: Any, numbers: Any) -> int:
         else:
             for i in range(len(codes)):
                 codes[i] = levels[i]
-    return 0
-
-
-@kernel
-def decode_levels(pointers: Any, numbers: Any) -> int:
-    n, width, bits = numbers[2], numbers[3], numbers[4]
-    length, groups, zero = -(-n * bits // 8), -(-n // width), F(2 ** (bits - 1))
-    data, x = carray(pointers[0], length + 2 * groups, np.uint8), carray(pointers[1], n, F)
-    levels = data[:length]
-    if bits == 4:
-        pairs = np.empty(length, np.uint16)
-        for i in range(length):
-            pairs[i] = (np.uint16(levels[i]) << 4 | levels[i]) & 0x0F0F
-        levels = pairs.view(np.uint8)
-    for g in range(groups):
-        group, own, step = x[g * width : (g + 1) * width], levels[g * width :], get_bfloat16(data, length + 2 * g)
-        for i in range(len(group)):
-            group[i] = (F(own[i]) - zero) * step
     return 0
 
 
@@ -309,12 +262,13 @@ def fold(pointers: Any, numbers: Any) -> int:
         carray(pointers[1], width + 1, F),
         carray(pointers[4], -(-n // width), F),
     )
-    sums[:] = 0
+    sums[:], bits, largest = 0, carray(pointers[0], n, I), I(0)
     for k in range(len(signs)):
         row, sign = x[k * width : (k + 1) * width], signs[k]
         for i in range(len(row)):
             sums[i] += sign * row[i]
-    sums[width] = largest_bits(carray(pointers[0], n, I)).view(F)
+        largest = max(largest, largest_bits(bits[k * width : (k + 1) * width]))  # while the row is in the cache
+    sums[width] = I(largest).view(F)
     return 0
 
 

@@ -16,8 +16,15 @@ from ..core.sketch import SKETCH, folded, signs, sketch
 from . import blocks as b
 from . import bounds
 from .batch import BlockRow, each_row, peek
-from .blocks import Block, Formula, KeptBlock, KernelCall, Span
+from .blocks import Block, Compute, Decoding, Formula, KeptBlock, KernelCall, Span
+from .fusion import Digits
 from .vector import Vector, kernels_for
+
+DIGITS: dict[str, Callable[..., Digits]] = {
+    "ternary": lambda group: Digits(3, 5, group),
+    "levels": lambda group, bits: Digits(2**bits, 8 // bits, group),
+}
+"""The codecs that a loop decodes, by the name and the options of their `Kernel`."""
 
 
 @by_chunks.register(Vector)
@@ -39,7 +46,7 @@ def _encode_chunks(x: Vector, codec: Codec, serial: Tensor | int) -> Vector:
     kernels, cut, spans = kernels_for(x) if codec.kernel else None, _Cutter(x), list[Span]()
     for start, stop in chunks(len(x)):
         chunk, offset, _ = cut(start, stop)
-        compute: Callable[..., Tensor] | KernelCall = partial(_encoded, codec, serial, offset, stop - start)
+        compute: Compute = partial(_encoded, codec, serial, offset, stop - start)
         if kernels and codec.kernel:
             words = stop - start, *codec.kernel.options
             compute = KernelCall(kernels[f"encode_{codec.kernel.name}"], offset, words, torch.uint8)
@@ -57,8 +64,10 @@ def _decode_chunks(like: Vector, codec: Codec, data: Tensor) -> Vector:
     kernels, cut, parts = kernels_for(like) if codec.kernel else None, _Cutter(packed), []
     for start, stop in chunks(len(like)):
         chunk, offset, end = cut(encoded_size(codec, start), encoded_size(codec, stop))
-        compute: Callable[..., Tensor] | KernelCall = partial(_decoded, codec, offset, end, stop - start, like.dtype)
-        if kernels and codec.kernel:
+        compute: Compute = partial(_decoded, codec, offset, end, stop - start, like.dtype)
+        if kernels and codec.kernel and codec.kernel.name in DIGITS:
+            compute = Decoding(DIGITS[codec.kernel.name](*codec.kernel.options), (offset,), like.dtype)
+        elif kernels and codec.kernel:
             words = stop - start, *codec.kernel.options
             compute = KernelCall(kernels[f"decode_{codec.kernel.name}"], offset, words, like.dtype)
         parts.append(Block(Formula(compute, (chunk,)), stop - start))
@@ -72,7 +81,7 @@ def _sketch(x: Vector) -> Tensor:
     kernels, cut, parts = kernels_for(x), _Cutter(x), []
     for start, stop in chunks(len(x)):
         chunk, offset, _ = cut(start, stop)
-        compute: Callable[..., Tensor] | KernelCall = partial(_folded, start, offset, stop - start)
+        compute: Compute = partial(_folded, start, offset, stop - start)
         if kernels:
             own = signs(start, math.ceil((stop - start) / SKETCH))
             compute = KernelCall(kernels["fold"], offset, (stop - start, SKETCH, own.data_ptr()), x.dtype, needs=(own,))

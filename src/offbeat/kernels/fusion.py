@@ -4,10 +4,13 @@ The loop reads each input once and writes each output once, and keeps all else i
 that IEEE 754 defines exactly, in the order in which the handler has called them. So its results do not depend on the
 processor, nor on which operations share a loop. They are those of torch, except where torch rounds differently on
 different processors.
+
+A loop also decodes the quantized messages that it uses, so that their numbers never pass through memory.
 """
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -15,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-WIDTH = 8
+WIDTH = 16
 """Numbers that the loop handles at once. LLVM splits them over several registers if the processor has narrower ones."""
 TYPES = {torch.float32: "float", torch.float64: "double", torch.bool: "i1"}
 """The dtypes that a loop can compute with. In memory, a bool takes a byte."""
@@ -33,15 +36,27 @@ class Step(NamedTuple):
     result: str
 
 
+class Digits(NamedTuple):
+    """The step that decodes a quantized block. Its vector has the bytes, and its scalar is the offset of the first.
+
+    Each byte has ``per_byte`` digits in ``base``, the lowest first. A scale in bfloat16 for each ``group`` of digits
+    follows the last one. A number is its scale times the distance of its digit from the middle one.
+    """
+
+    base: int
+    per_byte: int
+    group: int
+
+
 class Loop(NamedTuple):
     """Steps on blocks of one size. A value is named by its place among the ``inputs`` and then the results of ``steps``.
 
     The compiled function takes words of 64 bits: the size, the address of each input and each output, and the scalars
-    of all steps as doubles.
+    of all steps. Those of a `Step` are doubles.
     """
 
     inputs: tuple[tuple[torch.dtype, bool], ...]  # each with whether it is a single number that stands for all
-    steps: tuple[tuple[Step, tuple[int, ...]], ...]  # each with the values that are its vectors
+    steps: tuple[tuple[Step | Digits, tuple[int, ...]], ...]  # each with the values that are its vectors
     outputs: tuple[int, ...]
 
 
@@ -76,6 +91,9 @@ class _Lanes:
         element = "i1" if instruction.startswith("fcmp") else self.element
         return self.body.emit(f"{instruction} {self}, {other.name}", element)
 
+    def by(self, instruction: str, constant: int) -> _Lanes:
+        return self.binary(instruction, self.number(constant))
+
     def __add__(self, other: _Lanes) -> _Lanes:
         return self.binary("fadd", other)
 
@@ -99,7 +117,7 @@ class _Lanes:
 
     def number(self, value: float) -> _Lanes:
         """A constant of this value's type."""
-        text = str(int(value)) if self.element == "i1" else f"{value:.1f}"
+        text = str(int(value)) if self.element.startswith("i") else f"{value:.1f}"
         return _Lanes(self.body, f"<{', '.join([f'{self.element} {text}'] * self.body.width)}>", self.element)
 
     def call(self, intrinsic: str, *others: _Lanes) -> _Lanes:
@@ -190,9 +208,16 @@ class _Body:
         self.inside: list[str] = []
         self._lines, self._count, self._word = self.before, 0, 0
         inputs, outputs = [self._next_word() for _ in loop.inputs], [self._next_word() for _ in loop.outputs]
-        values = [self._load(address, TYPES[dtype], is_one) for address, (dtype, is_one) in zip(inputs, loop.inputs, strict=True)]  # fmt: skip
-        for step, operands in loop.steps:
-            values.append(self._apply(step, [values[k] for k in operands]))
+        values = {
+            k: self._load(inputs[k], TYPES[dtype], is_one)
+            for k, (dtype, is_one) in enumerate(loop.inputs)
+            if dtype in TYPES  # the others are encoded
+        }
+        for place, (step, operands) in enumerate(loop.steps, len(inputs)):
+            if isinstance(step, Digits):
+                values[place] = self._decode(step, inputs[operands[0]])
+            else:
+                values[place] = self._apply(step, [values[k] for k in operands])
         for address, k in zip(outputs, loop.outputs, strict=True):
             self._store(address, values[k])
 
@@ -245,6 +270,43 @@ class _Body:
         keywords = dict(zip(step.keywords, args[positional:], strict=True))
         return RULES[step.name](*args[:positional], **keywords).to(step.result)
 
+    def _decode(self, codec: Digits, address: str) -> _Lanes:
+        start = self._name(f"add i64 {address}, {self._next_word()}")
+        length = self._name(f"udiv i64 {self._name(f'add i64 %size, {codec.per_byte - 1}')}, {codec.per_byte}")
+        scales = self._name(f"add i64 {start}, {length}")
+        self._lines = self.inside
+        place = self._place(scales, "i16", self._name(f"udiv i64 %{self.label}.i, {codec.group}"))
+        upper_half = self._name(f"zext i16 {self._name(f'load i16, ptr {place}, align 1')} to i32")
+        scale = self._name(f"bitcast i32 {self._name(f'shl i32 {upper_half}, 16')} to float")
+        levels = self._digits(codec, start).by("sub", codec.base // 2)
+        return self.emit(f"sitofp {levels} to {self.vector('float')}", "float") * self._spread(scale, "float")
+
+    def _digits(self, codec: Digits, start: str) -> _Lanes:
+        """The digits of these elements. Vector instructions cannot divide integers. So digit k of a byte is found as the
+        first digit after the point of byte / base^(k + 1), in 16 bits."""
+        base, per_byte, _ = codec
+        place = self._place(start, "i8", self._name(f"udiv i64 %{self.label}.i, {per_byte}"))
+        first, lanes = self._name(f"urem i64 %{self.label}.i, {per_byte}"), range(WIDTH + per_byte)
+        if self.width == 1 or self.width % per_byte == 0:
+            packed = f"<{math.ceil(self.width / per_byte)} x i8>"
+            loaded = f"{packed} {self._name(f'load {packed}, ptr {place}, align 1')}"
+            choice = f"{self.vector('i32')} <{', '.join(f'i32 {k // per_byte}' for k in range(self.width))}>"
+            repeated = self.emit(f"shufflevector {loaded}, {loaded}, {choice}", "i8")
+            data = self.emit(f"zext {repeated} to {self.vector('i32')}", "i32")
+        else:  # wherever they begin in a byte, they lie in the four of one word
+            assert 3 * per_byte + 1 == self.width
+            word = self._spread(self._name(f"load i32, ptr {place}, align 1"), "i32")
+            data = word.binary("lshr", self._table([k // per_byte * 8 for k in lanes], first)).by("and", 255)
+        reciprocals = self._table([math.ceil(2**16 / base ** (k % per_byte + 1)) for k in lanes], first)
+        return data.binary("mul", reciprocals).by("and", 2**16 - 1).by("mul", base).by("lshr", 16)
+
+    def _table(self, numbers: Sequence[int], first: str) -> _Lanes:
+        """The constant ``numbers`` from the index ``first`` on."""
+        name, content = f"@table.{'.'.join(map(str, numbers))}", ", ".join(f"i32 {number}" for number in numbers)
+        self.declarations.add(f"{name} = private constant [{len(numbers)} x i32] [{content}], align 64")
+        place = self._name(f"getelementptr i32, ptr {name}, i64 {first}")
+        return self.emit(f"load {self.vector('i32')}, ptr {place}, align 4", "i32")
+
 
 def source(loop: Loop, name: str, has_fma: bool = True) -> str:
     """The module with the function ``name`` for ``loop``. It takes `WIDTH` elements at a time, and then single ones.
@@ -252,8 +314,10 @@ def source(loop: Loop, name: str, has_fma: bool = True) -> str:
     ``has_fma``: whether the processor multiplies and adds in one instruction.
     """
     declarations: set[str] = set()
-    lines = ["start:", "%size = load i64, ptr %words", f"%whole = and i64 %size, {-WIDTH}", "br label %wide"]
-    for label, width, first, end, then in ("wide", WIDTH, "0", "%whole", "rest"), ("rest", 1, "%whole", "%size", "end"):
+    shares_scales = all(step.group % WIDTH == 0 for step, _ in loop.steps if isinstance(step, Digits))
+    most = WIDTH if shares_scales else 1
+    lines = ["start:", "%size = load i64, ptr %words", f"%whole = and i64 %size, {-most}", "br label %wide"]
+    for label, width, first, end, then in ("wide", most, "0", "%whole", "rest"), ("rest", 1, "%whole", "%size", "end"):
         body = _Body(loop, label, width, declarations, has_fma)
         lines += [f"{label}:", *body.before, f"br label %{label}.test", f"{label}.test:"]
         lines += [f"%{label}.i = phi i64 [{first}, %{label}], [%{label}.next, %{label}.body]"]
