@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import errno
+import gc
 import re
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from importlib import import_module
 from typing import NamedTuple
 
@@ -117,12 +120,28 @@ def main(argv: Sequence[str]) -> int:
         return INTERRUPTED
 
 
-def _run(argv: Sequence[str]) -> int:
-    from ..experiment import CellFailed
-    from .flags import SPELLINGS, parse
-
+@contextmanager
+def _importing() -> Iterator[None]:
+    """Hide what a new process imports from the garbage collector, which would search it again and again, and at exit."""
+    if "torch" in sys.modules:  # a program has called `main`, and has objects of its own
+        yield
+        return
+    gc.disable()
     try:
-        return parse(COMMANDS[argv[0]].load(), argv[0], argv[1:]).run(argv)
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _run(argv: Sequence[str]) -> int:
+    with _importing():
+        from ..experiment import CellFailed
+        from .flags import SPELLINGS, parse
+
+        command = COMMANDS[argv[0]].load()
+    try:
+        return parse(command, argv[0], argv[1:]).run(argv)
     except UsageError as refused:  # `require` names the field of the command, but the user knows only the flag
         if found := re.match(rf"{COMMANDS[argv[0]].name}\.(\w+) = ", str(refused)):
             raise UsageError(f"{SPELLINGS.get(found[1], f'--{found[1]}')} {found.string[found.end() :]}") from refused
