@@ -469,6 +469,7 @@ def short_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     """Advice simulates a tenth of its usual minibatches."""
     monkeypatch.setattr("offbeat.predict.machines.SHORTEST", 200)
     monkeypatch.setattr("offbeat.predict.model.PER_WORKER", 6)
+    monkeypatch.setattr("offbeat.predict.model.MIN_GRADIENTS", 60)
 
 
 @pytest.mark.usefixtures("short_advice")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import cache
 from statistics import geometric_mean
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
@@ -223,11 +224,18 @@ def speedups(results: dict[Key, Outcome], case: Case, name: str) -> list[Speedup
 
         if "failed" in figures or not math.isfinite(figures.get("loss", math.nan)):
             return Speedup(math.nan, False)
-        step = fastest_step(case.cluster(recipe.parameters), seed)
-        return speedup_at(figures["loss"], figures["seconds"], step, gradients, lone)
+        return speedup_at(
+            figures["loss"], figures["seconds"], _step(case.machines, case.workers, seed), gradients, lone
+        )
 
     cell = case.label(name), case.workers
     return [of(key.seed, one.figures) for key, one in results.items() if (key.label, key.workers) == cell]
+
+
+@cache
+def _step(machines: str, workers: int, seed: int) -> float:
+    """The `fastest_step` of a fleet, which depends neither on its links nor on the model."""
+    return fastest_step(Case(AUTO, machines, workers).cluster(1), seed)
 
 
 def findings(results: dict[Key, Outcome], case: Case) -> dict[str, Finding]:
