@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import shutil
 import socket
@@ -32,6 +33,7 @@ from offbeat.runtime.protocol.minibatches import Opening
 from offbeat.runtime.worker.host_link import HostLink
 from offbeat.trace import Note, line
 from tests import ROOT
+from tests.project.promises import RELEASES
 from tests.support.runs import ServerThread, connect_worker, make_logger, wait_until
 
 
@@ -92,12 +94,12 @@ def test_a_comparison_of_another_version_is_refused(tmp_path: Path) -> None:
 
 
 def renumber(path: Path, number: int) -> None:
-    """Give an intact snapshot another version."""
-    content = path.read_bytes()
-    path.write_bytes(content.replace(formats.SNAPSHOT.encode(), f"offbeat snapshot {number}".encode(), 1))
+    """Give an intact snapshot another version, with the hash of the earlier ones."""
+    content = path.read_bytes()[snapshot.HEAD :]
+    path.write_bytes(f"offbeat snapshot {number}\n{hashlib.sha256(content).hexdigest()}\n".encode() + content)
 
 
-@pytest.mark.parametrize("number", [0, 7, 10])
+@pytest.mark.parametrize("number", [0, 8, 10])
 def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: int) -> None:
     """To resume from the one before it, or to start the run again, would silently lose progress."""
     old, new = (snapshot.write(tmp_path, n, {"x": torch.ones(3)}) for n in (1, 2))
@@ -111,6 +113,15 @@ def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: in
     assert found is not None
     assert found[0] == old
     assert len(log_lines) == 1
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_a_snapshot_of_an_earlier_release_is_checked_by_its_own_hash(release: Path, tmp_path: Path) -> None:
+    stored = min(release.glob("stored/*/snapshots/*.snapshot"))
+    assert "method" in snapshot.read(stored)
+    (tmp_path / "longer").write_bytes(stored.read_bytes() + b"\0")
+    with pytest.raises(snapshot.Damaged, match="does not match its hash"):
+        snapshot.read(tmp_path / "longer")
 
 
 def test_resume_refuses_a_snapshot_of_another_version(tmp_path: Path) -> None:
@@ -159,6 +170,7 @@ FIELDS["offbeat snapshot 6"] = FIELDS["offbeat snapshot 5"] | {
     "a server's copy": "x numbers",
     "leases": FIELDS["offbeat snapshot 5"]["leases"] + " tallies",
 }
+FIELDS["offbeat snapshot 7"] = FIELDS["offbeat snapshot 6"]
 """What each format has. An entry never changes after a release: a change needs a new number, and a migration."""
 
 

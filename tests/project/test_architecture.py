@@ -41,7 +41,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "simulator": ({"_base", "auto", "core", "errors", "kernels", "methods", "model", "simulator", "trace"}, {"torch"}),
     "runtime": (
         {"_base", "auto", "core", "errors", "kernels", "model", "runtime", "trace"},
-        {"msgspec", "psutil", "torch"},
+        {"msgspec", "psutil", "torch", "xxhash"},
     ),
     "launcher": ({"_base", "errors", "launcher", "runtime", "watch"}, {"filelock", "fsspec"}),
     "replica": (

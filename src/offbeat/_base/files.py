@@ -22,7 +22,7 @@ IN_USE = (5, 32, 33, 1224)
 
 @contextmanager
 def whole_file(path: Path, durable: bool = True, private: bool = False) -> Iterator[BinaryIO]:
-    """A file to write to and read back. After ``with``, its name is ``path``.
+    """A file to write to. After ``with``, its name is ``path``.
 
     After an error nothing is left of it, and an earlier file of that name is unchanged. ``durable``: it is on the disk
     by then, and survives a power cut. ``private``: other users cannot read it.
@@ -30,7 +30,7 @@ def whole_file(path: Path, durable: bool = True, private: bool = False) -> Itera
     part = path.with_name(f"{path.name}.part")
     try:
         remove(part)  # an earlier one would keep its permissions
-        with open(part, "x+b", opener=_create_private if private else None) as file:
+        with open(part, "xb", opener=_create_private if private else None) as file:
             yield file
             if durable:
                 file.flush()

@@ -76,7 +76,7 @@ def flip_bit(content: bytes, bit: int) -> bytes:
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {
     "half": lambda whole: whole[: len(whole) // 2],
     "without its last byte": lambda whole: whole[:-1],
-    "only its head": lambda whole: whole[: len(snapshot.MAGIC) + 65],
+    "only its head": lambda whole: whole[: snapshot.HEAD],
     "empty": lambda whole: b"",
     "zeros": lambda whole: bytes(len(whole)),
     "garbage": lambda whole: random.Random(0).randbytes(len(whole)),

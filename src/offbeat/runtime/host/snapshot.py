@@ -1,12 +1,13 @@
 """Snapshots: files that are written completely or not at all, and are read only if their hash is right.
 
-A snapshot has a line with the name of its format, and a line with the SHA-256 of the rest. From format 3 on, the rest is
+A snapshot has a line with the name of its format, and a line with the hash of the rest. From format 3 on, the rest is
 the length of a description in 8 bytes, the description, and the bytes of the large vectors. The description is the content
 as ``torch.save`` writes it, with a tensor on the meta device in the place of each large vector. In formats 1 and 2 the
 rest is the whole content as ``torch.save`` writes it. The content of format 1 has other entries: see `snapshot_format_1`.
 Format 4 has each tensor that a script has changed, and a longer description of the model: see `ModelState.restore_changes`.
 Format 5 has the `RunValues`, and more numbers at the end of the automatic mode's state: see `ServerMachine.restore`.
 Format 6 may be a guest's copy, which has the model and some numbers in the place of a server's state: see `RunCopy`.
+Format 7 has the 128-bit XXH3 as its hash. Earlier ones have SHA-256, which takes longer than writing the file.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ import io
 import logging
 import os
 import pickle
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO
 
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
+from xxhash import xxh3_128
 
 from ..._base import formats
 from ..._base.files import whole_file
@@ -35,9 +37,11 @@ from ..protocol.tensor_bytes import aligned_bytes, view
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
-EARLIER = *IN_ONE_PIECE, b"offbeat snapshot 3\n", b"offbeat snapshot 4\n", b"offbeat snapshot 5\n"
-HEAD = len(MAGIC) + 65
+EARLIER = *IN_ONE_PIECE, *(b"offbeat snapshot %d\n" % number for number in (3, 4, 5, 6))
+HEAD = len(MAGIC) + 33
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
+LONGEST_LINE = 65
+"""Bytes of the longest line in the head of any format."""
 Check = Callable[[Path, dict[str, Any]], None]
 """May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta device."""
 
@@ -93,18 +97,18 @@ def write(
 
     torch.save(tree_map_only(Tensor, described, content), description := io.BytesIO())
     with whole_file(path) as file:
-        file.write(bytes(HEAD) + description.tell().to_bytes(8, "little"))
-        file.write(description.getbuffer())
-        stretches = [_Stretch(file.tell() - HEAD, False)]
+        file.write(bytes(HEAD))
+        digest = xxh3_128()
+        for data in description.tell().to_bytes(8, "little"), description.getbuffer():
+            file.write(data)
+            digest.update(data)
         for rest in large:
             while rest:
-                stretches.append(_write_block(file, rest.pop()))
-        if stretches[-1].is_hole:
-            file.truncate()
+                digest.update(_write_block(file, rest.pop()))
+        file.truncate()  # the last block may have been skipped
         written()
-        digest = _digest(file, stretches)
         file.seek(0)
-        file.write(MAGIC + digest.encode() + b"\n")
+        file.write(MAGIC + digest.hexdigest().encode() + b"\n")
     paths = list_snapshots(folder)
     for old in set(paths[keep:]) - {*(path_of(folder, n) for n in spare), next(filter(_is_earlier, paths), None)}:
         with suppress(PermissionError):  # on Windows, another program has it open: the next snapshot tries again
@@ -112,31 +116,15 @@ def write(
     return path
 
 
-class _Stretch(NamedTuple):
-    """A part of a file."""
-
-    bytes: int
-    is_hole: bool  # whether it was skipped, and so reads as zeros
-
-
-def _write_block(file: BinaryIO, block: Block) -> _Stretch:
-    """Append a block. One that is known to be 0, as most of a new state is, takes neither time nor room on the disk."""
+def _write_block(file: BinaryIO, block: Block) -> bytes | memoryview:
+    """Append a block, and return its bytes. One that is known to be 0, as most of a new state is, is skipped, and takes
+    no room on the disk."""
     known = block.content
     if isinstance(known, Tensor) and blocks.is_constant(known) and not aligned_bytes(known[:1].clone()).any():
         file.seek(known.nbytes, os.SEEK_CUR)
-        return _Stretch(known.nbytes, True)
+        return bytes(known.nbytes)
     file.write(data := view(aligned_bytes(export(block))))
-    return _Stretch(len(data), False)
-
-
-def _digest(file: BinaryIO, stretches: Sequence[_Stretch]) -> str:
-    """The hash of the ``stretches`` after the head. Holes are not read, which would fill the system's cache with zeros."""
-    digest, at = hashlib.sha256(), HEAD
-    for length, is_hole in stretches:
-        file.seek(at)
-        digest.update(bytes(length) if is_hole else file.read(length))
-        at += length
-    return digest.hexdigest()
+    return data
 
 
 def path_of(folder: Path, number: int) -> Path:
@@ -169,20 +157,19 @@ def read(path: Path, check: Check | None = None) -> dict[str, Any]:
     Raises `Damaged` for a file that is not an intact snapshot, and `OtherVersion` for an unknown version of the format.
     """
     with open(path, "rb") as file:
-        head = file.read(HEAD)
-        earlier = head.startswith(EARLIER)
-        if not earlier:
-            formats.check(head.partition(b"\n")[0].decode("latin-1"), formats.SNAPSHOT, str(path))
-        if not (earlier or head.startswith(MAGIC)) or not file.read(1):
+        name, digest, start = file.readline(LONGEST_LINE), file.readline(LONGEST_LINE), file.tell()
+        if name not in EARLIER:
+            formats.check(name.removesuffix(b"\n").decode("latin-1"), formats.SNAPSHOT, str(path))
+        if name not in (*EARLIER, MAGIC) or not file.peek(1):
             raise Damaged(f"{path} is not a snapshot")
-        file.seek(HEAD)
-        if hashlib.file_digest(file, "sha256").hexdigest().encode() != head[len(MAGIC) : -1]:
+        algorithm: Any = xxh3_128 if name == MAGIC else "sha256"
+        if hashlib.file_digest(file, algorithm).hexdigest().encode() + b"\n" != digest:
             raise Damaged(f"{path} does not match its hash: it was cut short or changed")
 
         def load(device: str) -> Any:
-            file.seek(HEAD)
+            file.seek(start)
             try:
-                if head.startswith(IN_ONE_PIECE):
+                if name in IN_ONE_PIECE:
                     return torch.load(file, device, weights_only=True)
                 return _load(file, device == "meta")
             except (pickle.UnpicklingError, RuntimeError, EOFError) as error:

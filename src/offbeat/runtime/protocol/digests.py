@@ -7,6 +7,7 @@ from functools import cache
 
 import torch
 from torch import Tensor
+from xxhash import xxh3_64_intdigest
 
 from ...kernels.blocks import CPU
 from .tensor_bytes import aligned_bytes, parts, view
@@ -73,7 +74,5 @@ def digest_and_sum(t: Tensor) -> tuple[int, int]:
 
 
 def block_digest(values: Tensor) -> int:
-    """The `Digest` of a block of trainable parameters [n]. Half precision counts as float32, in which a host keeps it."""
-    total = Digest()
-    total.add(aligned_bytes(values.to(CPU, torch.promote_types(values.dtype, torch.float32))))
-    return total.value
+    """The XXH3 of a block of trainable parameters [n]. Half precision counts as float32, in which a host keeps it."""
+    return xxh3_64_intdigest(view(aligned_bytes(values.to(CPU, torch.promote_types(values.dtype, torch.float32)))))
