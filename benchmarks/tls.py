@@ -30,9 +30,9 @@ import torch
 
 from offbeat.runtime.io import dialler
 from offbeat.runtime.io.network import TLS, Listener, ProcessNetwork
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import Closed, Event, Link, Opened, Received
-from offbeat.runtime.protocol.parcel import Parcel
+from offbeat.runtime.protocol.tensors.parcel import Parcel
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import Closed, Event, Link, Opened, Received
 
 from .measure import Row
 from .namespaces import command

@@ -19,7 +19,7 @@ from hypothesis import settings
 
 import offbeat as ob
 from offbeat.replica.exit import ExitGuard, _process
-from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.host_link import HostLink
 from tests.support.cases import COLLECTED, is_in_share
 from tests.support.endpoints import Endpoint, open_files

@@ -11,7 +11,7 @@ import torch
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.host import HostMachine
-from offbeat.runtime.protocol.screen import KNOWN, STRIKES
+from offbeat.runtime.protocol.hosting.screen import KNOWN, STRIKES
 from tests.support.census import use_small_blocks
 from tests.support.virtual_runs import compute
 

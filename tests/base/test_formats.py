@@ -27,9 +27,9 @@ from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.handshake import GREETING, NONCE
-from offbeat.runtime.protocol.minibatches import Opening
+from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE
 from offbeat.runtime.worker.host_link import HostLink
 from offbeat.trace import Note, line
 from tests import ROOT

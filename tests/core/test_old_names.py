@@ -16,9 +16,9 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.core.old_names import CLASSES, MEMBERS, MODULES, PROPERTIES, present_flags
 from offbeat.names import read
-from offbeat.runtime.protocol.admission import Admission, Refusal
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.frames import Hello
+from offbeat.runtime.protocol.hosting.admission import Admission, Refusal
+from offbeat.runtime.protocol.wire.frames import Hello
 
 OWNERS = {
     base.__name__: base

@@ -22,8 +22,8 @@ from torch.utils.data import IterableDataset
 import offbeat as ob
 from offbeat.integrations.trainers import DATA_STATE, Steps
 from offbeat.replica.data.passes import PassPlan
+from offbeat.runtime.protocol.accounts.leases import Pass
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.leases import Pass
 from tests.integrations.main_worker import begin_and_go
 from tests.support.cases import matrix_except
 from tests.support.runs import ServerThread

@@ -12,7 +12,7 @@ import offbeat as ob
 from offbeat._base.cpus import IdleCpus
 from offbeat.kernels import cores
 from offbeat.kernels.vector import Vector, dense
-from offbeat.runtime.protocol.form import Form
+from offbeat.runtime.protocol.wire.form import Form
 from tests.kernels.test_vector import home_of, random, served
 
 

@@ -21,9 +21,9 @@ from offbeat.kernels.vector import Vector, dense, evaluate, evaluating
 from offbeat.kernels.visits import transaction
 from offbeat.model.block_parameters import BlockParameters
 from offbeat.runtime.host import snapshot
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol import wire
-from offbeat.runtime.protocol.form import Form
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire import framing
+from offbeat.runtime.protocol.wire.form import Form
 
 D = 300
 SERVER = [cls for cls in ob.methods.all_methods() if issubclass(cls, ob.ServerMethod)]
@@ -282,10 +282,10 @@ def test_offsets_above_two_to_the_31_reach_their_elements():
 
 def test_a_payload_above_4_gib_is_announced_and_counted_rightly():
     form, x = Form(torch.empty(HUGE, device="meta")), Vector.full(HUGE, 0.0, torch.float32)
-    decoder = wire.Decoder(lambda frame, length: lengths.append(length))
+    decoder = framing.Decoder(lambda frame, length: lengths.append(length))
     lengths, arrived = [], []
-    heads = [wire.encode(f.Model(), wire.PayloadPlace.CHUNKS, form.pack(x).numel())]
-    heads += [wire.encode_chunk(4 * block.size)[0] for block in x.blocks]
+    heads = [framing.encode(f.Model(), framing.PayloadPlace.CHUNKS, form.pack(x).numel())]
+    heads += [framing.encode_chunk(4 * block.size)[0] for block in x.blocks]
     for head in heads:
         decoder.free_space()[: len(head)] = head
         arrived += decoder.received(len(head))

@@ -34,7 +34,7 @@ from offbeat.launcher.supervisor import (
     RunOutcome,
     Supervisor,
 )
-from offbeat.runtime.protocol.course import End
+from offbeat.runtime.protocol.accounts.course import End
 from offbeat.runtime.shutdown import GRACE, INCOMPLETE
 
 KILLED = -signal.SIGKILL

@@ -18,8 +18,8 @@ from offbeat.core.fragments import Contiguous, Fragmentation, Fragments, Piece
 from offbeat.core.server import ParameterServer
 from offbeat.methods import Balanced, Compressed, DecoupledDiLoCo, EmbeddingsApart, StreamingDiLoCo, Strided
 from offbeat.names import read
-from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.describe import task_hello
 from offbeat.runtime.worker.entry import enter

@@ -14,8 +14,8 @@ import offbeat as ob
 from offbeat.core.merge import Merge
 from offbeat.core.server import ParameterServer
 from offbeat.methods import ClippedMean, DecoupledDiLoCo, DiLoCo, Radial, StreamingDiLoCo, TrimmedMean, WeightedMean
-from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.driver import Driver
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same

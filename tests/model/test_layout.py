@@ -14,7 +14,7 @@ import offbeat as ob
 from offbeat.cli.run import train
 from offbeat.model.layout import Layout, ParameterEntry, layout_of, unwrapped_name
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.description import difference
+from offbeat.runtime.protocol.tensors.description import difference
 from offbeat.runtime.worker.entry import join_server
 from offbeat.runtime.worker.worker import Worker
 from tests.support.peer_runs import PROBLEM as QUADRATIC

@@ -17,7 +17,7 @@ from offbeat.predict.machines import estimated_throughput, recorded_recipe, usef
 from offbeat.predict.scaling_map import nearest_cell
 from offbeat.runtime import meter
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.records import checked_load
+from offbeat.runtime.protocol.hosting.records import checked_load
 from offbeat.simulator.clock import Clock
 from offbeat.simulator.processors import Machine, Machines
 from offbeat.trace import Event, Incident, Load, Trace

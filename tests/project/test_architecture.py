@@ -6,6 +6,7 @@ import ast
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -60,6 +61,14 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
 }
 
 
+@cache
+def parsed(path: Path) -> ast.Module:
+    """The imports and the classes anywhere in a file, the latter by their names only."""
+    nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
+    classes = [ast.ClassDef(node.name, [], [], [], []) for node in nodes if isinstance(node, ast.ClassDef)]
+    return ast.Module([node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)] + classes, [])
+
+
 def imports(tree: ast.AST, package: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
     """The name of each module that the source of a module in ``package`` imports anywhere, split at the dots."""
     for node in ast.walk(tree):
@@ -77,7 +86,7 @@ def test_each_part_imports_only_what_it_may(path: Path) -> None:
     part = relative.parts[0].removesuffix(".py")
     assert part in ALLOWED_IMPORTS, f"no entry for {part} in ALLOWED_IMPORTS"
     parts, packages = ALLOWED_IMPORTS[part]
-    for module in imports(ast.parse(path.read_text("utf-8")), (ROOT.name, *relative.parent.parts)):
+    for module in imports(parsed(path), (ROOT.name, *relative.parent.parts)):
         top = module[0]
         if top == ROOT.name:
             target = module[1] if len(module) > 1 else "__init__"
@@ -91,13 +100,13 @@ def module_name(path: Path) -> tuple[str, ...]:
     return parts[:-1] if parts[-1] == "__init__" else parts
 
 
-@pytest.mark.parametrize("depth", [2, 3, None], ids=["packages", "their folders", "modules"])
+@pytest.mark.parametrize("depth", [2, 3, 4, None], ids=["packages", "their folders", "folders in those", "modules"])
 def test_no_imports_form_a_circle(depth: int | None) -> None:
     """Imports in functions and for annotations count. ``offbeat`` itself does not: it loads its names on first use."""
     modules = {module_name(path): path for path in FILES}
     imported: dict[str, set[str]] = defaultdict(set)
     for name, path in modules.items():
-        for target in imports(ast.parse(path.read_text("utf-8")), path.parent.relative_to(ROOT.parent).parts):
+        for target in imports(parsed(path), path.parent.relative_to(ROOT.parent).parts):
             target = target if target in modules else target[:-1]
             if target in modules and len(target) > 1 and target[:depth] != name[:depth]:
                 imported[".".join(name[:depth])].add(".".join(target[:depth]))
@@ -109,7 +118,7 @@ def test_no_two_classes_have_the_same_name() -> None:
     """So a name in a traceback, a docstring or a search means one thing."""
     places: dict[str, list[str]] = defaultdict(list)
     for path in FILES:
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        for node in ast.walk(parsed(path)):
             if isinstance(node, ast.ClassDef):
                 places[node.name].append(str(path.relative_to(ROOT)))
     assert len(places) > 500
@@ -130,11 +139,11 @@ FORBIDDEN_MODULES = {
 }
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "runtime/protocol").glob("*.py")), ids=lambda p: p.name)
+@pytest.mark.parametrize("path", sorted((ROOT / "runtime/protocol").rglob("*.py")), ids=lambda p: p.name)
 def test_the_protocol_has_no_socket_thread_or_clock(path: Path) -> None:
     """The effects of a machine depend on its events alone, so that each of its failures can be reproduced."""
     package = (ROOT.name, *path.parent.relative_to(ROOT).parts)
-    for module in imports(ast.parse(path.read_text("utf-8")), package):
+    for module in imports(parsed(path), package):
         assert module[0] not in FORBIDDEN_MODULES, f"{path.name} must not import {module[0]}"
         allowed = module[:2] != (ROOT.name, "runtime") or module[:3] == (ROOT.name, "runtime", "protocol")
         assert allowed, f"{path.name} must not import {'.'.join(module)}"

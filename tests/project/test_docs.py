@@ -34,10 +34,10 @@ from offbeat.launcher import guest, supervisor
 from offbeat.replica.data import leased_pass
 from offbeat.runtime import io, protocol, rendezvous, shutdown
 from offbeat.runtime.host import reception
-from offbeat.runtime.protocol.frames import KINDS
+from offbeat.runtime.protocol.accounts.requests import AnyRequest
+from offbeat.runtime.protocol.hosting.sessions import DUE, State
 from offbeat.runtime.protocol.peer import PeerState
-from offbeat.runtime.protocol.requests import AnyRequest
-from offbeat.runtime.protocol.sessions import DUE, State
+from offbeat.runtime.protocol.wire.frames import KINDS
 from offbeat.runtime.worker import driver, host_link, joining, routes
 from tests import ROOT
 
@@ -343,8 +343,8 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
         "supervisor": supervisor,
     }
     for package in (protocol, io):
-        for module in pkgutil.iter_modules(package.__path__):
-            modules[module.name] = import_module(f"{package.__name__}.{module.name}")
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            modules[module.name.rpartition(".")[2]] = import_module(module.name)
     classes = {
         name: value for module in modules.values() for name, value in vars(module).items() if inspect.isclass(value)
     }

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
-from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.description import StateAccount, StateEntry
-from offbeat.runtime.protocol.model_state import average
-from offbeat.runtime.protocol.tensor_bytes import as_bytes
+from offbeat.runtime.protocol.tensors.description import StateAccount, StateEntry
+from offbeat.runtime.protocol.tensors.model_state import average
+from offbeat.runtime.protocol.tensors.tensor_bytes import as_bytes
+from offbeat.runtime.protocol.wire import frames as f
 from tests.support.host_machine import HostHarness
 from tests.support.virtual_runs import Clock
 

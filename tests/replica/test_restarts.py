@@ -14,11 +14,11 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
 from offbeat.replica.data.script_epoch import ScriptEpochs
-from offbeat.runtime.protocol.dispatcher import Dispatcher
-from offbeat.runtime.protocol.leases import Leases
-from offbeat.runtime.protocol.minibatches import Lease, Opening
-from offbeat.runtime.protocol.notes import MAX_NOTE
-from offbeat.runtime.protocol.requests import AskPlace, LeaseRequest, ReadNote, WriteNote
+from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
+from offbeat.runtime.protocol.accounts.leases import Leases
+from offbeat.runtime.protocol.accounts.minibatches import Lease, Opening
+from offbeat.runtime.protocol.accounts.notes import MAX_NOTE
+from offbeat.runtime.protocol.accounts.requests import AskPlace, LeaseRequest, ReadNote, WriteNote
 from tests.support.loaders import (
     DATASET_SIZE,
     flatten,

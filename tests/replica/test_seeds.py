@@ -14,7 +14,7 @@ from torch import nn
 import offbeat as ob
 from offbeat.replica.seeds import seed_streams
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.records import IN_A_ROW, DuplicateDetector
+from offbeat.runtime.protocol.hosting.records import IN_A_ROW, DuplicateDetector
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.bowl import Bowl
 from tests.support.runs import connect_worker

@@ -15,8 +15,8 @@ import pytest
 from torch import Tensor
 
 from offbeat.runtime.io.network import LOCAL, ProcessNetwork
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import Closed, Event, Opened, Received
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import Closed, Event, Opened, Received
 from tests.support.runs import wait_until
 
 TOKEN, PAYLOAD_BYTES = "only these know it", 4096

@@ -13,9 +13,11 @@ import offbeat as ob
 from offbeat.core.tree import leaves
 from offbeat.names import read
 from offbeat.runtime.host.host import machine_kind
-from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import (
+from offbeat.runtime.protocol.host import HostMachine
+from offbeat.runtime.protocol.tensors.tensor_bytes import parts
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import (
     Close,
     Closed,
     DeadlinePassed,
@@ -29,10 +31,8 @@ from offbeat.runtime.protocol.events import (
     Transmit,
     Unsplice,
 )
-from offbeat.runtime.protocol.form import Form
-from offbeat.runtime.protocol.host import HostMachine
-from offbeat.runtime.protocol.tensor_bytes import parts
-from offbeat.runtime.protocol.wire import DTYPES, NOTHING, Arrived, Decoder, PayloadPlace, checksum, encode
+from offbeat.runtime.protocol.wire.form import Form
+from offbeat.runtime.protocol.wire.framing import DTYPES, NOTHING, Arrived, Decoder, PayloadPlace, checksum, encode
 
 F = TypeVar("F", bound=f.Frame)
 

@@ -19,10 +19,12 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.names import read
-from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
-from offbeat.runtime.protocol.events import (
+from offbeat.runtime.protocol.peer import PeerMachine, PeerState
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import (
     Close,
     Closed,
     Connect,
@@ -36,9 +38,7 @@ from offbeat.runtime.protocol.events import (
     Save,
     Transmit,
 )
-from offbeat.runtime.protocol.form import Form
-from offbeat.runtime.protocol.peer import PeerMachine, PeerState
-from offbeat.runtime.protocol.requests import LeaseRequest
+from offbeat.runtime.protocol.wire.form import Form
 from offbeat.trace import Event as Gradient
 
 TIMEOUT, BEAT = 12.0, 4.0

@@ -19,7 +19,7 @@ SWEEPS = (
     "tests/methods/added_moves/test_method.py",
     "tests/methods/added_moves/test_plan.py",
     "tests/reproduce/",
-    "tests/runtime/protocol/test_checks.py",
+    "tests/runtime/protocol/hosting/test_checks.py",
     "tests/runtime/protocol/test_peer_weights.py",
     "tests/auto/test_watchdog.py",
     "tests/replica/test_devices.py::test_a_fused_rule",
@@ -39,8 +39,8 @@ SLOW = (
     "tests/replica/test_exit.py::test_a_replica_does_not_import_the_compiler",
     "tests/replica/test_exit.py::test_the_end_of_python_waits",
     "tests/runtime/protocol/test_coordinator.py::TestAnyOrder",
-    "tests/runtime/protocol/test_needs.py::test_a_launch_ends",
-    "tests/runtime/protocol/test_state_transfers.py",
+    "tests/runtime/protocol/hosting/test_needs.py::test_a_launch_ends",
+    "tests/runtime/protocol/hosting/test_state_transfers.py",
     "tests/system/test_ledger.py::test_the_ledger_holds_on_real_processes",
 )
 """Tests that `make test` leaves out whole, because they compile kernels, start processes or search at random."""

@@ -24,8 +24,11 @@ from torch import Tensor
 from offbeat.replica import exit
 from offbeat.runtime.io.connection import CLOSE_TIMEOUT
 from offbeat.runtime.io.staging import Staging
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import (
+from offbeat.runtime.protocol.fields import Endpoint
+from offbeat.runtime.protocol.tensors.parcel import Parcel
+from offbeat.runtime.protocol.tensors.tensor_bytes import view
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import (
     Closed,
     DeadlinePassed,
     Event,
@@ -35,11 +38,8 @@ from offbeat.runtime.protocol.events import (
     PartReceived,
     Received,
 )
-from offbeat.runtime.protocol.fields import Endpoint
-from offbeat.runtime.protocol.frames import Corrupt, Frame, Heartbeat, Refused
-from offbeat.runtime.protocol.parcel import Parcel
-from offbeat.runtime.protocol.tensor_bytes import view
-from offbeat.runtime.protocol.wire import NOTHING, Decoder, PayloadPlace, checksum, encode, encode_chunk
+from offbeat.runtime.protocol.wire.frames import Corrupt, Frame, Heartbeat, Refused
+from offbeat.runtime.protocol.wire.framing import NOTHING, Decoder, PayloadPlace, checksum, encode, encode_chunk
 
 NUMBERED = f.PeerMessage, f.FirstState, f.Inherit, f.PeerVisit, f.AskMean, f.Accepted, f.Declined, f.Answer, f.Mean
 """The frames that may arrive twice. Others are never sent again, and a connection repeats nothing."""

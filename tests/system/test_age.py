@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from offbeat.runtime.protocol import checks, dispatcher, epoch_sums, leases, records, screen, sessions
+from offbeat.runtime.protocol.accounts import dispatcher, epoch_sums, leases
+from offbeat.runtime.protocol.hosting import checks, records, screen, sessions
 from offbeat.runtime.worker import lease_book
 from offbeat.runtime.worker.driver import Driver
 from tests.system.disaster.schedule import Run, Slope

@@ -17,8 +17,8 @@ from pathlib import Path
 from .. import __version__
 from .._base.cpus import cpus
 from .._base.log import printable
-from ..runtime.protocol.frames import Guest
-from ..runtime.protocol.seats import MAX_WORKERS, NAME, Program, options_of
+from ..runtime.protocol.accounts.seats import MAX_WORKERS, NAME, Program, options_of
+from ..runtime.protocol.wire.frames import Guest
 from ..runtime.worker.gpus import AND, usable_gpus
 from ..watch.status import RunStatus
 from .program import installed

@@ -140,7 +140,7 @@ class Serve(Command):
         """A host that takes guests, and its invitation. A resumed run has the token and the port that it had."""
         from ..runtime.host.host import Host
         from ..runtime.io.network import any_host
-        from ..runtime.protocol.frames import Guest
+        from ..runtime.protocol.wire.frames import Guest
 
         is_resumed = self.resume or self.again
         invited = Invitation.new(self.advertise or self._named_host, self.port, folder if is_resumed else None)

@@ -26,7 +26,7 @@ from .._base.json import dumps_note
 from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
 from ..replica.replica import Replica
-from ..runtime.protocol.epoch_sums import MAX_NUMBERS
+from ..runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from .accelerate_count import StepCount
 from .trainers import DATA_STATE, Steps, exchange, noted, replica_of, run_identity
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from .._base.json import dumps_note
 from ..replica.replica import Replica
-from ..runtime.protocol.done import Tally
-from ..runtime.protocol.requests import AskTally
+from ..runtime.protocol.accounts.done import Tally
+from ..runtime.protocol.accounts.requests import AskTally
 
 TOTALS = "tokens and operations before the run"
 

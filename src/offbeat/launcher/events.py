@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..runtime.protocol.course import End
+from ..runtime.protocol.accounts.course import End
 
 # events
 

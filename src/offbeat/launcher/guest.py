@@ -28,8 +28,8 @@ from ..runtime.host.model_file import MODEL, export_file
 from ..runtime.host.reception import PART
 from ..runtime.io import discovery
 from ..runtime.io.network import TLS, ProcessNetwork
-from ..runtime.protocol import frames as f
-from ..runtime.protocol.progress import TransferProgress
+from ..runtime.protocol.wire import frames as f
+from ..runtime.protocol.wire.progress import TransferProgress
 from ..runtime.rendezvous import FILE, AddressFile, Rendezvous, Waiting
 from ..runtime.worker.host_link import HostLink
 from .processes import Process

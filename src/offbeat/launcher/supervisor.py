@@ -18,7 +18,7 @@ import math
 from collections.abc import Mapping
 from enum import Enum, auto
 
-from ..runtime.protocol.course import End
+from ..runtime.protocol.accounts.course import End
 from ..runtime.shutdown import GRACE, INCOMPLETE
 from .events import (
     Dismissed,

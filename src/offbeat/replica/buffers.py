@@ -8,9 +8,9 @@ from torch import nn
 
 from .._base.log import WORKER
 from ..errors import LinkLost
-from ..runtime.protocol import frames as f
-from ..runtime.protocol.description import STATE_DTYPES
-from ..runtime.protocol.tensor_bytes import parts
+from ..runtime.protocol.tensors.description import STATE_DTYPES
+from ..runtime.protocol.tensors.tensor_bytes import parts
+from ..runtime.protocol.wire import frames as f
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.host_link import connected, receive_entries

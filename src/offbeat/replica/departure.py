@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..runtime.protocol.values import Values
+from ..runtime.protocol.tensors.values import Values
 from .custody import Contents
 from .data.passes import Passes
 from .exit import Duties

@@ -46,7 +46,7 @@ from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
 
 if TYPE_CHECKING:
-    from ..runtime.protocol.values import Values
+    from ..runtime.protocol.tensors.values import Values
     from ..runtime.worker.driver import Driver
 
 READING = 5.0

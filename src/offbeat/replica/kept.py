@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves_with_path, tree_map, tree_map_with_path
 
-from ..runtime.protocol.notes import MAX_NOTE
+from ..runtime.protocol.accounts.notes import MAX_NOTE
 from .data.passes import Passes
 from .excerpt import excerpt
 

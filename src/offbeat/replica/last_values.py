@@ -1,4 +1,4 @@
-"""Finds the weights that a script has set after its last step, for the run's result: see `protocol.values`.
+"""Finds the weights that a script has set after its last step, for the run's result: see `protocol.tensors.values`.
 
 No step is known to be the last one. So the edits since each step are collected wherever none may follow: at the end of
 a pass, when the script asks for the run's model, and when it leaves. They are exact where the model has a copy to compare
@@ -15,7 +15,7 @@ from torch import Tensor
 from .._base.log import WORKER
 from ..model.layout import local
 from ..model.parameters import Parameters
-from ..runtime.protocol.values import Values
+from ..runtime.protocol.tensors.values import Values
 from .custody import Custody
 
 WATCHED = 8

@@ -25,8 +25,8 @@ from ..kernels import background, pages
 from ..kernels.vector import is_large, vectors
 from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
-from ..runtime.protocol.requests import AskEpoch
-from ..runtime.protocol.values import Values
+from ..runtime.protocol.accounts.requests import AskEpoch
+from ..runtime.protocol.tensors.values import Values
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.ranks import RankGroup
 from .buffers import BufferPolicy

@@ -23,7 +23,7 @@ from ..launcher.hosting import worker_folder
 from ..model.block_parameters import parameters_of
 from ..model.layout import unwrapped_name
 from ..model.parameters import Parameters
-from ..runtime.protocol.requests import StopRun
+from ..runtime.protocol.accounts.requests import StopRun
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.describe import adapts_pretrained
 from ..runtime.worker.driver import Driver

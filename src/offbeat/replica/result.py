@@ -14,7 +14,7 @@ from ..core.method import ServerMethod
 from ..errors import LinkLost
 from ..kernels.home import Home
 from ..model.layout import layout_of
-from ..runtime.protocol.values import overlaid
+from ..runtime.protocol.tensors.values import overlaid
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.ending import Ending
 from ..runtime.worker.own_model import OwnModel

@@ -22,7 +22,7 @@ from torch.utils.data import (
 
 import offbeat as ob
 from offbeat.replica.data.orders import AHEAD, WINDOW, GeneratorStates, Order
-from offbeat.runtime.protocol.minibatches import COUNTED, Lease
+from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease
 from tests.support.loaders import (
     DATASET_SIZE,
     SGD,

@@ -13,7 +13,7 @@ from torch.optim import lr_scheduler as schedulers
 
 import offbeat as ob
 from offbeat.replica.data.rates import NOT_GIVEN
-from offbeat.runtime.protocol.requests import ShareRates
+from offbeat.runtime.protocol.accounts.requests import ShareRates
 from tests.support.loaders import DATASET_SIZE, leave_run, loader, run_config, train_by_turns, train_step
 from tests.support.virtual_runs import Clock, VirtualRun
 

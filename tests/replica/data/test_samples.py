@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Dataset
 import offbeat as ob
 from offbeat.replica.data import leased_pass
 from offbeat.replica.data.samples import sample_of
-from offbeat.runtime.protocol.samples import differences
+from offbeat.runtime.protocol.accounts.samples import differences
 from tests.support.loaders import leave_run, make_replicas, run_config, train_step
 from tests.support.virtual_runs import Clock
 

@@ -29,7 +29,7 @@ from offbeat.runtime.host.host import Host
 from offbeat.runtime.host.trace_writer import TraceWriter, gradients_after, intact_length
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
-from offbeat.runtime.protocol.peer_models import PeerModels
+from offbeat.runtime.protocol.hosting.peer_models import PeerModels
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.worker import Worker
@@ -576,7 +576,7 @@ def test_an_error_in_the_middle_of_an_event_ends_the_host_without_a_snapshot_of_
     wait_until(lambda: snapshot.list_snapshots(run.folder / "snapshots"), "the snapshot of the run's start")
     assert run.server.save()
     saved = snapshot.list_snapshots(run.folder / "snapshots")
-    monkeypatch.setattr("offbeat.runtime.protocol.records.Records.add_leases", lambda *arguments: 1 / 0)
+    monkeypatch.setattr("offbeat.runtime.protocol.hosting.records.Records.add_leases", lambda *arguments: 1 / 0)
     with pytest.raises(ob.LinkLost):
         step(worker, 10**6)
     run.join()

@@ -35,12 +35,12 @@ from offbeat.runtime.host import safetensors_files, spool
 from offbeat.runtime.host.export import loading_calls
 from offbeat.runtime.host.model_file import unite_files, write_model
 from offbeat.runtime.host.weights import Weights
-from offbeat.runtime.protocol.admission import Admission, Refusal
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.conversions import Conversion, StridedView
-from offbeat.runtime.protocol.description import ModelDescription, StateEntry
-from offbeat.runtime.protocol.frames import Hello
-from offbeat.runtime.protocol.model_state import Changed, ModelState
+from offbeat.runtime.protocol.hosting.admission import Admission, Refusal
+from offbeat.runtime.protocol.tensors.conversions import Conversion, StridedView
+from offbeat.runtime.protocol.tensors.description import ModelDescription, StateEntry
+from offbeat.runtime.protocol.tensors.model_state import Changed, ModelState
+from offbeat.runtime.protocol.wire.frames import Hello
 from offbeat.runtime.worker.describe import describe, module_hello
 from offbeat.runtime.worker.frozen import FrozenState
 from tests.support.runs import Processes, make_logger

@@ -16,9 +16,9 @@ from offbeat.core.server import ParameterServer
 from offbeat.model.layout import layout_of
 from offbeat.model.parameters import Parameters
 from offbeat.runtime.host.model_file import file_content, unite_parts
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.form import Form
-from offbeat.runtime.protocol.model_state import ModelState
+from offbeat.runtime.protocol.tensors.model_state import ModelState
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.form import Form
 from offbeat.runtime.worker.frozen import FrozenState
 from tests.support.cases import matrix_except
 from tests.support.host_machine import HostHarness

@@ -17,9 +17,9 @@ from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.host.snapshot_format_1 import migrated
+from offbeat.runtime.protocol.accounts.leases import Leases
+from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Opening
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.leases import Leases
-from offbeat.runtime.protocol.minibatches import COUNTED, Opening
 from tests import ROOT
 from tests.support.runs import ServerThread, connect_worker, make_logger
 

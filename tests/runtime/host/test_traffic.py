@@ -83,7 +83,9 @@ def test_a_trace_of_peers_has_what_the_connections_have_carried(
 def test_a_message_that_is_refused_is_in_the_trace(
     serve: Callable[..., ServerThread], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("offbeat.runtime.protocol.screen.HUGE", float("inf"))  # else the worker gets a second try
+    monkeypatch.setattr(
+        "offbeat.runtime.protocol.hosting.screen.HUGE", float("inf")
+    )  # else the worker gets a second try
     run = serve(RunConfig(ob.methods.ASGD(lr=1e200)))
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     with pytest.raises(ob.Diverged):

@@ -13,14 +13,14 @@ import offbeat as ob
 from offbeat.kernels.vector import Vector
 from offbeat.runtime.io import connection
 from offbeat.runtime.io.staging import Staging
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol import progress
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import PartReceived
-from offbeat.runtime.protocol.form import Form
-from offbeat.runtime.protocol.needs import Needs
-from offbeat.runtime.protocol.parcel import Parcel, block_digests
-from offbeat.runtime.protocol.wire import PayloadPlace, encode, encode_chunk
+from offbeat.runtime.protocol.hosting.needs import Needs
+from offbeat.runtime.protocol.tensors.parcel import Parcel, block_digests
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire import progress
+from offbeat.runtime.protocol.wire.events import PartReceived
+from offbeat.runtime.protocol.wire.form import Form
+from offbeat.runtime.protocol.wire.framing import PayloadPlace, encode, encode_chunk
 from tests.support.endpoints import connected_pair, each_transport, serve_until
 from tests.support.runs import connect_worker, wait_until
 

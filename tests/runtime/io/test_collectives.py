@@ -24,7 +24,7 @@ from offbeat.cli.run import train
 from offbeat.names import read
 from offbeat.runtime.io.collectives import Backend, Gloo, Nccl
 from offbeat.runtime.io.network import ProcessNetwork
-from offbeat.runtime.protocol.events import GroupSum
+from offbeat.runtime.protocol.wire.events import GroupSum
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.ranks import collective_device

@@ -19,10 +19,10 @@ import torch
 from offbeat.runtime.io import connection, network, reactor, sockets
 from offbeat.runtime.io.network import any_host, listen
 from offbeat.runtime.io.strangers import MAX_STRANGERS
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import DeadlinePassed, Event, Opened, PartReceived
-from offbeat.runtime.protocol.handshake import GREETING
-from offbeat.runtime.protocol.wire import PayloadPlace, checksum, encode
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import DeadlinePassed, Event, Opened, PartReceived
+from offbeat.runtime.protocol.wire.framing import PayloadPlace, checksum, encode
+from offbeat.runtime.protocol.wire.handshake import GREETING
 from tests.support.endpoints import (
     TOKEN,
     Endpoint,

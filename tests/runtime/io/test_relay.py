@@ -13,9 +13,9 @@ import pytest
 
 from offbeat.runtime.io import relay
 from offbeat.runtime.io.stream import HEADER
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import Event, Received
-from offbeat.runtime.protocol.wire import encode
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import Event, Received
+from offbeat.runtime.protocol.wire.framing import encode
 from tests.support.endpoints import Endpoint, connected_pair, serve_until
 
 Ends = tuple[socket.socket, socket.socket]

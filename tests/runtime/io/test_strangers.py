@@ -21,7 +21,7 @@ from offbeat._base.token import is_exposed
 from offbeat.runtime.io import connection, sockets, strangers
 from offbeat.runtime.io.strangers import MAX_LINES, MAX_STRANGERS
 from offbeat.runtime.io.tls import tls_context
-from offbeat.runtime.protocol.handshake import GREETING, NONCE, Handshake
+from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE, Handshake
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.cases import matrix_except
 from tests.support.endpoints import TOKEN, Endpoint, serve_until

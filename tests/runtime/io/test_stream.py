@@ -17,11 +17,11 @@ from torch.nn.utils import parameters_to_vector
 import offbeat as ob
 from offbeat.runtime.io import connection, dialler, network, stream
 from offbeat.runtime.io.stream import END, HEADER, LANES, MAX_SEGMENT
-from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import PartReceived
-from offbeat.runtime.protocol.handshake import NONCE, Handshake, Lane
-from offbeat.runtime.protocol.parcel import Parcel
+from offbeat.runtime.protocol.tensors.parcel import Parcel
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import PartReceived
+from offbeat.runtime.protocol.wire.handshake import NONCE, Handshake, Lane
 from tests.support.cases import matrix_except
 from tests.support.endpoints import TOKEN, Endpoint, connected_pair, linux_only, serve_until
 from tests.support.proxy import Proxy, make_proxy

@@ -18,10 +18,10 @@ from offbeat.cli.run import train
 from offbeat.runtime.io import tls
 from offbeat.runtime.io.network import ProcessNetwork
 from offbeat.runtime.io.tls import TlsSocket
-from offbeat.runtime.protocol.events import Closed, Event, Opened, PartReceived, Received
-from offbeat.runtime.protocol.frames import Model
-from offbeat.runtime.protocol.handshake import NONCE, Handshake
-from offbeat.runtime.protocol.parcel import Parcel
+from offbeat.runtime.protocol.tensors.parcel import Parcel
+from offbeat.runtime.protocol.wire.events import Closed, Event, Opened, PartReceived, Received
+from offbeat.runtime.protocol.wire.frames import Model
+from offbeat.runtime.protocol.wire.handshake import NONCE, Handshake
 from tests.support.endpoints import Endpoint, serve_until
 from tests.support.peer_runs import PROBLEM, Run, start_run
 from tests.support.runs import wait_until

@@ -13,11 +13,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 import offbeat as ob
 from offbeat.core.topology import Ring
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import Closed, Received
-from offbeat.runtime.protocol.form import Form
-from offbeat.runtime.protocol.requests import LeaseRequest
-from offbeat.runtime.protocol.sessions import DUE, State
+from offbeat.runtime.protocol.accounts.requests import LeaseRequest
+from offbeat.runtime.protocol.hosting.sessions import DUE, State
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import Closed, Received
+from offbeat.runtime.protocol.wire.form import Form
 from tests.support.peer_machines import NOTHING, TIMEOUT, X0, End, Peer, World
 
 METHODS: dict[str, ob.Method] = {

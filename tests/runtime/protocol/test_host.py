@@ -8,12 +8,12 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
+from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.clocked_server import ClockedServerMachine
-from offbeat.runtime.protocol.minibatches import COUNTED, Lease, Opening
-from offbeat.runtime.protocol.requests import LeaseRequest
 from offbeat.runtime.protocol.server import ServerMachine
-from offbeat.runtime.protocol.wire import DTYPES
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.framing import DTYPES
 from offbeat.trace import Notice, Operations
 from tests.support.host_machine import HostHarness
 

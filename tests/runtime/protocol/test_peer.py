@@ -13,11 +13,11 @@ import torch
 import offbeat as ob
 from offbeat.core.topology import Ring
 from offbeat.runtime.protocol import coordinator
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import Closed, Received
-from offbeat.runtime.protocol.mailbox import MAX_INBOX
+from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.peer import MAX_OPERATIONS, PeerMachine, PeerState
-from offbeat.runtime.protocol.requests import LeaseRequest
+from offbeat.runtime.protocol.peers.mailbox import MAX_INBOX
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import Closed, Received
 from offbeat.trace import Operations
 from tests.support.cases import matrix_except, matrix_except_every
 from tests.support.peer_machines import PROBLEM, TIMEOUT, X0, End, Peer, World

@@ -11,11 +11,11 @@ import torch
 
 import offbeat as ob
 from offbeat.core.topology import Ring
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import Closed, Event, Received
-from offbeat.runtime.protocol.form import Form
-from offbeat.runtime.protocol.mailbox import MAX_EARLY
-from offbeat.runtime.protocol.wire import Decoder
+from offbeat.runtime.protocol.peers.mailbox import MAX_EARLY
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import Closed, Event, Received
+from offbeat.runtime.protocol.wire.form import Form
+from offbeat.runtime.protocol.wire.framing import Decoder
 from tests.support.cases import matrix_pairs
 from tests.support.host_machine import HostHarness, constant_payload, decode_frames
 from tests.support.hostile import corrupted_bytes

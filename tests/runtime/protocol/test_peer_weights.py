@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import offbeat as ob
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import Closed, Received
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import Closed, Received
 from tests.support.cases import matrix_except
 from tests.support.peer_machines import Peer, World
 

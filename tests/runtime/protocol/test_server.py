@@ -10,9 +10,12 @@ import torch
 
 import offbeat as ob
 from offbeat.names import read
-from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.accounts.minibatches import Opening
+from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import (
+from offbeat.runtime.protocol.server import ServerMachine
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import (
     Close,
     Closed,
     DeadlinePassed,
@@ -22,9 +25,6 @@ from offbeat.runtime.protocol.events import (
     Received,
     Transmit,
 )
-from offbeat.runtime.protocol.minibatches import Opening
-from offbeat.runtime.protocol.requests import LeaseRequest
-from offbeat.runtime.protocol.server import ServerMachine
 from tests.support.host_machine import HostHarness
 
 X0 = torch.ones(4)

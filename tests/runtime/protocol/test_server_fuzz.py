@@ -16,13 +16,13 @@ import offbeat as ob
 from offbeat._base.formats import OtherVersion
 from offbeat.core.tree import far_from_overflow, finite, leaves
 from offbeat.model.layout import ParameterEntry
-from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.accounts.minibatches import TASK, Lease
+from offbeat.runtime.protocol.accounts.requests import Handback, LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.form import Form
-from offbeat.runtime.protocol.handshake import GREETING, NONCE, REFUSAL, Handshake
-from offbeat.runtime.protocol.minibatches import TASK, Lease
-from offbeat.runtime.protocol.requests import Handback, LeaseRequest
-from offbeat.runtime.protocol.wire import AT_ONCE, MAX_FRAME, SIZE, Decoder, PayloadPlace, checksum, encode
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.form import Form
+from offbeat.runtime.protocol.wire.framing import AT_ONCE, MAX_FRAME, SIZE, Decoder, PayloadPlace, checksum, encode
+from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE, REFUSAL, Handshake
 from offbeat.trace import Event, Load
 from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
 from tests.support.hostile import EXAMPLES, corrupted_bytes, flip_bits
@@ -312,7 +312,9 @@ def test_invalid_losses_and_times_do_not_invalidate_a_gradient() -> None:
 
 def test_a_message_that_would_overflow_the_state_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two finite messages can have a sum that is not finite. The server then keeps its state."""
-    monkeypatch.setattr("offbeat.runtime.protocol.screen.HUGE", float("inf"))  # as when all workers have sent such ones
+    monkeypatch.setattr(
+        "offbeat.runtime.protocol.hosting.screen.HUGE", float("inf")
+    )  # as when all workers have sent such ones
     harness = HostHarness(ob.methods.BackupWorkers(), workers=2)
     huge = FORM.pack(torch.full((PROBLEM.d,), 0.9e308, dtype=torch.float64))
     for worker in range(2):

@@ -10,8 +10,8 @@ import torch
 
 import offbeat as ob
 from offbeat.methods import SparseBins, SparseLoCo
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.requests import LeaseRequest
+from offbeat.runtime.protocol.accounts.requests import LeaseRequest
+from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.worker import Worker
 from offbeat.simulator.replay import replay
 from tests.support.runs import ServerThread, connect_worker, wait_until

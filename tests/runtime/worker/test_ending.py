@@ -12,10 +12,10 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.cli.run import train as train_task
-from offbeat.runtime.protocol.dispatcher import Dispatcher
-from offbeat.runtime.protocol.leases import Leases
-from offbeat.runtime.protocol.minibatches import Opening
-from offbeat.runtime.protocol.requests import LeaseRequest
+from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
+from offbeat.runtime.protocol.accounts.leases import Leases
+from offbeat.runtime.protocol.accounts.minibatches import Opening
+from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Conduct
 from offbeat.simulator.replay import replay

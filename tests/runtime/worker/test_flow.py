@@ -17,10 +17,10 @@ from offbeat.kernels.vector import Vector, dense, peeked
 from offbeat.runtime.host import host
 from offbeat.runtime.host.computations import Computations
 from offbeat.runtime.io.incoming import Incoming
-from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import PartReceived
-from offbeat.runtime.protocol.form import Form
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import PartReceived
+from offbeat.runtime.protocol.wire.form import Form
 from tests.support import fake_device
 from tests.support.endpoints import connected_pair, each_transport, serve_until
 from tests.support.runs import wait_until

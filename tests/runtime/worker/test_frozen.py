@@ -16,12 +16,12 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.names import read
 from offbeat.runtime.host.safetensors_files import read_tensors
-from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.description import StateAccount, StateEntry, TensorChange
-from offbeat.runtime.protocol.digests import WORDS, digest, digest_and_sum
-from offbeat.runtime.protocol.model_state import ModelState
-from offbeat.runtime.protocol.tensor_bytes import PART, as_bytes, parts
+from offbeat.runtime.protocol.tensors.description import StateAccount, StateEntry, TensorChange
+from offbeat.runtime.protocol.tensors.digests import WORDS, digest, digest_and_sum
+from offbeat.runtime.protocol.tensors.model_state import ModelState
+from offbeat.runtime.protocol.tensors.tensor_bytes import PART, as_bytes, parts
+from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker import frozen
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import HostLink

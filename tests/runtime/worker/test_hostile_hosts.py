@@ -19,12 +19,12 @@ from offbeat.model.layout import ParameterEntry
 from offbeat.names import read
 from offbeat.runtime.host.export import export
 from offbeat.runtime.io.system import System
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.admission import Admission
+from offbeat.runtime.protocol.accounts.requests import AskEpoch, Grant
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.description import ModelDescription
-from offbeat.runtime.protocol.requests import AskEpoch, Grant
-from offbeat.runtime.protocol.wire import AT_ONCE
+from offbeat.runtime.protocol.hosting.admission import Admission
+from offbeat.runtime.protocol.tensors.description import ModelDescription
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.framing import AT_ONCE
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter

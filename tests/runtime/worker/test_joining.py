@@ -18,10 +18,10 @@ from offbeat.core.method import ServerMethod
 from offbeat.names import read
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.io.network import ProcessNetwork
-from offbeat.runtime.protocol.admission import Admission
-from offbeat.runtime.protocol.frames import Corrupt, Hello
-from offbeat.runtime.protocol.handshake import GREETING, NONCE
+from offbeat.runtime.protocol.hosting.admission import Admission
 from offbeat.runtime.protocol.server import ServerMachine
+from offbeat.runtime.protocol.wire.frames import Corrupt, Hello
+from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.entry import enter, join_server
 from offbeat.runtime.worker.host_link import HostLink

@@ -2,7 +2,7 @@
 
 import pytest
 
-from offbeat.runtime.protocol.minibatches import COUNTED, Lease, Opening
+from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.worker.lease_book import LeaseBook, Share, Stage
 
 

@@ -1,8 +1,8 @@
 """Notes that a worker writes while its reply is due."""
 
 import offbeat as ob
+from offbeat.runtime.protocol.accounts.requests import ReadNote, WriteNote
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.requests import ReadNote, WriteNote
 from tests.support.runs import connect_worker
 
 

@@ -18,8 +18,8 @@ from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.protocol.coordinator import CoordinatorMachine
-from offbeat.runtime.protocol.frames import Corrupt
 from offbeat.runtime.protocol.server import ServerMachine
+from offbeat.runtime.protocol.wire.frames import Corrupt
 from tests.support.cases import matrix_except, matrix_pairs
 from tests.support.gate import Gate
 from tests.support.peer_runs import (

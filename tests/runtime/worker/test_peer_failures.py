@@ -10,8 +10,8 @@ import pytest
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.events import Received
+from offbeat.runtime.protocol.wire import frames as f
+from offbeat.runtime.protocol.wire.events import Received
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.host_link import HostLink
 from tests.support.peer_machines import NOTHING, World

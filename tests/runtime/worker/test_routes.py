@@ -19,7 +19,7 @@ from offbeat.cli.run import train
 from offbeat.errors import LinkLost
 from offbeat.runtime.io import relay
 from offbeat.runtime.io.network import ProcessNetwork
-from offbeat.runtime.protocol import frames as f
+from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker import routes
 from tests.support.cases import matrix_except
 from tests.support.endpoints import Endpoint, linux_only, serve_until

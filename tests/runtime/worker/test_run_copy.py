@@ -14,9 +14,9 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.runtime.host import snapshot
-from offbeat.runtime.protocol import frames as f
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.outlines import decode_changes, encode_changes, entries_of, outline_of
+from offbeat.runtime.protocol.hosting.outlines import decode_changes, encode_changes, entries_of, outline_of
+from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker import run_copy
 from offbeat.runtime.worker.copy_writer import MAX_AGE, RETRY_PAUSE, CopyWriter
 from offbeat.runtime.worker.run_copy import Moment

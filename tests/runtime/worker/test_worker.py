@@ -17,7 +17,7 @@ from torch import Tensor
 import offbeat as ob
 from offbeat.cli.run import train
 from offbeat.experiment import rerun
-from offbeat.runtime.protocol.minibatches import TASK
+from offbeat.runtime.protocol.accounts.minibatches import TASK
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.entry import join_server
 from offbeat.runtime.worker.exchange import RemoteServer

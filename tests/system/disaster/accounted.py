@@ -13,7 +13,7 @@ import torch
 import offbeat as ob
 from offbeat.kernels.vector import dense
 from offbeat.methods.added_moves import leaving
-from offbeat.runtime.protocol.minibatches import Lease
+from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.worker.driver import Driver
 from offbeat.trace import Incident
 from tests.support.world import ByteLink, Link, Process

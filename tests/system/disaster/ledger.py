@@ -18,10 +18,10 @@ from unittest.mock import patch
 import torch
 
 from offbeat.core.tree import leaves
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.mailbox import Mailbox
 from offbeat.runtime.protocol.peer import PeerMachine
-from offbeat.runtime.protocol.reduce import Reducer
+from offbeat.runtime.protocol.peers.mailbox import Mailbox
+from offbeat.runtime.protocol.peers.reduce import Reducer
+from offbeat.runtime.protocol.wire import frames as f
 
 MessageId = tuple[int, int, int]
 """The sender's number and incarnation, and the number of the frame."""

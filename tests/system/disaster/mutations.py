@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from offbeat.core.loops import take_back
 from offbeat.core.membership import RoundMembership
-from offbeat.runtime.protocol import frames as f
-from offbeat.runtime.protocol.mailbox import Mailbox
+from offbeat.runtime.protocol.peers.mailbox import Mailbox
 from offbeat.runtime.protocol.server import ServerMachine
+from offbeat.runtime.protocol.wire import frames as f
 
 
 def acknowledgement_dropped(on_numbered_frame: Any) -> Any:

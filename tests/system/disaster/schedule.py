@@ -29,9 +29,9 @@ from offbeat.kernels.visits import transaction
 from offbeat.names import read as read_name
 from offbeat.runtime.host.host import machine_kind
 from offbeat.runtime.io.actor import Actor
+from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.events import Record, Save, Store
-from offbeat.runtime.protocol.minibatches import COUNTED, Lease, Opening
+from offbeat.runtime.protocol.wire.events import Record, Save, Store
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...core.method import ServerMethod
-from ...runtime.protocol.done import Done, Rest
-from ...runtime.protocol.requests import AskDone, ContinueFrom
+from ...runtime.protocol.accounts.done import Done, Rest
+from ...runtime.protocol.accounts.requests import AskDone, ContinueFrom
 from ...runtime.worker.lease_book import Stage
 from ..excerpt import excerpt
 from .passes import Passes

@@ -1,7 +1,7 @@
 """One worker's part of a pass over data that have indices.
 
 Each worker lists the order of a pass from the same seed, and leases minibatches, which are indices into that order. The
-run gives each lease to one worker, and those of a lost worker to another one: see `offbeat.runtime.protocol.leases`.
+run gives each lease to one worker, and those of a lost worker to another one: see `offbeat.runtime.protocol.accounts.leases`.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from ...core.method import ServerMethod, only_sends_gradients
 from ...core.seeds import derive
-from ...runtime.protocol.minibatches import UNOPENED, Key, Lease, Opening
-from ...runtime.protocol.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
+from ...runtime.protocol.accounts.minibatches import UNOPENED, Key, Lease, Opening
+from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from .orders import Order, preserved
 from .passes import Passes, PassPlan

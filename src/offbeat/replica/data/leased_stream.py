@@ -15,9 +15,9 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from ...core.seeds import derive
-from ...runtime.protocol.minibatches import Key
-from ...runtime.protocol.requests import AskPlace, SkipFirst
-from ...runtime.protocol.samples import Sample
+from ...runtime.protocol.accounts.minibatches import Key
+from ...runtime.protocol.accounts.requests import AskPlace, SkipFirst
+from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.lease_book import Share
 from .leased_pass import LeasedPass
 from .orders import GeneratorStates, Order, digest

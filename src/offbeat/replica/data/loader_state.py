@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, SequentialSampler
 
-from ...runtime.protocol.minibatches import Key
+from ...runtime.protocol.accounts.minibatches import Key
 from .passes import Passes
 
 PLACE = "offbeat"

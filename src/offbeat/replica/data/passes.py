@@ -11,9 +11,9 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from ...runtime.protocol.done import Done
-from ...runtime.protocol.minibatches import COUNTED, Key, Lease, Opening
-from ...runtime.protocol.requests import A, AskEpoch, HostRequest, KeepLast, Tell, note_request
+from ...runtime.protocol.accounts.done import Done
+from ...runtime.protocol.accounts.minibatches import COUNTED, Key, Lease, Opening
+from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, Tell, note_request
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
@@ -325,7 +325,7 @@ class Passes:
         self.has_stepped, self.stepped = True, self.position
 
     def note(self, name: str, text: str | None = None) -> str:
-        """The run's note of this ``name``, after it was set to ``text`` if there is one: see `protocol.notes`."""
+        """The run's note of this ``name``, after it was set to ``text`` if there is one: see `protocol.accounts.notes`."""
         if text is not None:
             self._notes[name] = text
         if known := self.request(note_request(name, text)).text:

@@ -20,8 +20,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from ...runtime.protocol.requests import CheckIn, ShareRates
-from ...runtime.protocol.shared_rates import MAX_GROUPS, MAX_RATE, Numbers, SharedRates
+from ...runtime.protocol.accounts.requests import CheckIn, ShareRates
+from ...runtime.protocol.accounts.shared_rates import MAX_GROUPS, MAX_RATE, Numbers, SharedRates
 from .own_count import OWN_COUNT, OwnCount
 from .passes import Passes
 

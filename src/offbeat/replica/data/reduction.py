@@ -9,8 +9,8 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from ...runtime.protocol.epoch_sums import LIMIT, MAX_NUMBERS, Part, Whole
-from ...runtime.protocol.requests import AddPart
+from ...runtime.protocol.accounts.epoch_sums import LIMIT, MAX_NUMBERS, Part, Whole
+from ...runtime.protocol.accounts.requests import AddPart
 from ...runtime.worker.lease_book import Share
 from ..excerpt import excerpt
 from .passes import Passes

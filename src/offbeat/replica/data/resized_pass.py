@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from ...runtime.protocol.minibatches import Key, Lease
+from ...runtime.protocol.accounts.minibatches import Key, Lease
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from .leased_pass import LeasedPass, Loading
 from .passes import Passes, PassPlan

@@ -1,4 +1,4 @@
-"""Reads a sample of a data set, which the run compares among its workers: see `offbeat.runtime.protocol.samples`."""
+"""Reads a sample of a data set, which the run compares among its workers: see `offbeat.runtime.protocol.accounts.samples`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from ...runtime.protocol.samples import Column, Sample
+from ...runtime.protocol.accounts.samples import Column, Sample
 from .orders import GeneratorStates
 
 EXAMPLES, PARTS, ELEMENTS = 16, 8, 16

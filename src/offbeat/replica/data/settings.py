@@ -12,7 +12,7 @@ import math
 from typing import Any
 
 from ..._base.json import dumps_note
-from ...runtime.protocol.notes import START
+from ...runtime.protocol.accounts.notes import START
 from .following import advance, rewind, steps_taken
 from .passes import Passes
 from .rates import Group, RunRates

@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from ...runtime.protocol.minibatches import Key
+from ...runtime.protocol.accounts.minibatches import Key
 from ...runtime.worker.lease_book import Share
 from .leased_pass import LeasedPass
 from .leased_stream import LeasedStream

@@ -3,7 +3,7 @@
 A minibatch is *idle* if the script asks for the next one, and neither a step nor a gradient has resulted from
 it. That need not be a skip: a script may read ahead, gather several minibatches for one ``backward()``, or evaluate.
 So an idle minibatch is judged by the `Habit` that the script has shown with these data, and in doubt it goes with the
-next step. Whether a pass without any step is an evaluation, only the host knows: see `offbeat.runtime.protocol.leases`.
+next step. Whether a pass without any step is an evaluation, only the host knows: see `offbeat.runtime.protocol.accounts.leases`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor, nn
 
-from ...runtime.protocol.minibatches import Opening
+from ...runtime.protocol.accounts.minibatches import Opening
 from ...runtime.worker.driver import Driver
 from ...runtime.worker.lease_book import Stage, Ticket
 from ..edits import StepMonitor

@@ -21,7 +21,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler, Subset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from ...runtime.protocol.samples import Sample
+from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.ranks import RankGroup
 from .orders import GeneratorStates, Order, digest
 from .samples import sample_of

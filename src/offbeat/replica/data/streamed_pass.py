@@ -1,6 +1,6 @@
 """One worker's part of a pass over a stream: each worker reads all items, and keeps those of its partition.
 
-The run records how far each partition is used, so a restarted worker continues there: see `protocol.leases`.
+The run records how far each partition is used, so a restarted worker continues there: see `protocol.accounts.leases`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from itertools import chain, islice
 from typing import Any
 
 from ...core.seeds import derive
-from ...runtime.protocol.minibatches import Key, Lease, Opening
-from ...runtime.protocol.requests import AskPlace, PassPlace
+from ...runtime.protocol.accounts.minibatches import Key, Lease, Opening
+from ...runtime.protocol.accounts.requests import AskPlace, PassPlace
 from ...runtime.worker.lease_book import Share, Ticket
 from .orders import GeneratorStates, digest
 from .passes import Passes, PassPlan

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from ..protocol.model_state import ModelState
+from ..protocol.tensors.model_state import ModelState
 from . import snapshot
 from .trace_writer import TraceWriter, WriteReporter, gradients_after, intact_length
 from .vault import FileVault

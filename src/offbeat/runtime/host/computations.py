@@ -11,10 +11,10 @@ from ...core.method import Message
 from ...kernels import background
 from ...kernels.vector import vectors
 from ..io.incoming import Incoming
-from ..protocol import frames as f
-from ..protocol.events import Link
-from ..protocol.form import Form
-from ..protocol.parcel import Parcel, Payload
+from ..protocol.tensors.parcel import Parcel, Payload
+from ..protocol.wire import frames as f
+from ..protocol.wire.events import Link
+from ..protocol.wire.form import Form
 
 
 class Computations:

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ..._base.files import whole_file
-from ..protocol.conversions import Converted
-from ..protocol.description import ModelDescription
+from ..protocol.tensors.conversions import Converted
+from ..protocol.tensors.description import ModelDescription
 from .safetensors_files import CODES, is_ours, remove_tensors, weight_files, write_tensors
 
 

@@ -37,15 +37,15 @@ from ...trace import Evaluation, Incident, Notice, Traffic, count
 from ...trace import Event as Gradient
 from ..io.actor import Actor
 from ..io.system import SYSTEM, System
-from ..protocol.admission import Parse
+from ..protocol.accounts.course import End
 from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
-from ..protocol.course import End
-from ..protocol.events import Effect, Event, Link, Received, Record, Save, Transmit
-from ..protocol.frames import Frame, Guest, Hello, Model, Push
-from ..protocol.needs import MIN_STAGING
+from ..protocol.hosting.admission import Parse
+from ..protocol.hosting.needs import MIN_STAGING
 from ..protocol.server import ServerMachine
+from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
+from ..protocol.wire.frames import Frame, Guest, Hello, Model, Push
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive

@@ -23,9 +23,9 @@ from ..._base.log import LAUNCH
 from ...core.fragments import Fragments
 from ...kernels.rounding import rounded
 from ...model.layout import Layout, ParameterEntry
-from ..protocol.admission import Admission
-from ..protocol.description import STATE_DTYPES, ModelDescription
-from ..protocol.model_state import ModelState
+from ..protocol.hosting.admission import Admission
+from ..protocol.tensors.description import STATE_DTYPES, ModelDescription
+from ..protocol.tensors.model_state import ModelState
 from . import snapshot
 from .export import export
 from .spool import Planned, Stretch, all_of, assemble, split

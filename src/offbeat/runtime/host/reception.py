@@ -20,10 +20,10 @@ import msgspec
 from ..._base.files import replace_text
 from ..._base.json import dumps
 from ..io.reactor import Owner, Reactor
-from ..protocol import frames as f
-from ..protocol.description import ModelDescription
-from ..protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
-from ..protocol.seats import Program, Seat, Seats
+from ..protocol.accounts.seats import Program, Seat, Seats
+from ..protocol.tensors.description import ModelDescription
+from ..protocol.wire import frames as f
+from ..protocol.wire.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
 from .model_file import MODEL
 
 SEATS = "machines.json"

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ..._base.files import remove, whole_file
 from ..._base.json import dumps
-from ..protocol.tensor_bytes import as_bytes, view
+from ..protocol.tensors.tensor_bytes import as_bytes, view
 
 SHARD = 5 * 10**9
 """The most bytes of tensors in one file, unless a single tensor is larger."""

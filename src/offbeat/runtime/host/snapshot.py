@@ -33,7 +33,7 @@ from ...kernels import blocks, pages
 from ...kernels.batch import export
 from ...kernels.blocks import Block
 from ...kernels.vector import Vector, is_large
-from ..protocol.tensor_bytes import aligned_bytes, view
+from ..protocol.tensors.tensor_bytes import aligned_bytes, view
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"

@@ -12,9 +12,9 @@ from torch import Tensor
 from ...core.method import Method, ServerMethod
 from ...core.tree import leaves, rebuild
 from ...model.layout import WRAPPERS
-from ..protocol.admission import Parse
-from ..protocol.leases import Leases, Numbered
-from ..protocol.wire import DTYPES
+from ..protocol.accounts.leases import Leases, Numbered
+from ..protocol.hosting.admission import Parse
+from ..protocol.wire.framing import DTYPES
 
 
 def is_format_1(content: dict[str, Any]) -> bool:

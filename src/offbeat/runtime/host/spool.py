@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ..protocol.tensor_bytes import as_bytes, view
+from ..protocol.tensors.tensor_bytes import as_bytes, view
 
 AT_ONCE = 1 << 20
 """Elements that are read and converted at once."""

@@ -6,8 +6,8 @@ from collections import Counter
 from functools import partial
 
 from ...trace import Traffic
-from ..protocol import frames as f
-from ..protocol.parcel import Chunk, Parcel, Payload
+from ..protocol.tensors.parcel import Chunk, Parcel, Payload
+from ..protocol.wire import frames as f
 
 
 class TrafficCounter:

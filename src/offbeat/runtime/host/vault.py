@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from ..._base import files
-from ..protocol.tensor_bytes import view
+from ..protocol.tensors.tensor_bytes import view
 
 
 class FileVault:
-    """A `protocol.model_state.Vault` with one file for each entry, in ``folder``. The file has the entry's bytes."""
+    """A `protocol.tensors.model_state.Vault` with one file for each entry, in ``folder``. The file has the entry's bytes."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from ...model.layout import Layout
-from ..protocol.conversions import Conversion
-from ..protocol.description import ModelDescription
+from ..protocol.tensors.conversions import Conversion
+from ..protocol.tensors.description import ModelDescription
 from .safetensors_files import read_tensors
 
 UNDESCRIBED = ModelDescription()

@@ -9,7 +9,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from ...kernels import background
 from ...kernels.vector import evaluate
-from ..protocol.events import (
+from ..protocol.wire.events import (
     Close,
     Effect,
     Event,
@@ -24,7 +24,7 @@ from ..protocol.events import (
     Transmit,
     Unsplice,
 )
-from ..protocol.frames import Corrupt, Frame
+from ..protocol.wire.frames import Corrupt, Frame
 from .collectives import Collectives
 from .network import ProcessNetwork
 

@@ -20,8 +20,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..protocol.events import GroupSum, GroupSummed
 from ..protocol.fields import Endpoint
+from ..protocol.wire.events import GroupSum, GroupSummed
 from .reactor import Owner, Reactor
 
 dist: Any = torch.distributed  # which classes it has depends on how torch was built

@@ -16,13 +16,13 @@ from functools import partial
 from typing import Any
 
 from ..._base.formats import OtherVersion
-from ..protocol.events import Closed, Opened, PartReceived, Received
-from ..protocol.frames import Corrupt, FirstState, Frame, Model, Refused
-from ..protocol.handshake import ENCRYPTED, NONCE, STREAM_NAME, Handshake, Lane
-from ..protocol.parcel import Parcel, Payload, max_whole
-from ..protocol.progress import TransferProgress
-from ..protocol.tensor_bytes import view
-from ..protocol.wire import AT_ONCE, Data, Decoder, PayloadPlace, Sink, checksum, encode, encode_chunk
+from ..protocol.tensors.parcel import Parcel, Payload, max_whole
+from ..protocol.tensors.tensor_bytes import view
+from ..protocol.wire.events import Closed, Opened, PartReceived, Received
+from ..protocol.wire.frames import Corrupt, FirstState, Frame, Model, Refused
+from ..protocol.wire.framing import AT_ONCE, Data, Decoder, PayloadPlace, Sink, checksum, encode, encode_chunk
+from ..protocol.wire.handshake import ENCRYPTED, NONCE, STREAM_NAME, Handshake, Lane
+from ..protocol.wire.progress import TransferProgress
 from .dialler import Dialler, Redial, round_trip
 from .feed import ChunkFeed
 from .reactor import SIGN_INTERVAL, Owner, Reactor

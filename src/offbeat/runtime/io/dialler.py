@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from ..protocol.events import Closed, Event, Link
-from ..protocol.frames import Frame
-from ..protocol.handshake import Lane
+from ..protocol.wire.events import Closed, Event, Link
+from ..protocol.wire.frames import Frame
+from ..protocol.wire.handshake import Lane
 from .reactor import Owner, Reactor
 from .stream import LANES, Stream
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from ...kernels import background
 from ...kernels.background import BackgroundJob
-from ..protocol.parcel import Chunk, Parcel
+from ..protocol.tensors.parcel import Chunk, Parcel
 
 AHEAD = 16
 """The most chunks that are computed before they can be sent."""

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from ...core.method import Message
 from ...kernels.background import BackgroundJob
-from ..protocol.form import Form
-from ..protocol.frames import Corrupt
+from ..protocol.wire.form import Form
+from ..protocol.wire.frames import Corrupt
 
 
 class Incoming:
@@ -34,7 +34,7 @@ class Incoming:
         self._idle = 0.0  # seconds for which the thread has waited for chunks
 
     def receive(self, index: int, chunk: Tensor) -> bool:
-        """A `wire.Sink` that leaves the chunks in the payload."""
+        """A `framing.Sink` that leaves the chunks in the payload."""
         with self._arrived:
             if index == len(self._chunks):
                 self._chunks.append(chunk)

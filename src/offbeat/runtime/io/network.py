@@ -21,8 +21,8 @@ from typing import Any
 import torch
 
 from ..._base.token import is_loopback
-from ..protocol.events import Closed, Event, Opened
-from ..protocol.handshake import Lane
+from ..protocol.wire.events import Closed, Event, Opened
+from ..protocol.wire.handshake import Lane
 from .collectives import Collectives, join
 from .connection import Connection
 from .dialler import REDIAL_PATIENCE, Redial

@@ -25,8 +25,8 @@ from typing import Any, Protocol
 
 from ..._base.cpus import IdleCpus
 from ...kernels import cores
-from ..protocol.events import DeadlinePassed, Event, Link
-from ..protocol.frames import Frame
+from ..protocol.wire.events import DeadlinePassed, Event, Link
+from ..protocol.wire.frames import Frame
 from .selector import Bell, Ready, make_selector
 from .staging import Staging
 from .stand_in import StandIn

@@ -10,7 +10,7 @@ import socket
 import sys
 from typing import Any
 
-from ..protocol.wire import Data
+from ..protocol.wire.framing import Data
 
 MAX_KEEPALIVE = 32_767
 """The most seconds that Linux accepts in the options of keepalive."""

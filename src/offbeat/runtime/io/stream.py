@@ -16,9 +16,9 @@ from collections.abc import Callable
 from selectors import EVENT_READ, EVENT_WRITE
 from typing import Any
 
-from ..protocol.frames import Corrupt
-from ..protocol.handshake import Lane
-from ..protocol.wire import Data
+from ..protocol.wire.frames import Corrupt
+from ..protocol.wire.framing import Data
+from ..protocol.wire.handshake import Lane
 from .reactor import SIGN_INTERVAL
 from .sockets import first_bytes, send_pieces
 from .tls import TlsSocket

@@ -1,6 +1,6 @@
 """Encrypted connections: TLS without an authority, since both ends know the run's token.
 
-The key exchange is ephemeral and does not authenticate the other end. The proofs of `protocol.handshake` do. They
+The key exchange is ephemeral and does not authenticate the other end. The proofs of `protocol.wire.handshake` do. They
 include the channel binding ``tls-unique`` (RFC 5929), which differs between any two connections. This excludes a man in
 the middle.
 """
@@ -16,7 +16,7 @@ from functools import cache
 from itertools import accumulate
 from typing import Any, cast
 
-from ..protocol.wire import Data
+from ..protocol.wire.framing import Data
 
 CIPHERS = "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-ECDSA-AES256-GCM-SHA384"
 """Ephemeral key exchange and authenticated encryption."""

@@ -20,15 +20,15 @@ from ...core.server import NotFinite
 from ...core.tree import leaves
 from ...kernels.vector import is_large
 from ...trace import Decision, Notice, Operations
-from . import frames as f
-from .admission import Parse, Refusal
+from .accounts.requests import AskStandby
 from .config import RunConfig
-from .events import INFO
-from .outlines import Entries, entries_of
-from .requests import AskStandby
+from .hosting.admission import Parse, Refusal
+from .hosting.outlines import Entries, entries_of
+from .hosting.sessions import State
+from .hosting.turns import Turns
 from .server import ServerMachine, Visit, WorkerSession
-from .sessions import State
-from .turns import Turns
+from .wire import frames as f
+from .wire.events import INFO
 
 JUST_NOW = 0.5
 """Seconds after the last reply of a round in which no message of the next one is expected."""

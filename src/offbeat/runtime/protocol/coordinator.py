@@ -36,15 +36,15 @@ from ...core.rounds import RoundClock
 from ...core.tree import finite
 from ...kernels.vector import Vector, in_blocks, vectors
 from ...trace import Incident, Operations
-from . import frames as f
-from .admission import Parse, Refusal
-from .averages import Average, Averages, KnownPeer
 from .config import RunConfig
-from .events import Link, Save, Store
 from .host import HostMachine, NotFiniteRefusal
-from .parcel import Payload
-from .peer_models import PeerModels
-from .sessions import Session, State
+from .hosting.admission import Parse, Refusal
+from .hosting.averages import Average, Averages, KnownPeer
+from .hosting.peer_models import PeerModels
+from .hosting.sessions import Session, State
+from .tensors.parcel import Payload
+from .wire import frames as f
+from .wire.events import Link, Save, Store
 
 MAX_ROUNDS_AHEAD = 10_000
 """The first round of a newcomer may be at most this many rounds after the first one that is open to it."""

@@ -25,14 +25,25 @@ from ...core.tree import finite
 from ...kernels.vector import vectors
 from ...model.layout import Layout
 from ...trace import Incident, Notice
-from . import frames as f
-from .admission import Admission, NumberInUse, OtherKind, Parse, Refusal
-from .calls import Calls
+from .accounts.course import MAIN_PATIENCE, Course, End
+from .accounts.dispatcher import Dispatcher
+from .accounts.leases import Leases
+from .accounts.notes import START
+from .accounts.requests import ReadNote, WriteNote
 from .config import RunConfig
-from .course import MAIN_PATIENCE, Course, End
-from .description import ModelDescription
-from .dispatcher import Dispatcher
-from .events import (
+from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
+from .hosting.calls import Calls
+from .hosting.needs import Needs
+from .hosting.outlines import Entries, encode_changes, entries_of
+from .hosting.records import Records
+from .hosting.sessions import DUE, S, State
+from .hosting.state_transfers import StateTransfers
+from .tensors.description import ModelDescription
+from .tensors.model_state import ModelState
+from .tensors.parcel import Payload, block_digests
+from .tensors.values import RunValues, Values, overlaid
+from .wire import frames as f
+from .wire.events import (
     INFO,
     WARNING,
     Close,
@@ -48,18 +59,7 @@ from .events import (
     Store,
     Transmit,
 )
-from .form import Form
-from .leases import Leases
-from .model_state import ModelState
-from .needs import Needs
-from .notes import START
-from .outlines import Entries, encode_changes, entries_of
-from .parcel import Payload, block_digests
-from .records import Records
-from .requests import ReadNote, WriteNote
-from .sessions import DUE, S, State
-from .state_transfers import StateTransfers
-from .values import RunValues, Values, overlaid
+from .wire.form import Form
 
 OUTLINE_INTERVAL = 30.0
 """Seconds between two outlines for a worker that has to copy its model for each."""

@@ -30,9 +30,15 @@ from ...core.periodic import is_timed
 from ...core.rounds import StepTimes
 from ...core.tree import finite
 from ...kernels.vector import Vector
-from . import frames as f
-from .delivery import Delivery, Identity
-from .events import (
+from .accounts.minibatches import Lease
+from .accounts.requests import Handback, HostRequest, LeaseRequest, Response
+from .accounts.shared_rates import SharedRates
+from .peers.delivery import Delivery, Identity
+from .peers.mailbox import Forms, Mailbox
+from .peers.reduce import IncarnationLost, Reducer
+from .tensors.parcel import Payload
+from .wire import frames as f
+from .wire.events import (
     Close,
     Closed,
     DeadlinePassed,
@@ -48,13 +54,7 @@ from .events import (
     Store,
     Transmit,
 )
-from .form import Form
-from .mailbox import Forms, Mailbox
-from .minibatches import Lease
-from .parcel import Payload
-from .reduce import IncarnationLost, Reducer
-from .requests import Handback, HostRequest, LeaseRequest, Response
-from .shared_rates import SharedRates
+from .wire.form import Form
 
 T = TypeVar("T")
 

@@ -38,17 +38,17 @@ from ...kernels import compiler
 from ...kernels.vector import Vector, in_blocks, is_large, sample, vectors
 from ...kernels.visits import transaction, unpacker
 from ...trace import Incident, Notice, Operations
-from . import frames as f
-from .admission import Parse, Refusal
+from .accounts.requests import Grant
 from .config import RunConfig
-from .events import INFO, Link, Store
-from .form import Form
 from .host import HostMachine, NotFiniteRefusal
-from .outlines import numbers_of, with_numbers
-from .parcel import Parcel, Payload, block_digests
-from .requests import Grant
-from .screen import STRIKES, Screen, Verdict, length_of
-from .sessions import Session, State
+from .hosting.admission import Parse, Refusal
+from .hosting.outlines import numbers_of, with_numbers
+from .hosting.screen import STRIKES, Screen, Verdict, length_of
+from .hosting.sessions import Session, State
+from .tensors.parcel import Parcel, Payload, block_digests
+from .wire import frames as f
+from .wire.events import INFO, Link, Store
+from .wire.form import Form
 
 GAP_SAMPLE = 1 << 16
 """Parameters of a large model at which the gap is measured."""

@@ -12,9 +12,9 @@ from ...core.loops import Loop, flushing_loop, hurried_loop, returning_loop
 from ...core.method import Message
 from ...core.tree import leaves
 from ...errors import Diverged, LinkLost
-from ..protocol.frames import Progress
-from ..protocol.minibatches import Opening
-from ..protocol.requests import AskStandby, Grant, LeaseRequest, Noted
+from ..protocol.accounts.minibatches import Opening
+from ..protocol.accounts.requests import AskStandby, Grant, LeaseRequest, Noted
+from ..protocol.wire.frames import Progress
 from .lease_book import Stage
 from .standalone import StandaloneServer
 from .worker import Worker

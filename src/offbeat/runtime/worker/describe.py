@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from ..._base.log import WORKER
 from ...core.problem import Problem
 from ...model.layout import Layout, layout_of, task_layout, unwrapped
-from ..protocol.description import ModelDescription
+from ..protocol.tensors.description import ModelDescription
 from .gpus import describe_devices, unused_gpu
 from .recorder import CopyRecorder
 

@@ -22,12 +22,12 @@ from ...core.tree import leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected, UpdateRefused
 from ...trace import Trace
 from ..io.system import SYSTEM, System
-from ..protocol.done import Tally
-from ..protocol.frames import Progress
-from ..protocol.minibatches import TASK, Lease, Opening, RunRound, remedy
-from ..protocol.requests import A, Bulletin, CheckIn, Grant, HostRequest, LeaseRequest
-from ..protocol.shared_rates import SharedRates, newer
-from ..protocol.values import Values
+from ..protocol.accounts.done import Tally
+from ..protocol.accounts.minibatches import TASK, Lease, Opening, RunRound, remedy
+from ..protocol.accounts.requests import A, Bulletin, CheckIn, Grant, HostRequest, LeaseRequest
+from ..protocol.accounts.shared_rates import SharedRates, newer
+from ..protocol.tensors.values import Values
+from ..protocol.wire.frames import Progress
 from .host_link import HostLink
 from .lease_book import LeaseBook, Stage, Ticket
 

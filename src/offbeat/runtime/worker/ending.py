@@ -15,10 +15,10 @@ from torch import Tensor
 
 from ...core.fragments import Fragments
 from ...errors import LinkLost
-from ..protocol import frames as f
-from ..protocol.done import Tally
-from ..protocol.form import Form
-from ..protocol.requests import note_request
+from ..protocol.accounts.done import Tally
+from ..protocol.accounts.requests import note_request
+from ..protocol.wire import frames as f
+from ..protocol.wire.form import Form
 from ..rendezvous import Rendezvous
 from .driver import Driver
 from .host_link import HostLink

@@ -19,7 +19,7 @@ from ...core.periodic import PeriodicMethod
 from ...core.server_optimizer import served_with
 from ...core.shares import for_share, sends_shares
 from ...kernels.home import Home
-from ..protocol.admission import OtherKind, Parse
+from ..protocol.hosting.admission import OtherKind, Parse
 from ..rendezvous import Rendezvous
 from .clocked_worker import ClockedWorker
 from .copy_writer import CopyWriter

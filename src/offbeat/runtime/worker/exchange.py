@@ -22,12 +22,12 @@ from ...kernels import blocks, compiler
 from ...kernels.home import Home
 from ...kernels.vector import Vector, dense, evaluate, is_large
 from ..io.incoming import Incoming
-from ..protocol import frames as f
-from ..protocol.form import Form
-from ..protocol.parcel import Parcel, Payload, block_digests
-from ..protocol.requests import A, Grant, HostRequest, LeaseRequest
+from ..protocol.accounts.requests import A, Grant, HostRequest, LeaseRequest
 from ..protocol.server import VisitForms, forms, vector_lengths
-from ..protocol.values import Values
+from ..protocol.tensors.parcel import Parcel, Payload, block_digests
+from ..protocol.tensors.values import Values
+from ..protocol.wire import frames as f
+from ..protocol.wire.form import Form
 from .driver import Terms
 from .host_link import HostLink, exclusive
 from .joining import Applicant

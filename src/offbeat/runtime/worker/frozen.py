@@ -1,4 +1,4 @@
-"""A worker's frozen parameters and buffers, which are equal at all workers. `protocol.model_state` is the host's part.
+"""A worker's frozen parameters and buffers, which are equal at all workers. `protocol.tensors.model_state` is the host's part.
 
 They are compared by digests, and a worker receives those that differ from the first worker's.
 
@@ -20,11 +20,11 @@ from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
 from ...model.layout import local, unwrapped_name
-from ..protocol.description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, TensorChange
-from ..protocol.digests import digest, digest_and_sum
-from ..protocol.frames import StateTensor
-from ..protocol.model_state import shaped
-from ..protocol.tensor_bytes import as_bytes, parts
+from ..protocol.tensors.description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, TensorChange
+from ..protocol.tensors.digests import digest, digest_and_sum
+from ..protocol.tensors.model_state import shaped
+from ..protocol.tensors.tensor_bytes import as_bytes, parts
+from ..protocol.wire.frames import StateTensor
 from .ranks import RankGroup
 
 SAMPLE = 1 << 16

@@ -21,13 +21,13 @@ from ...kernels import background
 from ..io.network import ProcessNetwork
 from ..io.reactor import Owner
 from ..io.system import SYSTEM, System
-from ..protocol import frames as f
-from ..protocol.description import StateAccount
-from ..protocol.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
-from ..protocol.parcel import Payload
-from ..protocol.progress import INTERVAL, TransferProgress
-from ..protocol.requests import A, HostRequest, Response
-from ..protocol.tensor_bytes import offsets, part_size
+from ..protocol.accounts.requests import A, HostRequest, Response
+from ..protocol.tensors.description import StateAccount
+from ..protocol.tensors.parcel import Payload
+from ..protocol.tensors.tensor_bytes import offsets, part_size
+from ..protocol.wire import frames as f
+from ..protocol.wire.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
+from ..protocol.wire.progress import INTERVAL, TransferProgress
 from ..rendezvous import Address, Rendezvous, resolve
 from .frozen import FrozenState
 

@@ -19,10 +19,10 @@ from ...core.method import Method
 from ...core.rates import local_rule
 from ...errors import LinkLost, NumberTaken
 from ..io.network import ProcessNetwork
-from ..protocol import frames as f
-from ..protocol.admission import OtherKind, Parse
-from ..protocol.needs import PROCESS, training_copies, worker_shortage
-from ..protocol.wire import DTYPES
+from ..protocol.hosting.admission import OtherKind, Parse
+from ..protocol.hosting.needs import PROCESS, training_copies, worker_shortage
+from ..protocol.wire import frames as f
+from ..protocol.wire.framing import DTYPES
 from ..rendezvous import Rendezvous, Waiting
 from .describe import Introduction
 from .frozen import FrozenState

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
-from ..protocol.minibatches import Key, Lease, Opening
-from ..protocol.requests import Handback
+from ..protocol.accounts.minibatches import Key, Lease, Opening
+from ..protocol.accounts.requests import Handback
 
 SHOWN = 32
 """How many examples of a minibatch are listed in a message."""

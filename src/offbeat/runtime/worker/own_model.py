@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from ...kernels.home import Home
-from ..protocol.wire import DTYPES
+from ..protocol.wire.framing import DTYPES
 
 
 class OwnModel:

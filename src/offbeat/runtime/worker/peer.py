@@ -19,13 +19,13 @@ from ...errors import Diverged, LinkLost
 from ...kernels.vector import Vector, sample
 from ...trace import Trace
 from ..io.network import TLS, Listener
-from ..protocol import frames as f
-from ..protocol.events import Effect
-from ..protocol.form import Form
-from ..protocol.minibatches import remedy
-from ..protocol.parcel import block_digests
+from ..protocol.accounts.minibatches import remedy
+from ..protocol.accounts.requests import A, Bulletin, Grant, Handback, HostRequest, LeaseRequest
 from ..protocol.peer import PeerMachine, PeerState, spent
-from ..protocol.requests import A, Bulletin, Grant, Handback, HostRequest, LeaseRequest
+from ..protocol.tensors.parcel import block_digests
+from ..protocol.wire import frames as f
+from ..protocol.wire.events import Effect
+from ..protocol.wire.form import Form
 from ..rendezvous import resolve
 from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
 from .host_link import HostLink, checked_answer, exclusive

@@ -24,7 +24,7 @@ from ...errors import LinkLost, MessageRejected
 from ...kernels import blocks, pages
 from ...kernels.batch import peek
 from ...kernels.vector import Vector
-from ..protocol.frames import Corrupt
+from ..protocol.wire.frames import Corrupt
 
 T = TypeVar("T")
 

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from ..io.actor import Actor
 from ..io.network import TLS, ProcessNetwork
 from ..io.reactor import Owner
-from ..protocol import frames as f
-from ..protocol.calls import detour
-from ..protocol.delivery import Identity
-from ..protocol.events import Closed, Connect, Effect, Event, Link, Opened, Received
-from ..protocol.handshake import Lane
+from ..protocol.hosting.calls import detour
 from ..protocol.peer import PeerMachine
+from ..protocol.peers.delivery import Identity
+from ..protocol.wire import frames as f
+from ..protocol.wire.events import Closed, Connect, Effect, Event, Link, Opened, Received
+from ..protocol.wire.handshake import Lane
 
 CONNECT_TIMEOUT = 4.0
 """Seconds within which another peer's machine must accept a connection. TCP has tried three times by then."""

@@ -18,10 +18,10 @@ from torch import Tensor
 
 from ...core.method import ServerMethod
 from ...kernels.vector import Vector
-from ..protocol import frames as f
-from ..protocol.description import StateAccount
-from ..protocol.model_state import ModelState
-from ..protocol.outlines import Entries, decode_changes, outline_of
+from ..protocol.hosting.outlines import Entries, decode_changes, outline_of
+from ..protocol.tensors.description import StateAccount
+from ..protocol.tensors.model_state import ModelState
+from ..protocol.wire import frames as f
 from .driver import Driver
 from .frozen import FrozenState
 from .host_link import HostLink

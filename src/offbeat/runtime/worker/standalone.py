@@ -18,13 +18,13 @@ from ...core.tree import finite
 from ...errors import MessageRejected
 from ...kernels.vector import evaluate
 from ...kernels.visits import transaction
-from ..protocol.dispatcher import Dispatcher
-from ..protocol.frames import Progress
-from ..protocol.leases import Leases
-from ..protocol.minibatches import remedy
-from ..protocol.requests import A, Grant, HostRequest, LeaseRequest
+from ..protocol.accounts.dispatcher import Dispatcher
+from ..protocol.accounts.leases import Leases
+from ..protocol.accounts.minibatches import remedy
+from ..protocol.accounts.requests import A, Grant, HostRequest, LeaseRequest
 from ..protocol.server import set_numbers
-from ..protocol.values import Values
+from ..protocol.tensors.values import Values
+from ..protocol.wire.frames import Progress
 from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
 from .exchange import Exchange
 from .lease_book import Stage

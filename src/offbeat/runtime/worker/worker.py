@@ -15,8 +15,8 @@ from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, las
 from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...core.tree import finite
 from ...errors import LinkLost, UpdateRefused
-from ..protocol.frames import Progress
-from ..protocol.requests import A, Grant, Handback, HostRequest, LeaseRequest, NoteText, WriteNote
+from ..protocol.accounts.requests import A, Grant, Handback, HostRequest, LeaseRequest, NoteText, WriteNote
+from ..protocol.wire.frames import Progress
 from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
 from .exchange import Exchange
 from .host_link import HostLink

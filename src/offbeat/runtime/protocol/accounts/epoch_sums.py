@@ -1,0 +1,75 @@
+"""Numbers that workers have added up over their shares of a pass, for `Replica.reduce`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from ..fields import Count
+
+MAX_NUMBERS, KEPT = 1 << 16, 256
+"""The most numbers in one sum, and the most sums that a host keeps."""
+LIMIT = 1 << 63
+"""Integers are exact below this size."""
+
+
+class Part(NamedTuple):
+    """One worker's part of a sum."""
+
+    key: tuple[int, int]  # of the pass
+    label: Annotated[str, Meta(max_length=200)]  # which sum of that pass this is
+    minibatches: float  # that it covers
+    of: float  # the minibatches of the pass; 0: unknown
+    numbers: Annotated[tuple[int | float, ...], Meta(max_length=MAX_NUMBERS)]
+    skipped: Count = 0  # of its minibatches, which other workers have got too
+    is_doubtful: bool = False  # whether it covers minibatches that are void, or of other passes
+
+
+class Whole(NamedTuple):
+    """The sum of the parts that have arrived."""
+
+    minibatches: float  # that it covers
+    numbers: tuple[int | float, ...]
+    awaited: Sequence[Count]  # workers whose parts may still come
+    absent: Sequence[Count]  # workers that were given minibatches of the pass, and have sent no part
+    is_repeated: bool = False  # whether it may cover a minibatch twice
+
+
+class EpochSums:
+    """The parts of the last `KEPT` sums."""
+
+    def __init__(self) -> None:
+        self._parts: dict[tuple[tuple[int, int], str], dict[int, Part]] = {}
+        self._takers: dict[tuple[int, int], set[int]] = {}
+
+    def note_taker(self, key: tuple[int, int], worker: int) -> None:
+        """Record that a worker was given minibatches of the pass ``key``."""
+        self._takers.setdefault(key, set()).add(worker)
+        if len(self._takers) > KEPT:
+            del self._takers[next(iter(self._takers))]
+
+    def add(self, worker: int, part: Part, present: Iterable[int]) -> Whole:
+        """The sum of all parts so far, in which this one replaces an earlier one of ``worker``. The ``present`` workers
+        have not gone beyond the pass. Raises ``ValueError`` if the parts have different lengths."""
+        parts = self._parts.setdefault((part.key, part.label), {})
+        for other, theirs in parts.items():
+            if other != worker and len(theirs.numbers) != len(part.numbers):
+                raise ValueError(
+                    f"reduce: this worker passes {len(part.numbers)} numbers, and worker {other} {len(theirs.numbers)}: "
+                    "make the same calls in the same order everywhere, or give each a name"
+                )
+        parts[worker] = part
+        if len(self._parts) > KEPT:
+            del self._parts[next(iter(self._parts))]
+        ordered = [parts[w] for w in sorted(parts)]
+        sums = map(sum, zip(*(each.numbers for each in ordered), strict=True))
+        covered, absent = sum(each.minibatches for each in ordered), self._takers.get(part.key, set()) - parts.keys()
+        is_short = covered < (part.of or math.inf)
+        awaited = [w for w in present if w in absent or (is_short and w not in parts)]
+        has_surplus = covered - sum(each.skipped for each in ordered) > (part.of or math.inf)
+        numbers = tuple(n if abs(n) < LIMIT else float(n) for n in sums)
+        is_repeated = has_surplus or any(each.is_doubtful for each in ordered)
+        return Whole(covered, numbers, sorted(awaited), sorted(absent), is_repeated)

@@ -1,0 +1,289 @@
+"""What a worker can ask of its host, apart from the method's messages: one class for each request, and for its answer.
+
+A request travels in the frame `AskHost`, and its answer in `HostAnswer`. A `LeaseRequest` and its `Grant` may also
+travel with a message and its reply. Whatever their job, each request takes a `Handback` along, and each answer a
+`Bulletin`. `dispatcher` passes each request to the part of the host that owns its job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Generic, NamedTuple, Self, TypeVar, get_args
+
+import msgspec
+
+from ...._base.log import printable
+from .done import Done, Tally
+from .epoch_sums import Part, Whole
+from .minibatches import Lease, Opening, RunRound
+from .samples import Sample
+from .shared_rates import SharedRates
+
+
+class Handback(NamedTuple):
+    """What the host does not know yet about a worker's leases and passes."""
+
+    returned: Sequence[Lease] = ()
+    """Minibatches that it will not use."""
+    skipped: Sequence[Lease] = ()
+    """Minibatches that its script has begun, and that have led to no step."""
+    failed: Sequence[Lease] = ()
+    """Minibatches whose gradient was not finite. A report might come only after their pass, too late for a retry."""
+    trained: Sequence[Opening] = ()
+    """Passes in which its script has taken a step."""
+    finished: Sequence[Opening] = ()
+    """Passes that it has completed. A host that has resumed from a snapshot may not know this."""
+
+
+class Bulletin(msgspec.Struct, array_like=True):
+    """What the host tells a worker with any answer."""
+
+    refused: str = ""
+    """Why the request is refused, or why the worker must stop; else empty. The answer then has no content."""
+    warning: str = ""
+    """A warning for the worker's log, or empty."""
+    shared_rates: SharedRates | None = None
+    """The newest learning rates that a script has set; None if none has."""
+    others: Tally = Tally()
+    """The totals of all other workers."""
+    wants_sample: bool = False
+    """Whether the worker is to send `CompareData` for its present data, to decide about a newcomer's."""
+    is_doubted: bool = False
+    """Whether such a comparison is pending for this worker's data."""
+    waits: bool = False
+    """Whether the worker is to ask again, since the run has no use for it yet. The answer then has no content."""
+    front: Lease | None = None
+    """The last minibatch that the run would have committed, if it had taken those of the worker's data in order."""
+    round: RunRound = RunRound()
+    """By which the worker knows how far beyond the `front` the others may be."""
+
+    def __post_init__(self) -> None:
+        self.refused = self.refused and printable(self.refused)  # it becomes the text of an exception
+
+
+class Response(msgspec.Struct, array_like=True, kw_only=True, tag=True):
+    """The base of all answers. Each can be made without arguments, and then says nothing."""
+
+    bulletin: Bulletin = msgspec.field(default_factory=Bulletin)
+
+
+A = TypeVar("A", bound=Response)
+
+
+class HostRequest(msgspec.Struct, Generic[A], array_like=True, kw_only=True, tag=True):
+    """The base of all requests. ``A`` is the class of the answer."""
+
+    handback: Handback = Handback()
+
+    @property
+    def answer_kind(self) -> type[A]:
+        """The class of the answer."""
+        kind: type[A] = get_args(self.__orig_bases__[0])[0]  # type: ignore[attr-defined]
+        return kind
+
+    def carrying(self, handback: Handback) -> Self:
+        """This request with ``handback``."""
+        return msgspec.structs.replace(self, handback=handback)
+
+
+class Noted(Response):
+    """The answer to a request that needs no other."""
+
+
+class CheckIn(HostRequest[Noted]):
+    """Only delivers the `Handback`, and gets the `Bulletin`."""
+
+
+# minibatches
+
+
+class Grant(Response):
+    """The minibatches that a worker gets."""
+
+    leases: Sequence[Lease] = ()
+    order: str = ""
+    """The `Opening.order` of the pass of these leases, if it differs from the worker's; else empty."""
+    wait: bool = False
+    """Whether to ask again: nothing is left now, but other workers are at this pass or a later one."""
+
+
+class LeaseRequest(HostRequest[Grant]):
+    """Requests minibatches."""
+
+    opening: Opening | None = None
+    """The pass from which the worker takes minibatches from now on; None: as before."""
+    minibatches: int = 0
+    served: bool = True
+    """Whether its present loop has had a minibatch already."""
+    this_pass_only: bool = False
+    """Whether it accepts only minibatches of that pass."""
+    ahead: bool = False
+    """Whether the minibatches are a reserve. The worker then gets at most its share of what is left of its pass."""
+    pace: float = 0.0
+    """Its share of the run's steps, up to a factor that all workers have in common; 0: the shares are equal."""
+    is_last: bool = False
+    """Whether the worker would wait for the minibatches that others hold, because no later pass could make up for them."""
+
+
+class AskStandby(HostRequest[Noted]):
+    """Asks whether the worker is to stand by, or to go on doing so. Only a `ClockedServerMachine` says so."""
+
+
+# passes
+
+
+class PassRequest(HostRequest[A]):
+    """The base of the requests about one pass. Each also opens it: the worker takes minibatches from it from now on."""
+
+    opening: Opening
+
+
+class PassPlace(Response):
+    """Where the run is in a pass without a length."""
+
+    first: int = 0
+    """The `Opening.first` of the first worker that has opened it."""
+    streamed: Sequence[tuple[int, int, int]] = ()
+    """Of a stream: partitions, each as i, n, and the index of the item after the last one used."""
+    is_past: bool = False
+    """Of a stream: whether the worker was at a later pass before it was restarted."""
+
+
+class AskPlace(PassRequest[PassPlace]):
+    """Requests where the run is in a pass without a length."""
+
+
+class EndPass(PassRequest[Noted]):
+    """Reports that the worker has reached the end of the pass, which has ``length`` minibatches."""
+
+    length: int
+
+
+class SkipFirst(PassRequest[Noted]):
+    """Reports that the script leaves out the first ``minibatches`` of the pass."""
+
+    minibatches: int
+    is_start: bool = False
+    """Whether they were used before the run, according to a checkpoint. A run that has begun ignores that."""
+
+
+class KeepLast(PassRequest[Noted]):
+    """Requests that the last minibatch of the pass be kept for worker 0."""
+
+
+class CompareData(PassRequest[Noted]):
+    """Sends a ``sample`` of data over which the worker has had no pass before, or because `Bulletin.wants_sample`."""
+
+    sample: Sample
+
+
+# the course of the run
+
+
+class RunEpoch(Response):
+    """The epoch that the run is in."""
+
+    epoch: int = 0
+    stopped: bool = False
+    """Whether a worker has ended the run for all."""
+    complete: bool = False
+    """Whether all minibatches of the run are used or leased."""
+
+
+class AskEpoch(HostRequest[RunEpoch]):
+    """Requests the run's epoch."""
+
+    epochs: int = 0
+    """How many epochs the worker's script trains for; 0: unknown."""
+
+
+class StopRun(HostRequest[Noted]):
+    """Ends the run for all workers."""
+
+
+class DoneSoFar(Response):
+    """The minibatches that are in the run's model."""
+
+    done: Done = Done(0, 0, 0, ())
+
+
+class AskDone(HostRequest[DoneSoFar]):
+    """Requests what is done of a ``series`` of passes, for a script's own checkpoint."""
+
+    series: int
+
+
+class ContinueFrom(HostRequest[DoneSoFar]):
+    """Reports what was ``done`` before the run, according to a script's checkpoint. A run that has begun ignores it."""
+
+    done: Done
+
+
+# what scripts share
+
+
+class NoteText(Response):
+    """The text of a note; empty if there is none."""
+
+    text: str = ""
+
+
+class ReadNote(HostRequest[NoteText]):
+    """Requests the note of this ``name``: see `notes`."""
+
+    name: str
+
+
+class WriteNote(HostRequest[NoteText]):
+    """Sets the note of this ``name``, and requests its text afterwards."""
+
+    name: str
+    text: str
+    keeps_earlier: bool = False
+    """Whether ``text`` is dropped if that note has one."""
+
+
+def note_request(name: str, text: str | None, keeps_earlier: bool = False) -> HostRequest[NoteText]:
+    """The request for a note, which sets it first if there is a ``text``."""
+    return ReadNote(name) if text is None else WriteNote(name, text, keeps_earlier)
+
+
+class Tell(HostRequest[Noted]):
+    """Sends a warning for the terminals at once. One in a report would be lost with its round."""
+
+    text: Annotated[str, msgspec.Meta(max_length=2000)]
+
+
+class ShareRates(HostRequest[Noted]):
+    """Reports learning ``rates`` that the worker's script has set, for all workers."""
+
+    rates: SharedRates
+
+
+class SumSoFar(Response):
+    """A sum, as far as workers have sent their parts."""
+
+    whole: Whole = Whole(0.0, (), (), ())
+
+
+class AddPart(HostRequest[SumSoFar]):
+    """Sends the worker's ``part`` of a sum, and requests the whole."""
+
+    part: Part
+
+
+class OwnTally(Response):
+    """The totals of the worker that has asked, over all its incarnations."""
+
+    tally: Tally = Tally()
+
+
+class AskTally(HostRequest[OwnTally]):
+    """Requests the worker's own totals. Those of the others are in each `Bulletin`."""
+
+
+AnyRequest = (
+    CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
+    | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell
+)  # fmt: skip
+AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally

@@ -1,0 +1,293 @@
+"""Decides whether a process may join a run.
+
+All workers must train the same model with the same method. The first one determines what the launcher has left open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import torch
+
+from ....auto.choice import Automatic
+from ....core.clocked import ClockedMethod
+from ....core.descent import Rule
+from ....core.fragments import Contiguous, Fragments, tensors_of
+from ....core.groups import form_difference, grouped
+from ....core.method import Method, ServerMethod
+from ....core.old_names import with_earlier_defaults
+from ....core.rates import local_rule
+from ....core.server_optimizer import served_with
+from ....model.layout import Layout, ParameterEntry
+from ..config import RunConfig
+from ..tensors.description import ModelDescription, difference
+from ..wire.frames import Hello
+from ..wire.framing import DTYPES
+
+Parse = Callable[[str], Any]
+"""Makes a method or a task from its ``repr``."""
+
+
+class Refusal(ValueError):
+    """A worker or one of its messages is not accepted. The run continues unchanged."""
+
+    code = "refused"
+    """`Refused.code`, which tells the worker how to react."""
+
+
+class NumberInUse(Refusal):
+    """The number that a worker must have belongs to another living process. The worker tries again for a while."""
+
+    code = "taken"
+    logged = False
+    """Whether an earlier attempt of the same process is in the log."""
+
+
+class OtherKind(ValueError):
+    """The run's method needs another kind of host, or of worker, than this process is."""
+
+    def __init__(self, method: Method, first: bool = False) -> None:
+        """``first``: the run's first worker has just named the method, so the host has to change."""
+        super().__init__(f"the run's method is {method!r}, which is of another kind than this process can run")
+        self.method, self.first = method, first
+
+
+class Admission:
+    """What all workers of a run have in common: method, problem and model."""
+
+    def __init__(self, config: RunConfig, parse: Parse, kind: type[Method]) -> None:
+        """``parse`` makes an object from its ``repr``. ``kind`` is the base class of methods that the host can run."""
+        self.config, self.parse, self.kind = config, parse, kind
+        self.logged_refusals: set[tuple[int, str]] = set()  # (number, process) of each `NumberInUse` that is in the log
+        self.reset()
+
+    def reset(self) -> None:
+        """Reset to the launcher's settings. The next worker to join determines the rest."""
+        self.method = self.config.method
+        self.optimizer: Rule | None = None  # the settings of the scripts' optimizer, if the server steps by them
+        self.automatic: Automatic | None = None  # if it was named: `method` is then what it stands for
+        self.optimizer_name = ""  # see `Hello.optimizer_name`; of the first worker
+        self.problem = ""
+        self.resumed = False
+        self.default = False  # whether the run began with the default method of its script
+        self.default_expected = False  # whether workers get a warning if they have another default
+        self.layout: Layout = []
+        self.layout_open = False  # whether the run was resumed without its layout, which the next worker tells
+        self.parameters = 0  # of this host's part of the model
+        self.whole = 0  # parameters of the model of which that part is a share (`core.fragments`); 0: it is none
+        self.dtype = torch.float32
+        self.description = ModelDescription()
+
+    @property
+    def served(self) -> Method:
+        """The method as the host runs it: with the settings of the scripts' optimizer."""
+        assert self.method is not None
+        return served_with(self.method, self.optimizer)
+
+    @property
+    def named(self) -> Method | None:
+        """The method as launcher and scripts name it."""
+        return self.automatic or self.method
+
+    @property
+    def is_clocked(self) -> bool:
+        """Whether the run needs a `ClockedServerMachine`."""
+        return isinstance(self.method, ClockedMethod)
+
+    def optimizer_header(self) -> dict[str, str]:
+        """The entries of a trace's header about the script's optimizer. Empty if the method does not step by it."""
+        rule = None if self.named is None else local_rule(self.named)
+        if not self.optimizer_name or (rule is None and self.optimizer is None):
+            return {}
+        return {"optimizer": self.optimizer_name} | ({} if rule is None else {"replaced_rule": repr(rule)})
+
+    def agree(self, hello: Hello) -> str:
+        """Raise `Refusal` or `OtherKind` if a worker does not fit the run. The first worker determines what is still
+        open. Returns a warning for the worker's log, or an empty text."""
+        if hello.shard != self.config.shard:
+            raise Refusal(f"this server has shard {self.config.shard}, and the worker requests {hello.shard}")
+        self._agree_on_method(hello)
+        assert self.method is not None
+        if isinstance(self.method, Automatic):
+            self.automatic, self.method = self.method, self.method.adding()
+        is_served = isinstance(self.method, ServerMethod)
+        if not hello.address and not is_served:
+            raise OtherKind(self.method)
+        dtype, parameters = DTYPES[hello.dtype], hello.parameters
+        valid = all(len(shape) <= 64 and min(shape, default=0) >= 0 for _, shape in hello.layout)
+        layout = hello.layout if valid else []
+        description = hello.description if valid else ModelDescription()
+        if defect := description.defect(layout):
+            raise Refusal(f"{defect}: install the same versions of offbeat and torch everywhere")
+        try:
+            fragments = self._divide(parameters, layout)
+        except ValueError as error:
+            raise Refusal(str(error)) from None
+        if hello.whole and not (parameters := sum(fragments.of_share(*self.config.shard).sizes)):
+            raise Refusal(
+                f"{self.config.shard[1]} servers are too many for the worker's model: it exchanges "
+                f"{max(fragments.sizes):,} parameters at a time, and each server needs at least one"
+            )
+        if self.parameters and (parameters, dtype) != (self.parameters, self.dtype):
+            raise Refusal(
+                f"the worker's model has {parameters:,} parameters of {dtype}, the run's has {self.parameters:,} of "
+                f"{self.dtype}: start the same script everywhere"
+            )
+        if self.parameters and not self.layout_open and (different := difference(layout, self.layout)):
+            raise Refusal(
+                f"{different}: names, shapes and order must be the same everywhere, so start the same script, and make "
+                "no modules in the order of a set, which differs between processes"
+            )
+        if different := description.difference(self.description, layout):
+            raise Refusal(f"{different}: load the model with the same dtype everywhere")
+        if self.parameters and hello.problem != self.problem:
+            ours, theirs = (text[:300] or "a script of its own" for text in (self.problem, hello.problem))
+            raise Refusal(f"the worker trains {theirs}, and the run {ours}: give the same task and settings everywhere")
+        self._agree_on_optimizer(hello)
+        is_default = not hello.method and hello.default == repr(self.named)
+        if not self.parameters:
+            self.parameters, self.dtype, self.layout, self.problem = parameters, dtype, layout, hello.problem
+            self.whole, self.default = hello.parameters if hello.whole else 0, is_default
+        self.optimizer_name = self.optimizer_name or hello.optimizer_name
+        if self.layout_open:
+            self.layout, self.layout_open = layout, False
+        if not self.description.dtypes or (description.names and not self.description.names):  # see `resume`
+            self.description = description
+        if self.default_expected and hello.default and not (hello.method or is_default):
+            return (
+                f"the script's default method is now {hello.default[:300]}, and has no effect: the resumed run continues "
+                f"with {self.method!r}"
+            )
+        if hello.method not in ("", repr(self.named)):
+            return f"the resumed run keeps the defaults with which it has begun: {self.method!r}"
+        return ""
+
+    def model_fragments(self) -> Fragments:
+        """The fragments of the workers' model."""
+        return self._divide(self.whole or self.parameters, self.layout)
+
+    def fragments(self) -> Fragments:
+        """The fragments of this host's vector."""
+        return self.model_fragments().of_share(*self.config.shard) if self.whole else self.model_fragments()
+
+    def _divide(self, d: int, layout: Layout) -> Fragments:
+        if isinstance(self.method, ServerMethod):
+            return self.method.divide(d, dict(layout))
+        return Contiguous().divide(tensors_of(dict(layout), d), 1)
+
+    def _agree_on_method(self, hello: Hello) -> None:
+        text = hello.method
+        if self.method is not None:
+            if text and repr(self.named) not in (text, with_earlier_defaults(text) if self.resumed else text):
+                raise Refusal(
+                    f"the worker's method is {text[:300]}, the run's is {self.named!r}: name it in one place only"
+                )
+            return
+        text = text or hello.default
+        if not text:
+            raise Refusal("neither the worker nor the launcher names a method: pass --method, or pass one to Replica")
+        try:
+            method = self.parse(text)
+        except ValueError as error:
+            raise Refusal(str(error)) from None
+        if not isinstance(method, Method):
+            raise Refusal(f"{text[:200]} is not a method")
+        if not isinstance(method, self.kind | Automatic):
+            raise OtherKind(method, first=True)
+        self.method = method
+
+    def _agree_on_optimizer(self, hello: Hello) -> None:
+        """The first worker determines whether the server steps by an optimizer's settings, and by which kind."""
+        assert self.method is not None
+        try:
+            is_needed = hello.optimizer and (self.optimizer is not None or isinstance(self.method, ServerMethod))
+            rule = self.parse(hello.optimizer) if is_needed else None
+            if rule is not None:
+                grouped(rule).require_size(hello.parameters)
+        except ValueError as error:
+            raise Refusal(f"the worker's optimizer: {error}") from None
+        if not self.parameters:
+            self.optimizer = rule if served_with(self.method, rule) is not self.method else None
+        elif self.optimizer is not None and (different := form_difference(rule, self.optimizer)):
+            raise Refusal(f"{different}: start the same script everywhere, and resume a run with its own optimizer")
+
+    def choose_number(
+        self, hello: Hello, alive: Mapping[int, tuple[str, bool]], joining: Mapping[int, str], finished: Collection[int]
+    ) -> int:
+        """The number for a worker: the one that it requests, if it is free or its own, else the lowest free one.
+
+        ``alive`` has for each worker that has joined its process, and whether a frame has arrived from it recently.
+        ``joining`` has the processes of workers that are about to join. ``finished`` are workers whose loops have
+        ended.
+
+        A number that a launcher has named (`Hello.named`) cannot be replaced by another one. The worker gets it if its
+        owner is silent, and so may have crashed. Otherwise `NumberInUse` is raised.
+        """
+        requested, process = hello.worker, hello.process
+        if requested is not None:
+            owner, heard = alive.get(requested, (joining.get(requested, process), requested in joining))
+            available = owner == process
+            if available or (hello.named and not heard):
+                return requested
+            if hello.named:
+                refusal = NumberInUse(
+                    f"worker {requested} is another process, which is alive: unset OFFBEAT_WORKER, or give each worker "
+                    "a number of its own"
+                )
+                refusal.logged = (requested, process) in self.logged_refusals
+                self.logged_refusals.add((requested, process))
+                raise refusal
+        taken = {*alive, *joining, *finished}
+        return next(i for i in range(len(taken) + 1) if i not in taken)
+
+    def content(self) -> dict[str, Any]:
+        """What the workers have in common, as entries of a snapshot."""
+        return {
+            "method": repr(self.method),
+            "optimizer": "" if self.optimizer is None else repr(self.optimizer),
+            "automatic": self.automatic and {"method": repr(self.automatic), "code": False},
+            "default": self.default,
+            "problem": self.problem,
+            "layout": None if self.layout_open else [tuple(entry) for entry in self.layout],
+            "parameters": self.parameters,
+            "whole": self.whole,
+            "dtype": DTYPES.index(self.dtype),
+            "shard": list(self.config.shard),
+            "description": self.description.content(),
+        }
+
+    def _is_stored_as(self, text: str) -> bool:
+        """Whether some release would have written the run's method as ``text``. It may have had fewer settings."""
+        if text in (repr(self.method), with_earlier_defaults(repr(self.method))):
+            return True
+        try:
+            return repr(self.parse(text)) == repr(self.method)
+        except ValueError:
+            return False
+
+    def resume(self, content: dict[str, Any], where: str) -> Method:
+        """Restore what the workers had in common from a snapshot's ``content``, and return the method. ``where`` names
+        the snapshot in messages. Raises ``ValueError`` if it is of another run."""
+        text = content["method"]
+        if self.method is not None and not self._is_stored_as(text):
+            raise ValueError(f"{where} is of {text}, and the run of {self.method!r}: resume with the same method")
+        if tuple(content["shard"]) != self.config.shard:
+            raise ValueError(f"{where} is of shard {content['shard']}, not of {list(self.config.shard)}")
+        if self.config.seed not in (0, content["seed"]):  # 0: the launcher names none
+            raise ValueError(f"{where} is of seed {content['seed']}, not of {self.config.seed}: leave out --seed")
+        method = self.parse(text)
+        if not isinstance(method, self.kind):
+            raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
+        self.method, self.problem, self.default, self.resumed = method, content["problem"], content["default"], True
+        self.optimizer = self.parse(rule) if (rule := content.get("optimizer")) else None
+        if automatic := content.get("automatic"):
+            self.automatic = self.parse(automatic["method"])
+        self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]
+        self.layout_open = content["layout"] is None
+        self.parameters, self.whole = content["parameters"], content["whole"]
+        self.dtype = torch.promote_types(DTYPES[content["dtype"]], torch.float32)  # format 2 may have half precision
+        # Earlier releases stored no description, and had one dtype. The next worker to join tells the rest.
+        earlier = ModelDescription([str(DTYPES[content["dtype"]])] * len(self.layout))
+        self.description = ModelDescription.restored(content.get("description") or earlier.content(), self.layout)
+        return method

@@ -1,0 +1,94 @@
+"""What a host checks of its run: all minibatches have led to steps, peers have one model, and schedules have ended.
+
+The other checks are made at once, where they apply: `samples` compares the workers' data, and `model_state` follows the
+tensors that are not trained.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from typing import NamedTuple
+
+from ..accounts.course import Course
+from ..wire.frames import Progress
+
+UNUSED = 0.01
+"""A run has failed if more than this share of its minibatches were never used."""
+APART = 0.1
+"""Models differ if their distance exceeds this fraction of how far they have moved. Processors of different kinds round
+differently, so equal steps need not give equal bits."""
+KEPT = 16
+"""Marks that wait for those of other peers."""
+
+
+class Shortfall(NamedTuple):
+    """A check that does not hold."""
+
+    text: str
+    is_failure: bool  # else the script may have meant it
+
+
+class Checks:
+    """Of one run."""
+
+    def __init__(self, course: Course) -> None:
+        self.course, self.leases = course, course.leases
+        self.findings: list[str] = []
+        """What other checks have found incomplete."""
+        self._unfinished: dict[int, bool] = {}  # the last `Progress.is_schedule_unfinished` of each worker
+        self._marks: OrderedDict[int, tuple[int, list[float]]] = OrderedDict()  # by round: the first peer, and its mark
+        self._origin: list[float] | None = None  # the first mark
+        self._parted = ""
+
+    def observe(self, worker: int, report: Progress) -> str:
+        """Take note of a report about gradients. Returns a warning if it is the first to show that models differ."""
+        self._unfinished[worker] = report.is_schedule_unfinished
+        for round, mark in report.marks if not self._parted else ():
+            other, theirs = self._marks.setdefault(round, (worker, mark))
+            self._origin = self._origin or mark
+            if len(self._marks) > KEPT:
+                self._marks.popitem(last=False)
+            if other != worker and _differ(mark, theirs, self._origin):
+                self._parted = (
+                    f"workers {min(worker, other)} and {max(worker, other)} have different models in round {round}, "
+                    "because their optimizers take different steps with the same gradients; the result is a mean of "
+                    "these models. Give all workers the same optimizer, settings and state, or name no method"
+                )
+                return self._parted
+        return ""
+
+    def shortfalls(self) -> list[Shortfall]:
+        """The checks that do not hold for a run that ends now."""
+        leases, found = self.leases, [Shortfall(self._parted, True)] if self._parted else []
+        found += [Shortfall(text, False) for text in self.findings]
+        found += [Shortfall(text, True) for text in leases.other_lengths[:1]]
+        if unused := leases.unused:
+            text = (
+                f"minibatches that were never used: {unused}. They were assigned to workers that were lost or left, "
+                "and the others had ended their loops. Resume the run to use them"
+            )
+            found.append(Shortfall(text, unused > max(1, UNUSED * leases.used)))
+        if passes := [number for _, number in leases.unopened]:
+            text = f"no worker has trained on passes {passes[0]} to {passes[-1]}: the scripts have resumed behind them"
+            found.append(Shortfall(text, any(series == 0 for series, _ in leases.unopened)))
+        if self.course.lacks_main:
+            text = "the script of worker 0 has not come to its end, so it has not saved its result. Resume the run for that"
+            found.append(Shortfall(text, False))
+        if stepless := leases.stepless:
+            total = leases.used + stepless
+            text = f"{stepless:,} of {total:,} minibatches have led to no step, because the script has skipped them"
+            found.append(Shortfall(text, False))
+        if len(self._unfinished) > 1 and any(self._unfinished.values()) and not leases.stopped:
+            text = (
+                "the learning rate schedule has not reached its end, because it has counted the steps of one "
+                "worker only: pass the scheduler to the replica, as in Replica(model, optimizer=..., scheduler=...)"
+            )
+            found.append(Shortfall(text, False))
+        return found
+
+
+def _differ(mark: list[float], other: list[float], origin: list[float]) -> bool:
+    if not len(mark) == len(other) == len(origin):
+        return True
+    return math.dist(mark, other) > APART * math.dist(mark, origin) + 1e-5 * math.hypot(*mark)

@@ -1,0 +1,314 @@
+"""What a host records about its workers: gradients, incidents such as crashes, and the use of minibatches."""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from ...._base.log import printable
+from ....auto.best import BestModel
+from ....auto.pilot import Pilot
+from ....auto.watchdog import Vitals
+from ....trace import Event as Gradient
+from ....trace import Incident, Load, Note, Notice, Traffic
+from ..accounts.course import Course
+from ..accounts.dispatcher import Dispatcher, opened_by
+from ..accounts.done import Tally
+from ..accounts.minibatches import Lease, remedy
+from ..accounts.requests import A, CompareData, HostRequest, LeaseRequest, Tell
+from ..wire import frames as f
+from ..wire.events import INFO, WARNING, Effect, Log, Record
+from .checks import Checks
+from .sessions import Session, State
+
+IN_A_ROW = 5
+"""Consecutive steps at which two workers must be equal before they count as duplicates."""
+KEPT = 1000
+"""Steps that are remembered. Duplicates are found if they are at most this many steps apart."""
+MAX_DEVICE = 400
+"""Characters of `Hello.device` that are kept."""
+MAX_NOTICES = 200
+"""How many notices are kept, and how many different warnings about workers are announced."""
+QUIET = 20
+"""How many times as long as usual a gradient takes when the log reports it."""
+AHEAD = (
+    "its script is at pass {}, and waits until the run has come there. If the run has not just gone back to a "
+    "checkpoint, the script has read a file of another training: delete that, and start it again"
+)
+
+
+class Records:
+    """The counts, the trace and the log of a run. ``emit`` takes effects, and ``clock`` returns the run's seconds."""
+
+    def __init__(
+        self, course: Course, dispatcher: Dispatcher, emit: Callable[[Effect], None], clock: Callable[[], float]
+    ) -> None:
+        self.course, self.config, self._emit, self._clock = course, course.config, emit, clock
+        self.dispatcher, self.leases = dispatcher, dispatcher.leases
+        self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
+        self.devices: dict[int, str] = {}  # the last `Hello.device` of each worker that has joined this process
+        self._warnings: set[str] = set()  # each `Hello.warning` that was announced
+        self.refused = 0  # frames and workers
+        self.last_gradient_at = 0.0  # in seconds of the run
+        self.pilot: Pilot | None = None  # once the run has begun
+        self.kept = BestModel(0)  # by the number of its snapshot; 0: none
+        self.told: set[str] = set()  # see `tell`
+        self.checks = Checks(course)
+        self.stopped: set[int] = set()  # workers that have left because they were asked to, and have not come back
+        self.sent_away: set[int] = set()  # likewise for too many bad updates
+        self.is_suspect: Callable[[int], bool] = lambda worker: False  # see `Screen.is_suspect`
+        self._duplicates = DuplicateDetector()
+
+    def add_worker(self, session: Session) -> None:
+        """Record that a worker has joined. A warning that several workers have is announced once, unless they may be
+        guests, who each must learn that it is theirs."""
+        assert session.hello is not None
+        self.devices[session.worker] = printable(session.hello.device)[:MAX_DEVICE]
+        self.stopped.discard(session.worker)
+        self.sent_away.discard(session.worker)
+        self.trace(Incident(self._clock(), session.worker, "joined"))
+        self.log(f"worker {session.worker} has joined", INFO)
+        text = session.hello.warning
+        if text and text not in self._warnings and not self.config.shard[0] and len(self._warnings) < MAX_NOTICES:
+            self._warnings.update(() if self.config.has_invitation else [text])
+            self.tell(session, text)
+
+    def answer(self, session: Session, request: HostRequest[A]) -> A:
+        """Carry out a worker's request, and return the answer.
+
+        If a run has several servers, the first one answers for all.
+        """
+        if self.config.shard[0]:
+            return request.answer_kind()
+        self.add_failures(session, request.handback.failed)
+        answer = self.dispatcher.answer(session.worker, request)
+        bulletin, opening = answer.bulletin, opened_by(request)
+        if session.worker == 0 and opening and (isinstance(request, LeaseRequest) or opening.partitions):
+            self.course.begin()
+        if session.worker in self.leases.ahead and opening:
+            session.last_active = self._clock()
+            if any(other not in self.leases.ahead and reached for other, reached in self.leases.reached.items()):
+                self.tell(session, AHEAD.format(opening.number))
+        if bulletin.refused:
+            self.refused += 1
+            self.tell(session, f"it is refused: {bulletin.refused}")
+        elif isinstance(request, Tell):
+            self.tell(session, request.text)
+        elif bulletin.warning and isinstance(request, CompareData):
+            self.tell(session, bulletin.warning)
+        elif session.warning and opening and not bulletin.waits and not bulletin.warning:
+            bulletin.warning, session.warning = session.warning, ""
+        return answer
+
+    def respond(self, session: Session, frame: f.AskHost) -> f.HostAnswer:
+        """`answer` a request that has a frame of its own."""
+        request: HostRequest[Any] = frame.request
+        return f.HostAnswer(self.answer(session, request))
+
+    def add_leases(self, session: Session, report: f.Progress, count: int = 0) -> None:
+        """Record the minibatches that a worker has used, those whose gradient was not finite, and the bytes that it
+        has sent after the ``count`` gradients of the report."""
+        if rest := sum(report.sent[count:]):
+            self.trace(Traffic(self._clock(), session.worker, "messages", rest, 0))
+        for text in () if self.config.shard[0] else report.warnings:
+            self.tell(session, text)
+        if report.is_stopped:
+            self.stopped.add(session.worker)
+        if report.used:
+            session.failures = 0
+        if report.may_return:
+            self.leases.may_return.add(session.worker)
+        if self.config.shard[0]:
+            self.leases.used += len(report.used)
+        else:
+            self.leases.offer(session.worker, report.skipped, report.trained)
+            self.leases.use(session.worker, report.used)
+            self.dispatcher.learn_rates(report.shared_rates)
+            self.add_failures(session, report.failed)
+
+    def add_failures(self, session: Session, leases: Sequence[Lease]) -> None:
+        """Record minibatches whose gradient was not finite. After its second failure a minibatch is set aside."""
+        if leases and self.is_suspect(session.worker):  # the second attempt must be another worker's
+            passes = self.leases.passes
+            again = [each for each in leases if each.key in passes and each.minibatch in passes[each.key].failed]
+            self.leases.give_back(session.worker, again)
+        aside = self.leases.fail(session.worker, leases)
+        session.failures += len(leases) - 2 * len(aside)
+        if aside:
+            self.trace(Incident(self._clock(), session.worker, "set aside", len(aside)))
+            self.warn(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
+
+    def add_gradients(
+        self,
+        session: Session,
+        step: int,
+        count: int,
+        report: f.Progress,
+        extra: dict[str, float],
+        first: Tensor | None = None,
+    ) -> None:
+        """Record ``count`` gradients of a worker, from its ``step`` on, that have just taken effect.
+
+        ``extra`` are the method's own figures, and ``first`` is the first tensor of the message, if there is one.
+        """
+        now = self.last_gradient_at = self._clock()
+        if session.worker == 0:
+            self.course.begin()
+        losses, compute, waited, rates = (
+            _padded(values, count) for values in (report.losses, report.compute, report.waited, report.rates)
+        )
+        sent, overdue = report.sent + [0] * count, set(report.overdue)
+        self._find_duplicates(session.worker, step, losses, first)
+        self.dispatcher.tallies.add(session.worker, Tally.of(losses, *map(sum, zip(*report.work, strict=True))))
+        if warning := self.checks.observe(session.worker, report):
+            self.announce(Notice(now, sum(self.steps.values()), "alarm", warning))
+        for k in range(count):
+            figures = extra if k == count - 1 else {}
+            if math.isfinite(rates[k]):
+                figures = {**figures, "lr": rates[k]}
+            if k in overdue:
+                figures = {**figures, "overdue": 1.0}
+            entry = Gradient(
+                now, session.worker, step + k, session.lag, session.gap, math.nan,
+                losses[k], compute[k], waited[k], float(sent[k]), extra=figures,
+            )  # fmt: skip
+            self.trace(entry)
+            if self.pilot is not None:
+                vitals = Vitals(losses[k], session.lag, *report.vitals.get(k, ()))
+                if alarm := self.pilot.observe(
+                    entry, vitals, report.objective, self.kept.standing if self.kept.best else None
+                ):
+                    self.announce(alarm)
+                if outlook := self.pilot.forecast(entry, self.leases.foreseen, self.leases.pass_length):
+                    self.announce(outlook)
+                self.kept.judge(self.pilot.watchdog)
+        if report.load is not None and (load := checked_load(report.load, now, session.worker)):
+            self.trace(load)
+        self.steps[session.worker] = step + count
+        self.add_leases(session, report, count)
+        session.losses.extend(loss for loss in losses if math.isfinite(loss))
+        session.moments.append((now, step + count))
+
+    def tell(self, session: Session, text: str) -> None:
+        """`announce` a warning about a worker, once, because its own log may be on another machine."""
+        self.announce_once(f"worker {session.worker}: {text}")
+
+    def announce_once(self, text: str) -> None:
+        if text not in self.told and len(self.told) < MAX_NOTICES:
+            self.told.add(text)
+            self.announce(Notice(self._clock(), sum(self.steps.values()), "warning", text))
+
+    def announce(self, notice: Notice) -> None:
+        """Put a notice into the trace and the log."""
+        self.trace(notice)
+        self.warn(notice.text)
+
+    def log_quiet(self, session: Session) -> None:
+        """Log that a living worker has taken no step for much longer than usual, and again when the time has
+        doubled. Nothing else shows that its script hangs, and other workers may wait for it. A transfer is no such time."""
+        if len(session.moments) < 2 or not (session.computing or session.state == State.COMPUTING):
+            return
+        (began, before), (last, count) = session.moments[0], session.moments[-1]
+        usual, quiet = (last - began) / max(1, count - before), self._clock() - max(last, session.last_active)
+        if quiet < session.quiet:
+            session.quiet = 0.0  # it has continued
+        if quiet > max(self.config.timeout, QUIET * usual, 2 * session.quiet):
+            session.quiet = quiet
+            self.warn(
+                f"{session.name} is alive, but its script has not taken a step for {quiet:.0f} s (usually "
+                f"{usual:.2g} s): it evaluates or saves something, or it hangs"
+            )
+
+    def _find_duplicates(self, worker: int, step: int, losses: list[float], first: Tensor | None) -> None:
+        """Warn if another worker computes the same gradients.
+
+        Losses are compared. A message without a finite loss is compared by ``first``, a tensor of it.
+        """
+        last = len(losses) - 1
+        for k, loss in enumerate(losses):
+            mark = loss if math.isfinite(loss) else sample(first) if k == last and first is not None else None
+            pair = None if mark is None else self._duplicates.compare(worker, step + k, mark)
+            if pair is not None and not self.config.shard[0]:
+                self.warn(
+                    f"workers {pair[0]} and {pair[1]} compute the same gradients: {IN_A_ROW} steps in a row "
+                    "were equal, so the work is done twice; the script sets a seed after its Replica is made, or draws "
+                    "from a generator with one seed for all: set the seed before, add replica.id to it, or take "
+                    "minibatches from replica.shard(loader)"
+                )
+
+    def add_divergence(self, session: Session, step: int, problem: str, leases: list[Lease]) -> str:
+        """Record that a worker diverged, and return a message that names the ``problem`` and the minibatches that led
+        to it."""
+        self.trace(Incident(self._clock(), session.worker, "diverged"))
+        return f"worker {session.worker}, step {step}: {problem}; {remedy(leases)}"
+
+    def trace(self, entry: Gradient | Note) -> None:
+        self._emit(Record(entry))
+
+    def log(self, text: str, level: int) -> None:
+        self._emit(Log(text, level))
+
+    def warn(self, text: str) -> None:
+        self.log(text, WARNING)
+
+    def log_refusal(self, reason: str) -> None:
+        self.refused += 1
+        self.warn(f"refused: {reason}")
+
+
+def checked_load(load: Load, seconds: float, worker: int) -> Load | None:
+    """A worker's report on the processors of its machine, with the host's time; None if its numbers are impossible."""
+    numbers = [*load[2:8], load.cores]
+    valid = all(math.isnan(n) or 0 <= n < 1e15 for n in numbers) and len(load.machine) <= 64
+    return load._replace(seconds=seconds, worker=worker) if valid else None
+
+
+def _padded(values: Sequence[float | None], count: int) -> list[float]:
+    """The first ``count`` values as numbers, with nan for missing ones."""
+    numbers = [math.nan if value is None else float(value) for value in values[:count]]
+    return numbers + [math.nan] * (count - len(numbers))
+
+
+class DuplicateDetector:
+    """Compares a mark of each step, such as its loss, between workers. Equal marks come from equal minibatches.
+
+    That happens if a script sets one seed in all processes and then draws its minibatches itself.
+    """
+
+    def __init__(self) -> None:
+        # by step and mark: the first worker that had this mark
+        self._workers: OrderedDict[int, dict[Hashable, int]] = OrderedDict()
+        # by pair of workers: the last step at which they were equal, the number of such steps in a row, and its mark
+        self._matches: dict[tuple[int, int], tuple[int, int, Hashable]] = {}
+        self._reported: set[tuple[int, int]] = set()
+
+    def compare(self, worker: int, step: int, mark: Hashable) -> tuple[int, int] | None:
+        """Record the ``mark`` of a worker's ``step``. Returns a pair of workers, once, when they have had equal marks
+        at `IN_A_ROW` consecutive steps.
+
+        A mark that equals the one of the step before does not count, because a loss may stay at 0.
+        """
+        marks = self._workers.setdefault(step, {})
+        other = marks.setdefault(mark, worker)
+        while len(self._workers) > KEPT:
+            self._workers.popitem(last=False)
+        pair = min(worker, other), max(worker, other)
+        if other == worker or pair in self._reported:
+            return None
+        last, count, before = self._matches.get(pair, (-1, 0, None))
+        count = count + 1 if last == step - 1 and before != mark else 1
+        self._matches[pair] = step, count, mark
+        if count < IN_A_ROW:
+            return None
+        self._reported.add(pair)
+        return pair
+
+
+def sample(t: Tensor) -> Hashable:
+    """Up to 63 elements, spread evenly over ``t``, that distinguish it from other tensors."""
+    flat = t if t.dim() == 1 else t.flatten()
+    return tuple(flat[:: max(1, t.numel() // 32)].tolist())

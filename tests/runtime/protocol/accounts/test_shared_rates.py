@@ -1,0 +1,33 @@
+"""A run keeps the newest learning rates that a script has set, and each answer has them."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
+from offbeat.runtime.protocol.accounts.leases import Leases
+from offbeat.runtime.protocol.accounts.requests import AskEpoch, CheckIn, ShareRates
+from offbeat.runtime.protocol.accounts.shared_rates import SharedRates
+from offbeat.runtime.protocol.wire import frames as f
+
+EARLY, LATE = SharedRates(1, 30, 7, 1, (0.1,), (1.0,)), SharedRates(2, 0, 1, 0, (0.01,), (0.1,))
+
+
+def test_the_change_that_is_latest_in_the_run_holds_and_is_in_snapshots() -> None:
+    run, resumed = Dispatcher(Leases()), Dispatcher(Leases())
+    assert run.answer(0, CheckIn()).bulletin.shared_rates is None
+    assert run.state()["rates"] is None
+    for rates, newest in ((EARLY, EARLY), (LATE, LATE), (EARLY, LATE)):
+        assert run.answer(0, ShareRates(rates)).bulletin.shared_rates == newest
+    run.learn_rates(None)  # as from a report without any
+    resumed.load(run.state())
+    assert resumed.answer(0, AskEpoch()).bulletin.shared_rates == LATE
+
+
+@pytest.mark.parametrize("rate", [-1.0, math.nan, math.inf])
+def test_a_frame_with_an_invalid_rate_is_refused(rate: float) -> None:
+    assert f.decode(f.encode(f.Progress(shared_rates=LATE))) == f.Progress(shared_rates=LATE)
+    with pytest.raises(f.Corrupt):
+        f.decode(f.encode(f.Progress(shared_rates=LATE._replace(rates=(rate,)))))
