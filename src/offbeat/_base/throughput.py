@@ -100,7 +100,7 @@ class Names(dict[int, str]):
     def of(cls, machines: Iterable[Mapping[str, Any]]) -> Names:
         """The names for the ``machines`` of a run's status. Several workers of one machine are counted from 0."""
         return cls(
-            (machine["first"] + k, machine["name"] + f"/{k}" * (machine["workers"] > 1))
+            (machine["first"] + k, f"{machine['name']}/{k}" if machine["workers"] > 1 else machine["name"])
             for machine in machines
             if "first" in machine  # earlier releases have not written it
             for k in range(machine["workers"])
@@ -226,7 +226,7 @@ class Throughput:
             said["gain"] = (
                 times(figures["mean_gain"]),
                 "on average: how much further the model moves than with the fastest worker alone"
-                + f" (last round: {', '.join(more)})" * last_round,
+                + (f" (last round: {', '.join(more)})" if last_round else ""),
             )
         return said
 

@@ -106,8 +106,10 @@ class JoinCommand(Command):
         flags["--workers"] = None if self.workers == default_workers() else self.workers
         flags["--gpus"] = f"{self.gpus:g}" if self.gpus else None
         words = [str(word) for flag in flags.items() if flag[1] for word in flag]
+        if self.trainer:
+            words.append("--trainer")
         script = [Path(self.script[0]).as_posix(), *self.script[1:]]
-        return command_line(["launch", "--invite", "--resume", *words, *["--trainer"] * self.trainer, *script])
+        return command_line(["launch", "--invite", "--resume", *words, *script])
 
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:

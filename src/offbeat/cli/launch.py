@@ -337,8 +337,10 @@ class LaunchCommand(Command):
         if unfinished and all(worker.refusal for worker in end.workers):
             err.print(f"offbeat: the run is incomplete: {unfinished}. First make the change that the error above names")
         elif unfinished:
-            flags = [*["--resume"] * (not self.resume), *["--out", str(folder)] * (self.out is None)]
-            wait = " The other machines wait." * (self.invite and end.ending is not RunOutcome.OVER)
+            flags = [] if self.resume else ["--resume"]
+            if self.out is None:
+                flags += ["--out", str(folder)]
+            wait = " The other machines wait." if self.invite and end.ending is not RunOutcome.OVER else ""
             command = command_line([argv[0], *flags, *argv[1:]])
             err.print(f"offbeat: the run is incomplete: {unfinished}.{wait} To continue it, run\n  {shown(command)}")
         if _show_verdict(trace):
@@ -426,7 +428,7 @@ def _unfinished(status: RunStatus, have_scripts_ended: bool) -> str:
         return ""
     if status.total is None:
         return f"it has ended after {content['gradients']:,} gradients"
-    cure = " (if the script is meant to end there, call replica.stop())" * have_scripts_ended
+    cure = " (if the script is meant to end there, call replica.stop())" if have_scripts_ended else ""
     return f"it has used {content['minibatches']:,} of {status.total:,} minibatches{cure}"
 
 
@@ -472,7 +474,7 @@ def _write_results(
         "command": command_line(argv),
         "failure": failure,
         "message": trace.verdict,
-        "incomplete": trace.shortfalls + [unfinished] * bool(unfinished),
+        "incomplete": [*trace.shortfalls, unfinished] if unfinished else trace.shortfalls,
         "figures": figures,
         "waiting": waiting,
         "optimizer": trace.header.get("optimizer", ""),

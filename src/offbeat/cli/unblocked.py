@@ -78,7 +78,7 @@ class Unblocked(io.RawIOBase):
             self._changed.notify_all()
             self._changed.wait_for(lambda: any(self._waiting) or self.closed)
             note = f"offbeat: {self._dropped:,} lines were dropped, because the output was blocked\n"
-            data = b"".join([note.encode() * bool(self._dropped), *self._waiting])
+            data = b"".join([note.encode() if self._dropped else b"", *self._waiting])
             self._waiting.clear()
             self._dropped, self._busy = 0, bool(data)
             return data

@@ -20,7 +20,7 @@ class Excerpt(Trace):
         super().__init__()
         self.overview, view = overview, overview.view
         self._add_line(dict(view.header), first=True)
-        last = [dict(overview.last)] * bool(overview.last)
+        last = [dict(overview.last)] if overview.last else []
         for entry in *(json.loads(text) for _, text in overview.sample), *last, *overview.incidents, *overview.notices:
             self._add_line(dict(entry), first=False)
         for evaluation in view.evaluations:

@@ -603,7 +603,7 @@ class AccelerateTraining(StepCount):
         self._missed += 1
         if self._missed <= MAX_NAMED:
             text = f"it does not save {folder}, because the run's model has moved on from that epoch"
-            last = ", nor any further such checkpoint" * (self._missed == MAX_NAMED)
+            last = ", nor any further such checkpoint" if self._missed == MAX_NAMED else ""
             self.replica.passes.warn_host(str(folder), text + last)
 
     def place(self) -> dict[str, Any] | None:

@@ -472,5 +472,5 @@ def _refuse_repeats(args: Any) -> None:
 
 def _settings(group: dict[str, Any]) -> dict[str, Any]:
     """The entries of a parameter group that a program's arguments set. A scheduler may cycle the betas."""
-    keys = *RATES, "weight_decay", "eps", *["betas"] * ("max_momentum" not in group)
+    keys = *RATES, "weight_decay", "eps", *([] if "max_momentum" in group else ["betas"])
     return {key: copy.deepcopy(group[key]) for key in keys if key in group}

@@ -157,7 +157,7 @@ class RunCheckpoints:
             shutil.rmtree(path)
         elif path.exists():
             (self.folder / ASIDE).mkdir(exist_ok=True)
-            names = (self.folder / ASIDE / (path.name + f"-{k}" * (k > 1)) for k in count(1))
+            names = (self.folder / ASIDE / (f"{path.name}-{k}" if k > 1 else path.name) for k in count(1))
             path.rename(next(name for name in names if not name.exists()))
             text = f"{path} is not of this run. Such checkpoints move to {self.folder / ASIDE} if it needs their names"
             self.passes.warn_host("aside", text)

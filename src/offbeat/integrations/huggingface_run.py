@@ -219,7 +219,7 @@ class TrainerRun:
             path = (max if args.greater_is_better else min)(found, key=found.__getitem__)
             state.best_model_checkpoint, (state.best_metric, state.best_global_step) = str(path), found[path]
             text += f"{path}, of step {state.best_global_step}, with the metric {state.best_metric:.6g}"
-        self.replica.worker.log.warning(f"worker 0: {text}{'the last model' * (not found)}")
+        self.replica.worker.log.warning(f"worker 0: {text}{'' if found else 'the last model'}")
 
     def shipped(self) -> contextlib.AbstractContextManager[None]:
         """A context in which the model has the parameters of the run's current model."""

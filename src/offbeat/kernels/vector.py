@@ -92,7 +92,9 @@ class Vector(Tensor):
     def full(cls, size: int, value: float, dtype: torch.dtype) -> Vector:
         """A vector of equal numbers, which takes no memory."""
         number, (whole, rest) = torch.full((1,), value, dtype=dtype, device=CPU), divmod(size, b.BLOCK)
-        blocks = [Block(number.expand(b.BLOCK), b.BLOCK)] * whole + [Block(number.expand(rest), rest)] * bool(rest)
+        blocks = [Block(number.expand(b.BLOCK), b.BLOCK)] * whole
+        if rest:
+            blocks.append(Block(number.expand(rest), rest))
         return cls(blocks, size, dtype, 0, bounds.around([value], dtype))
 
     @classmethod

@@ -107,7 +107,8 @@ def answering(addresses: Sequence[str], token: str) -> str:
                 return address
             if isinstance(error, OtherVersion):
                 raise error
-            foreign.update([address] * isinstance(error, PermissionError))
+            if isinstance(error, PermissionError):
+                foreign.add(address)
             failures[address] = f"{address} {OTHER_RUN}" if address in foreign else str(error)
     raise Unreached(failures, foreign)
 
@@ -215,7 +216,7 @@ class GuestLauncher(Process):
                 self._disconnect()
                 if waiting is None:
                     waiting = Waiting(time.perf_counter(), 2 * Rendezvous.timeout)
-                    limit = f" for up to {self.patience:,g} s" * (self.patience < math.inf)
+                    limit = f" for up to {self.patience:,g} s" if self.patience < math.inf else ""
                     self.logger.warning(
                         f"the host is gone, or the network is down. This machine waits{limit}, and then continues by "
                         "itself; press Ctrl-C to leave"

@@ -323,7 +323,7 @@ class Supervisor:
         may_return = self._status.invites and len(self._status.joins) > len(self.workers)
         has_others = self._status.is_busy or (may_return and not self.workers[0].refusal)  # guests have the same script
         if not succeeded and (self.is_guest or not has_others):
-            self._stop(now, RunOutcome.FAILED, "no worker is left" + " on this machine" * self.is_guest)
+            self._stop(now, RunOutcome.FAILED, "no worker is left" + (" on this machine" if self.is_guest else ""))
         elif (
             self.is_guest and not self._joined and self._status.made > max(w.ended for w in self.workers) + END_PATIENCE
         ):
@@ -454,11 +454,12 @@ class Supervisor:
             return
         others = sum(worker.state is not ProcessState.ENDED for worker in self.workers if worker is not p)
         rest = (
-            f"the run continues with {others} other worker{'s' * (others != 1)}"
+            f"the run continues with {others} other worker{'' if others == 1 else 's'}"
             if others
             else "no other worker is left"
         )
-        rest += " on this machine" * (self.is_guest or self._status.is_busy)
+        if self.is_guest or self._status.is_busy:
+            rest += " on this machine"
         self._abandon(p, f"{p.name} {p.outcome} {why}: it is not restarted, and {rest}:{p.output}")
 
     def _abandon(self, p: ProcessRecord, text: str) -> None:

@@ -70,7 +70,7 @@ class EmbeddingsApart(Fragmentation):
             raise ValueError(f"fragments = {count}: {self!r} needs at least 2")
         embeddings = [tensor for tensor in tensors if re.search(self.names, tensor.name)]
         others = [tensor for tensor in tensors if not re.search(self.names, tensor.name)]
-        shown = ", ".join(tensor.name for tensor in tensors[:6]) + ", ..." * (len(tensors) > 6)
+        shown = ", ".join(tensor.name for tensor in tensors[:6]) + (", ..." if len(tensors) > 6 else "")
         require(self, "names", bool(embeddings and others), f"must match some of the tensors, but not all: {shown}")
         return Fragments.of([embeddings, *self.rest.divide(others, count - 1).pieces])
 

@@ -159,7 +159,8 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         body.append(note_lines([caveat]))
     if len(trace) and (learns(trace) or any(e.figures for e in trace.evaluations)):
         caption = "Loss and metrics over time." if trace.evaluations else "Loss over time."
-        caption += " Dotted lines: a worker crashed." * bool(run_pictures.crashes(trace))
+        if run_pictures.crashes(trace):
+            caption += " Dotted lines: a worker crashed."
         body.append(picture(folder, "loss", caption, lambda: run_pictures.progress(trace)))
     elif len(trace) and header.get("engine") == "runtime" and not header.get("problem"):
         body.append(note_lines(["To see the loss over time here, pass it to the step: replica.step(loss)"]))

@@ -103,7 +103,7 @@ class AutoStudy(Study):
     )
     setting: ClassVar[dict[Scale, str]] = {
         scale: "a figure is the time that the fastest machine alone needs for a run's final test loss, with its whole "
-        f"schedule, over the time of the run. The recipes are listed below the table{', here ten times as long' * (longer > 1)}. "
+        f"schedule, over the time of the run. The recipes are listed below the table{', here ten times as long' if longer > 1 else ''}. "
         "A gradient takes 1 s. The dense model takes 0.01 s on a link, or as many seconds as the line says. Uneven: every "
         "second machine is three times slower. Crashes: one gradient of 200 ends in a crash of 20 s. The scaled rate is "
         f"{PEERS} times that of SGD, and the root of {PEERS} times that of Adam. For DANA and GEM, plain SGD gets "
@@ -134,7 +134,7 @@ class AutoStudy(Study):
         for case in CASES:
             marks = {name: any(s.is_extrapolated for s in speedups(results, case, name)) for name in RECIPES}
             marks[MEAN] = any(marks.values())
-            cells = (row.texts()[2] + " †" * marks[name] for name, row in findings(results, case).items())
+            cells = (row.texts()[2] + (" †" if marks[name] else "") for name, row in findings(results, case).items())
             lines.append([case.title, str(case.workers), *cells])
         return lines
 
@@ -176,7 +176,7 @@ class AutoStudy(Study):
         ideal = [case.workers * (2 / 3 if case.machines == UNEVEN else 1) for case in CASES]
         axes.barh(places, ideal, 0.75, color=FAINT, alpha=0.2, label="all speeds added", zorder=0)
         labels = [
-            f"{case.title}, × {case.workers}{' (runs failed)' * bool(row[MEAN].failed)}"  # noqa: RUF001
+            f"{case.title}, × {case.workers}{' (runs failed)' if row[MEAN].failed else ''}"  # noqa: RUF001
             for case, row in zip(CASES, rows, strict=True)
         ]
         axes.set_yticks(places, labels)
@@ -207,7 +207,7 @@ def broken_promises(results: dict[Key, Outcome]) -> list[str]:
                 behind.append(f"{place} ({speedup / best:.2f})")
     cells = len(table) * len(RECIPES)
     return [
-        f"Of {cells} cells, {len(found)} are below {what}{': ' * bool(found)}{', '.join(found)}."
+        f"Of {cells} cells, {len(found)} are below {what}{': ' if found else ''}{', '.join(found)}."
         for what, found in ((NO_HARM, slower), (f"{NO_RETREAT} of a smaller fleet", behind))
     ]
 

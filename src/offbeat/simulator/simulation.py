@@ -143,7 +143,7 @@ def simulate(
     run.speedup = measure(run, cluster, seed) if measure else None
     for notice in run.trace.notices:
         SIMULATOR.warning(
-            f"after {notice.gradients:,} gradients{', the run has failed' * (notice.what == 'failed')}: {notice.text}"
+            f"after {notice.gradients:,} gradients{', the run has failed' if notice.what == 'failed' else ''}: {notice.text}"
         )
     return run
 

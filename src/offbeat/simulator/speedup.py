@@ -44,7 +44,7 @@ class Speedup(NamedTuple):
     def __str__(self) -> str:
         if math.isnan(self.value):
             return "unknown, because one machine alone diverges: lower the learning rate"
-        return f"{self.value:.2f}{' (extrapolated)' * self.is_extrapolated}"
+        return f"{self.value:.2f}{' (extrapolated)' if self.is_extrapolated else ''}"
 
 
 class Alone:

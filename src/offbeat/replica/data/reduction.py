@@ -124,4 +124,4 @@ def _warn_of_estimate(passes: Passes, share: Share, whole: Whole) -> None:
 
 
 def _named(workers: Any) -> str:
-    return f"worker{'s' * (len(workers) > 1)} {', '.join(map(str, workers))}"
+    return f"worker{'s' if len(workers) > 1 else ''} {', '.join(map(str, workers))}"

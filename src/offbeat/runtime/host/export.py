@@ -94,7 +94,8 @@ def loading_calls(folder: Path) -> list[str]:
 def _call(convention: Convention, folder: Path, file: Path) -> str:
     """The call that loads the files in ``folder``."""
     has_code = any(folder.glob("*.py")) and b'"auto_map"' in b"".join(map(Path.read_bytes, folder.glob("config.json")))
-    return convention.call.format(file=str(file), folder=str(folder), trust=", trust_remote_code=True" * has_code)
+    trust = ", trust_remote_code=True" if has_code else ""
+    return convention.call.format(file=str(file), folder=str(folder), trust=trust)
 
 
 def _obstacle(tensors: Mapping[str, Tensor], names: dict[str, str]) -> str:

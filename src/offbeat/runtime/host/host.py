@@ -682,7 +682,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         text = f"resumed from {path.name} at {self.machine.gradients:,} gradients; "
         if content["trace"] or not self.machine.gradients:
             text += f"lost since then: {lost:,} gradients, {max(0.0, seconds - content['seconds']):.1f} s"
-            text += ", which are repeated" * bool(lost)
+            if lost:
+                text += ", which are repeated"
         else:
             text += "that is a guest's copy of the run: any later minibatches are repeated, and the trace begins here"
         text += time.strftime(". It was saved %a %H:%M:%S", time.localtime(path.stat().st_mtime))

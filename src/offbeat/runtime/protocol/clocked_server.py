@@ -80,7 +80,8 @@ class ClockedServerMachine(ServerMachine):
     def _first_reply(self, session: WorkerSession, version: int | None) -> Message:
         is_near, invites = self._is_near(session), self.config.has_invitation
         if is_near:
-            self.records.trace(Operations(session.worker, session.incarnation, [["near"]] + [["invites"]] * invites))
+            operations = [["near"], ["invites"]] if invites else [["near"]]
+            self.records.trace(Operations(session.worker, session.incarnation, operations))
         reply = self.started.join(session.worker, version, is_near, invites)
         self._note_standby()
         return reply

@@ -141,7 +141,8 @@ class Applicant:
                     if agree(not isinstance(in_use, NumberTaken) and waiting.seconds(network.now()) + pause > patience):
                         raise LinkLost(f"{lost}; gave up after {patience:g} s") from None
                     if pause > 0.5 and not (logged or isinstance(in_use, NumberTaken)):  # the host may just be starting
-                        log.warning(f"{lost}; trying again" + f" for up to {patience:g} s" * (patience < math.inf))
+                        limit = f" for up to {patience:g} s" if patience < math.inf else ""
+                        log.warning(f"{lost}; trying again{limit}")
                         logged = True
                     network.sleep(pause)
                     pause = min(2 * pause, 1.0)

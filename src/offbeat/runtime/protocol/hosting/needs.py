@@ -57,7 +57,7 @@ class Needs(NamedTuple):
         each = f"{amount(self.per_worker)} for each worker, " if self.per_worker else ""
         return (
             f"this host needs {amount(self.total(workers))} of memory for a model of {amount(self.model)} and "
-            f"{workers:,} worker{'s' * (workers != 1)} ({amount(self.shared)} of state, {each}"
+            f"{workers:,} worker{'' if workers == 1 else 's'} ({amount(self.shared)} of state, {each}"
             f"{amount(self.staging)} for messages, {amount(PROCESS)} for the process)"
         )
 
@@ -68,7 +68,7 @@ class Needs(NamedTuple):
             return ""
         cures = ["give it more memory"]
         if self.per_worker and (fitting := int((limit - self.total(0)) // self.per_worker)) > 0:
-            cures.append(f"use at most {fitting:,} worker{'s' * (fitting != 1)}")
+            cures.append(f"use at most {fitting:,} worker{'' if fitting == 1 else 's'}")
         if (room := limit - PROCESS - MIN_STAGING) > 0:
             if self.shared + self.per_worker > self.model:
                 shards = math.ceil((self.total(workers) - PROCESS) / (limit - PROCESS))

@@ -115,7 +115,8 @@ class Screen:
             record.doubt = DOUBT
             return Verdict.AGAIN
         record.strikes = [moment for moment in record.strikes if moment > seconds - HOUR]
-        record.strikes += [seconds] * (witnessed > record.witnessed)
+        if witnessed > record.witnessed:
+            record.strikes.append(seconds)
         record.doubt, record.witnessed = DOUBT, witnessed
         if len(record.strikes) < STRIKES:
             return Verdict.ONCE

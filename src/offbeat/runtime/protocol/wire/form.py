@@ -113,7 +113,9 @@ class Form:
         self.check(tensors)
         if not self.is_large:
             return _together(tensors, self.parts)
-        chunks: list[Block | Chunk] = [_together([t for t in tensors if not t.dim()], self._head)] * bool(self._head)
+        chunks: list[Block | Chunk] = []
+        if self._head:
+            chunks.append(_together([t for t in tensors if not t.dim()], self._head))
         offered = dict[int, int]()
         for k in self._first_chunks:
             t, part = tensors[k], self.parts[k]
