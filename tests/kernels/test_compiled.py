@@ -146,7 +146,7 @@ def test_a_round_of_the_host_takes_two_loops_and_decodes_each_message_once(monke
     loops, address, plain = [], compiler.Compiler.address, [random(k, 64) for k in (3, 4, 5)]
     monkeypatch.setattr(compiler.Compiler, "address", lambda self, loop: loops.append(loop) or address(self, loop))
     evaluate(result := round_of(*map(Vector.of, plain)))
-    assert [sum(isinstance(step, fusion.Digits) for step, _ in loop.steps) for loop in loops] == [2, 1]
+    assert [sum(isinstance(step, fusion.Packing) for step, _ in loop.steps) for loop in loops] == [2, 1]
     assert [len(loop.outputs) for loop in loops] == [2, 2]
     torch.testing.assert_close(list(map(dense, result[0])), list(round_of(*plain)[0]))
 

@@ -100,7 +100,7 @@ def module_name(path: Path) -> tuple[str, ...]:
     return parts[:-1] if parts[-1] == "__init__" else parts
 
 
-@pytest.mark.parametrize("depth", [2, 3, 4, None], ids=["packages", "their folders", "folders in those", "modules"])
+@pytest.mark.parametrize("depth", [2, 3, None], ids=["packages", "their folders", "modules"])
 def test_no_imports_form_a_circle(depth: int | None) -> None:
     """Imports in functions and for annotations count. ``offbeat`` itself does not: it loads its names on first use."""
     modules = {module_name(path): path for path in FILES}
@@ -147,6 +147,21 @@ def test_the_protocol_has_no_socket_thread_or_clock(path: Path) -> None:
         assert module[0] not in FORBIDDEN_MODULES, f"{path.name} must not import {module[0]}"
         allowed = module[:2] != (ROOT.name, "runtime") or module[:3] == (ROOT.name, "runtime", "protocol")
         assert allowed, f"{path.name} must not import {'.'.join(module)}"
+
+
+def test_the_folders_of_the_protocol_import_in_one_direction() -> None:
+    protocol, used = (ROOT.name, "runtime", "protocol"), defaultdict(set)
+    for path in ROOT.glob("runtime/protocol/*/*.py"):
+        folder = path.parent.name
+        targets = {module[3] for module in imports(parsed(path), (*protocol, folder)) if module[:3] == protocol}
+        used[folder] |= targets - {folder, "config", "fields"}
+    assert used == {
+        "accounts": set(),
+        "tensors": set(),
+        "wire": {"accounts", "tensors"},
+        "hosting": {"accounts", "tensors", "wire"},
+        "peers": {"tensors", "wire"},
+    }
 
 
 def test_every_form_of_import_is_found() -> None:

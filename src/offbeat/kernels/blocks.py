@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from . import pages
-from .fusion import VECTOR, Digits, Step
+from .fusion import VECTOR, Packing, Step
 
 BLOCK = 1 << 18
 """Elements in a block: few enough that several blocks fit into the CPU's cache, and enough to hide Python's
@@ -188,7 +188,7 @@ class KernelCall(NamedTuple):
 class Decoding(NamedTuple):
     """Decodes its input within a loop, as the ``compute`` of a formula. Its fields are as those of an `Operation`."""
 
-    step: Digits
+    step: Packing
     scalars: tuple[int]
     dtype: torch.dtype
 

@@ -1,7 +1,7 @@
 """Kernels for the codecs, and for summaries of a block, on float32. Each is tested against the pure function that defines it.
 
 Decoding gives the same bits as `Codec.decode`. Encoding may round its sums differently, which does no harm, since all
-receivers get the bytes of one sender. Quantized numbers are decoded by the loops that use them (`fusion.Digits`). Only
+receivers get the bytes of one sender. Quantized numbers are decoded by the loops that use them (`fusion.Packing`). Only
 `compiler.codec_kernels` imports this module.
 """
 

@@ -17,12 +17,12 @@ from . import blocks as b
 from . import bounds
 from .batch import BlockRow, each_row, peek
 from .blocks import Block, Compute, Decoding, Formula, KeptBlock, KernelCall, Span
-from .fusion import Digits
+from .fusion import Packing
 from .vector import Vector, kernels_for
 
-DIGITS: dict[str, Callable[..., Digits]] = {
-    "ternary": lambda group: Digits(3, 5, group),
-    "levels": lambda group, bits: Digits(2**bits, 8 // bits, group),
+PACKINGS: dict[str, Callable[..., Packing]] = {
+    "ternary": lambda group: Packing(3, 5, group),
+    "levels": lambda group, bits: Packing(2**bits, 8 // bits, group),
 }
 """The codecs that a loop decodes, by the name and the options of their `Kernel`."""
 
@@ -65,8 +65,8 @@ def _decode_chunks(like: Vector, codec: Codec, data: Tensor) -> Vector:
     for start, stop in chunks(len(like)):
         chunk, offset, end = cut(encoded_size(codec, start), encoded_size(codec, stop))
         compute: Compute = partial(_decoded, codec, offset, end, stop - start, like.dtype)
-        if kernels and codec.kernel and codec.kernel.name in DIGITS:
-            compute = Decoding(DIGITS[codec.kernel.name](*codec.kernel.options), (offset,), like.dtype)
+        if kernels and codec.kernel and codec.kernel.name in PACKINGS:
+            compute = Decoding(PACKINGS[codec.kernel.name](*codec.kernel.options), (offset,), like.dtype)
         elif kernels and codec.kernel:
             words = stop - start, *codec.kernel.options
             compute = KernelCall(kernels[f"decode_{codec.kernel.name}"], offset, words, like.dtype)

@@ -36,7 +36,7 @@ class Step(NamedTuple):
     result: str
 
 
-class Digits(NamedTuple):
+class Packing(NamedTuple):
     """The step that decodes a quantized block. Its vector has the bytes, and its scalar is the offset of the first.
 
     Each byte has ``per_byte`` digits in ``base``, the lowest first. A scale in bfloat16 for each ``group`` of digits
@@ -56,7 +56,7 @@ class Loop(NamedTuple):
     """
 
     inputs: tuple[tuple[torch.dtype, bool], ...]  # each with whether it is a single number that stands for all
-    steps: tuple[tuple[Step | Digits, tuple[int, ...]], ...]  # each with the values that are its vectors
+    steps: tuple[tuple[Step | Packing, tuple[int, ...]], ...]  # each with the values that are its vectors
     outputs: tuple[int, ...]
 
 
@@ -214,7 +214,7 @@ class _Body:
             if dtype in TYPES  # the others are encoded
         }
         for place, (step, operands) in enumerate(loop.steps, len(inputs)):
-            if isinstance(step, Digits):
+            if isinstance(step, Packing):
                 values[place] = self._decode(step, inputs[operands[0]])
             else:
                 values[place] = self._apply(step, [values[k] for k in operands])
@@ -270,7 +270,7 @@ class _Body:
         keywords = dict(zip(step.keywords, args[positional:], strict=True))
         return RULES[step.name](*args[:positional], **keywords).to(step.result)
 
-    def _decode(self, codec: Digits, address: str) -> _Lanes:
+    def _decode(self, codec: Packing, address: str) -> _Lanes:
         start = self._name(f"add i64 {address}, {self._next_word()}")
         length = self._name(f"udiv i64 {self._name(f'add i64 %size, {codec.per_byte - 1}')}, {codec.per_byte}")
         scales = self._name(f"add i64 {start}, {length}")
@@ -281,7 +281,7 @@ class _Body:
         levels = self._digits(codec, start).by("sub", codec.base // 2)
         return self.emit(f"sitofp {levels} to {self.vector('float')}", "float") * self._spread(scale, "float")
 
-    def _digits(self, codec: Digits, start: str) -> _Lanes:
+    def _digits(self, codec: Packing, start: str) -> _Lanes:
         """The digits of these elements. Vector instructions cannot divide integers. So digit k of a byte is found as the
         first digit after the point of byte / base^(k + 1), in 16 bits."""
         base, per_byte, _ = codec
@@ -314,7 +314,7 @@ def source(loop: Loop, name: str, has_fma: bool = True) -> str:
     ``has_fma``: whether the processor multiplies and adds in one instruction.
     """
     declarations: set[str] = set()
-    shares_scales = all(step.group % WIDTH == 0 for step, _ in loop.steps if isinstance(step, Digits))
+    shares_scales = all(step.group % WIDTH == 0 for step, _ in loop.steps if isinstance(step, Packing))
     most = WIDTH if shares_scales else 1
     lines = ["start:", "%size = load i64, ptr %words", f"%whole = and i64 %size, {-most}", "br label %wide"]
     for label, width, first, end, then in ("wide", most, "0", "%whole", "rest"), ("rest", 1, "%whole", "%size", "end"):

@@ -5,7 +5,7 @@ types and ranges are checked during decoding, so a machine only sees valid field
 worker may send in each state. Frames and states are data, so a test can compare them with ``docs/protocol.md``.
 
 This folder has the machines, and the `config` and `fields` that all share. Their parts are in the folders below it.
-`accounts` and `tensors` import no other one, `wire` builds on both, and `hosting` and `peers` build on those three.
+`accounts` and `tensors` import no other one, `wire` builds on both, and `hosting` and `peers` build on `wire` in turn.
 
 `host.HostMachine` handles what all runs share: admission, records, leases and the transfer of frozen tensors.
 `server.ServerMachine` adds the model and serves visits, and `clocked_server` adds what timed rounds need.
