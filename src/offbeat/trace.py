@@ -20,6 +20,7 @@ import struct
 import warnings
 from array import array
 from collections.abc import Iterator, Sequence
+from enum import Enum
 from itertools import islice, repeat
 from pathlib import Path
 from typing import Any, NamedTuple, overload
@@ -155,6 +156,13 @@ class Traffic(NamedTuple):
     received: float  # by the worker, from the server or the coordinator
 
 
+class ChangeOfCourse(Enum):
+    """What an automatic run does after an alarm. The values belong to the format of a trace, which has only a text."""
+
+    ROLLBACK = "the run goes back"
+    UNDO = "the run returns"
+
+
 class Notice(NamedTuple):
     """A message from the run about its own state."""
 
@@ -165,6 +173,15 @@ class Notice(NamedTuple):
     ``warning``: a worker differs from the run. ``alarm``: training is going wrong. At the end, ``failed``: the run has ended in that state; ``incomplete``: one of
     its final checks has failed."""
     text: str
+
+    @classmethod
+    def of_change(cls, seconds: float, gradients: int, reason: str, change: ChangeOfCourse, target: str) -> Notice:
+        return cls(seconds, gradients, "choice", f"{reason}\n{change.value} to {target}")
+
+    @property
+    def change(self) -> ChangeOfCourse | None:
+        """The argument of `of_change`; None for any other notice."""
+        return next((each for each in ChangeOfCourse if self.what == "choice" and each.value in self.text), None)
 
 
 Note = Incident | Evaluation | Operations | Decision | Load | Traffic | Notice
@@ -282,6 +299,11 @@ class Trace(Sequence[Event], OldNames):
         """Why the run counts as failed, although it has finished with finite parameters; empty if it has not failed."""
         last = self.notices[-1:]
         return last[0].text if last and last[0].what == "failed" and last[0].gradients >= self.gradients else ""
+
+    @property
+    def rollbacks(self) -> list[Notice]:
+        """The notices with which the run has gone back to an earlier model."""
+        return [each for each in self.notices if each.change is ChangeOfCourse.ROLLBACK]
 
     @property
     def shortfalls(self) -> list[str]:

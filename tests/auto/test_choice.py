@@ -205,6 +205,7 @@ def test_going_back_is_undone_if_the_earlier_model_is_no_better():
     run = ob.simulate(ob.Automatic(ob.SGD(0.05)), Switch(4.0), ob.Cluster(2), gradients=1500)
     back, undone = (notice for notice in run.trace.notices if "\nthe run " in notice.text)
     assert "goes back to its last good model" in back.text
+    assert run.trace.rollbacks == [back]
     assert "has not helped" in undone.text
     assert max(event.loss for event in list(run.trace)[undone.gradients :]) < 5.01
     assert run.trace[-1].extra["gain"] >= 1

@@ -25,7 +25,7 @@ import offbeat.cli.simulate
 from offbeat import cli
 from offbeat.__main__ import main as entry_point
 from offbeat.cli.attach import _displayed
-from offbeat.cli.display import headline
+from offbeat.cli.board import headline
 from offbeat.core.values import parse
 from offbeat.experiment import Comparison, rerun
 from offbeat.names import load, method_of

@@ -1,11 +1,17 @@
 """What the commands print."""
 
+import contextlib
 import io
+import logging
 
 import pytest
+from rich.console import Group
+from tqdm import tqdm
 
+from offbeat._base.log import WORKER, lines_to
 from offbeat._base.throughput import Throughput
-from offbeat.cli import display
+from offbeat.cli import board, display, ending
+from offbeat.watch.status import RunStatus
 
 
 def test_a_console_prints_no_control_characters_of_its_text() -> None:
@@ -22,18 +28,79 @@ def status(*devices: str, **more: object) -> dict[str, object]:
     return {**counts, "workers": workers, "devices": {str(k): text for k, text in enumerate(devices)}, **more}
 
 
-def test_the_table_has_the_device_and_the_starts_of_each_worker() -> None:
-    console = display.Output(file=(text := io.StringIO()), width=120)
-    console.print(display.worker_table(status("cuda:0, RTX 4070", "cpu"), console.width))
-    titles, first, second = text.getvalue().splitlines()
-    assert titles.split()[:3] == ["worker", "device", "starts"]
-    assert (first.split()[:5], second.split()[:3]) == (["0", "cuda:0,", "RTX", "4070", "1"], ["1", "cpu", "1"])
+def at_home(**more: object) -> RunStatus:
+    """The status of a run with a machine that trains, one of whose two workers has not joined, and one that is away."""
+    machines = [
+        {"name": "desktop", "first": 0, "workers": 1, "present": True, "round_trip": None, "share": 0.6},
+        {"name": "rack", "first": 1, "workers": 2, "present": True, "round_trip": 0.0021, "bytes": 864e5, "share": 0.3},
+        {"name": "attic", "first": 3, "workers": 1, "present": False, "share": 0.1},
+    ]
+    run = {"machines": machines, "steps": {"0": 6, "1": 3, "3": 1}, "seconds": 75.2}
+    return RunStatus(status("cuda:0, NVIDIA GeForce RTX 4070 Ti", "cpu", **run, **more))
 
 
-def test_a_narrow_terminal_has_the_devices_below_the_table() -> None:
-    console = display.Output(file=(text := io.StringIO()), width=80)
-    console.print(display.worker_table(status("cuda:0, RTX 4070", "cpu", "cpu"), console.width))
-    assert text.getvalue().splitlines()[4:] == ["device of 0: cuda:0, RTX 4070", "device of 1, 2: cpu"]
+def table_of(status: RunStatus) -> list[str]:
+    display.Output(file=(text := io.StringIO()), width=80).print(Group(board.worker_table(status)))
+    return text.getvalue().splitlines()
+
+
+def test_one_table_has_all_workers_and_their_machines_in_80_columns() -> None:
+    assert table_of(at_home()) == [
+        "worker   speed  share  loss  waiting             link  device",
+        "desktop  2.0/s   60 %     1        -         the host  cuda:0, NVIDIA GeForce R…",
+        "rack/0   2.0/s   30 %     1        -  2.1 ms, 86.4 MB  cpu",
+        "rack/1    idle    0 %     -        -  2.1 ms, 86.4 MB",
+        "attic     away   10 %     -        -                -",
+    ]
+
+
+def test_the_table_of_one_machine_has_no_links_and_names_a_silent_worker() -> None:
+    content = status("cpu", "cpu")
+    content["workers"][1]["seen"] = 21.0
+    titles, first, second = table_of(RunStatus(content))
+    assert ("link" in titles, "2.0/s" in first, "silent for 21 s" in second) == (False, True, True)
+    assert table_of(RunStatus(status())) == [""]
+
+
+def test_a_run_that_ends_does_not_count_its_workers() -> None:
+    assert board.headline(status(ending="writing the model")) == "10 gradients, writing the model"
+    assert board.headline(status(is_done=True)) == "10 gradients, ending"
+    assert board.headline(status()) == "10 gradients, 0/s, 0 of 2 workers"
+
+
+def test_the_last_lines_have_the_outcome_the_time_and_the_shares(capsys) -> None:
+    ending.show_outcome(at_home(total=10), is_complete=True)
+    ending.show_outcome(RunStatus(status(steps={"1": 2, "0": 8}, seconds=3.0)), is_complete=False)
+    assert capsys.readouterr().out.splitlines() == [
+        "the run is complete: 10 of 10 minibatches in 0:01:15",
+        "shares of the work: desktop (60 %), rack (30 %), attic (10 %)",
+        "the run has ended: 10 gradients in 0:00:03",
+        "shares of the work: worker 0 (80 %), worker 1 (20 %)",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("noted", "flags", "has_main_worker", "place"),
+    [
+        ("out/v1", "--output_dir out", True, "out/v1"),
+        ("", "--output_dir=out", True, "out"),
+        ("", "--output-dir missing", True, None),
+        ("", "", False, None),
+        ("missing", "", False, "missing, only on desktop"),
+    ],
+)
+def test_the_last_line_names_the_programs_own_folder(noted, flags, has_main_worker, place, tmp_path, capsys) -> None:
+    (tmp_path / "out/v1").mkdir(parents=True)
+    with contextlib.chdir(tmp_path):
+        ending.show_own_files(at_home(output=noted), ["train.py", *flags.split()], has_main_worker)
+    assert capsys.readouterr().out == (f"the program's own files: {place}\n" if place else "")
+
+
+def test_a_line_of_a_worker_does_not_begin_in_the_middle_of_a_progress_bar() -> None:
+    with lines_to(logging.StreamHandler(text := io.StringIO())), tqdm(total=10, file=text):
+        WORKER.warning("the host is back")
+    bar, _, line = text.getvalue().partition("\n")[0].rpartition("\r")
+    assert ("0/10" in bar, line) == (True, "the host is back")
 
 
 def test_the_device_of_each_machine_is_named_once_also_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
@@ -42,7 +109,7 @@ def test_the_device_of_each_machine_is_named_once_also_without_a_terminal(capsys
         {"name": "pc", "first": 0, "workers": 2, **machine},
         {"name": "mac", "first": 2, "workers": 1, **machine},
     ]
-    with display.board() as show_status:
+    with board.board() as show_status:
         for each in status("cpu", "cpu"), *[status("cpu", "cpu", "mps", machines=machines)] * 2:
             show_status(each)
     said = [line for line in capsys.readouterr().err.splitlines() if " on " in line]
@@ -69,13 +136,14 @@ def screen(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
     for name in "out", "err":
         console = display.Output(file=text, force_terminal=True, width=60, highlight=False, soft_wrap=True, _environ={})
         monkeypatch.setattr(display, name, console)
+    monkeypatch.setattr(board, "err", display.err)
     monkeypatch.setattr(display, "share_a_terminal", lambda first, second: first is second)
     monkeypatch.delenv("CI", raising=False)
     return text
 
 
 def test_a_line_of_a_script_appears_above_the_live_table(screen: io.StringIO) -> None:
-    with display.board() as show_status:
+    with board.board() as show_status:
         show_status(status("cpu", refused=0, seconds=1.0))
         drawn = screen.tell()
         display.line_printer("0")(0, "epoch 3 is done")
@@ -91,6 +159,6 @@ def test_a_line_of_a_script_goes_to_a_redirected_standard_output(screen: io.Stri
 
 
 def test_a_long_status_is_wrapped_and_not_cut(screen: io.StringIO) -> None:
-    with display.board() as show_status:
+    with board.board() as show_status:
         show_status(status("cpu", refused=7, seconds=1.0, work={"relative_work": 1.5}))
     assert "refused" in screen.getvalue()

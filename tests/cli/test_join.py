@@ -95,6 +95,8 @@ def test_a_guest_trains_and_gets_the_model_and_no_output_has_the_invitation(
     wait_until(lambda: (home.folder / "run/logs/server-0.log").read_text().count(" has joined") == 3, "three workers")
     home.gate.open()
     home.ends(host, 0, "shares of the work: desktop")
+    home.shows(host, "the run is complete: ")
+    home.shows(guest, "the run is complete: ")
     home.shows(host, "with others: True")
     home.ends(guest, 0, "this is worker 2 False")
     assert home.has_result(guest)

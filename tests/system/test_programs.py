@@ -96,6 +96,8 @@ def test_the_command_of_trl_runs_unchanged(processes: Processes) -> None:
     words = "-m", "offbeat", "launch", "--workers", "2", "--out", "run", "--trainer", "trl", "sft", *flags.split()
     process = processes.start(*words, forked=False, **offline)
     assert processes.wait(process) == 0, processes.output(process)
+    assert "the program's own files: out\n" in processes.output(process)
+    assert json.loads((folder / "run/status.json").read_text())["output"] == "out"
 
     from safetensors.torch import load_file
 

@@ -11,7 +11,7 @@ import logging
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TextIO
 
 TREE = logging.getLogger("offbeat")
@@ -42,8 +42,18 @@ def _make_printable(record: logging.LogRecord) -> bool:
     return True
 
 
+def _clear_bars(record: logging.LogRecord) -> bool:
+    """Erase the script's progress bars, so that a line does not begin in the middle of one. Their next update draws them."""
+    bars = getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "_instances", ())
+    with suppress(Exception):  # another thread may be making or closing one
+        for bar in list(bars):
+            bar.clear(nolock=True)
+    return True
+
+
 for _logger in SERVER, WORKER, LAUNCH:
     _logger.addFilter(_make_printable)
+WORKER.addFilter(_clear_bars)
 
 
 class Lines(logging.StreamHandler[TextIO]):

@@ -18,8 +18,9 @@ from ..tracking import find
 from ..watch.status import STALE, RunStatus
 from ..watch.watcher import Watcher, check
 from ..watch.web import listen, url
+from .board import board
 from .command import Command, usage_errors
-from .display import board, err, show_throughput, shown
+from .display import err, show_throughput, shown
 from .flags import Trackers
 
 

@@ -22,10 +22,12 @@ from .._base.log import STAMPED, Lines, lines_to
 from ..core.values import require, require_count
 from ..errors import LinkLost
 from ..runtime.shutdown import grace
+from ..watch.status import RunStatus
+from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
-from .display import board, command_line, err, line_printer, shown, tell
+from .display import command_line, err, line_printer, shown, tell
+from .ending import show_model, show_outcome, show_own_files
 from .invitation import ADVICE, PREFIX, Invitation
-from .launch import show_model
 from .machine import default_workers, introduce, worker_variables
 from .program import trainer_variables, worker_command
 from .unblocked import unblocked_output
@@ -180,8 +182,11 @@ class JoinCommand(Command):
                 )
             return INTERRUPTED if end.ending is RunOutcome.STOPPED else FAILED
         copies.discard(folder)
+        last = RunStatus(guest.status)
+        show_outcome(last, is_complete=last.content["has_passed"])
         if self.model:
             show_model(folder)
+        show_own_files(last, self.script, has_main_worker=guest.first == 0)
         if guest.result.verdict:
             err.print(f"offbeat: the run has failed: {shown(guest.result.verdict)}")
             return FAILED

@@ -11,31 +11,36 @@ from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import msgspec
-import torch
 import tyro
 from tyro.conf import arg
 
-from .._base.json import dumps
 from .._base.log import STAMPED, Lines, lines_to
 from .._base.token import read_token
 from ..core.values import refuse, require, require_count
 from ..experiment import warmed
-from ..experiment.excerpt import Excerpt
-from ..experiment.summaries import WATCHDOG, entries
 from ..names import load, method_of
-from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import MODEL, unite_files
 from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
 from ..simulator.faults import Fault, Straggler
-from ..simulator.run import Run
 from ..simulator.speed import Speed
-from ..trace import Trace, file_in
+from ..trace import file_in
 from ..watch.background import prepare_watcher
 from ..watch.overview import kept_up
 from ..watch.status import RunStatus
+from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
-from .display import board, command_line, err, line_printer, out, page, read_for_page, show_throughput, shown, table
+from .display import command_line, err, line_printer, shown
+from .ending import (
+    read_trace,
+    show_evaluation,
+    show_model,
+    show_outcome,
+    show_own_files,
+    show_verdict,
+    unfinished_work,
+    write_results,
+)
 from .flags import NONE, ModuleNames, TaskName, Trackers, task_class, value_of, words_after
 from .invitation import Invitation
 from .machine import CrowdedGpu, default_workers, gpu_variables, introduce, worker_variables
@@ -234,10 +239,11 @@ class LaunchCommand(Command):
                 return FAILED
         for worker, why in failed.items():
             err.print(f"offbeat: worker {worker} has failed and is not restarted: {shown(why)}")
-        trace = _read_trace(folder)
-        self._show_results(trace, folder, argv, model=True)
+        trace = read_trace(folder)
+        show_outcome(RunStatus.read(folder), is_complete=not (trace.shortfalls or trace.verdict))
+        write_results(trace, folder, argv, model=True)
         show_model(folder)
-        if _show_verdict(trace):
+        if show_verdict(trace):
             return FAILED
         return PARTLY if failed else 0
 
@@ -310,7 +316,7 @@ class LaunchCommand(Command):
         if end.why:
             err.print(f"offbeat: {shown(end.why)}\nlogs are in {shown(folder / 'logs')}")
         status = {RunOutcome.OVER: 0, RunOutcome.FAILED: FAILED, RunOutcome.STOPPED: INTERRUPTED}[end.ending]
-        trace = _read_trace(folder)
+        trace = read_trace(folder)
         done, has_added = trace.gradients, len(set(counts)) > 1 or not self.resume
         if not done and end.ending is RunOutcome.OVER and end.have_finished and not (trace.shortfalls or trace.verdict):
             err.print("offbeat: the scripts have ended their loops without a step: nothing was left to train")
@@ -328,10 +334,15 @@ class LaunchCommand(Command):
             except OSError as error:
                 err.print(f"offbeat: merging the model failed; see {shown(folder / 'shard-*' / MODEL)}: {shown(error)}")
                 return FAILED
-        unfinished = _unfinished(RunStatus.read(folder), end.ending is RunOutcome.OVER)
-        self._show_results(trace, folder, argv, end.whole, unfinished)
+        last = RunStatus.read(file_in(folder).parent)
+        unfinished = unfinished_work(RunStatus.read(folder), end.ending is RunOutcome.OVER)
+        if end.whole:
+            show_outcome(last, end.ending is RunOutcome.OVER and not (unfinished or trace.shortfalls or trace.verdict))
+            show_evaluation(trace)
+        write_results(trace, folder, argv, end.whole, unfinished)
         if end.whole:
             show_model(folder)
+            show_own_files(last, self.script)
         else:
             err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
         if unfinished and all(worker.refusal for worker in end.workers):
@@ -343,7 +354,7 @@ class LaunchCommand(Command):
             wait = " The other machines wait." if self.invite and end.ending is not RunOutcome.OVER else ""
             command = command_line([argv[0], *flags, *argv[1:]])
             err.print(f"offbeat: the run is incomplete: {unfinished}.{wait} To continue it, run\n  {shown(command)}")
-        if _show_verdict(trace):
+        if show_verdict(trace):
             return FAILED
         if end.failed and end.ending is RunOutcome.OVER:
             err.print(
@@ -358,14 +369,6 @@ class LaunchCommand(Command):
         if self.invite:
             return worker_variables(self.workers, self.gpus)
         return gpu_variables(self.workers, self.gpus) if self.gpus else []
-
-    def _show_results(self, trace: Trace, folder: Path, argv: Sequence[str], model: bool, unfinished: str = "") -> None:
-        """Write the summary and the page of a run that has ended, and print its figures. See also `_unfinished`."""
-        throughput = trace.throughput()
-        workers = len(throughput.workers) if self.invite else self.workers
-        if figures := _write_results(trace, throughput.waiting, folder, argv, model, unfinished):
-            out.print(table([self.method or "launch", f"workers: {workers}"], figures))
-        show_throughput(throughput, trace.header, names=RunStatus.read(folder).names)
 
     def _show_invitation(self, folder: Path) -> str:
         """Print the invitation that the server has stored. Returns its token."""
@@ -419,69 +422,3 @@ class LaunchCommand(Command):
             worker += ["--speed", repr(self.speed)] if self.speed else []
             worker += ["--faults", *map(repr, self.faults)] if self.faults else []
         return [*offbeat, "server", "--status", *flags, *modules], worker, variables
-
-
-def _unfinished(status: RunStatus, have_scripts_ended: bool) -> str:
-    """How far a run has come that has ended before its work was done; empty if it is done."""
-    content = status.content
-    if content.get("is_done", True) or (have_scripts_ended and status.total is None):
-        return ""
-    if status.total is None:
-        return f"it has ended after {content['gradients']:,} gradients"
-    cure = " (if the script is meant to end there, call replica.stop())" if have_scripts_ended else ""
-    return f"it has used {content['minibatches']:,} of {status.total:,} minibatches{cure}"
-
-
-def _show_verdict(trace: Trace) -> bool:
-    """Print what is wrong with a run that has ended. Returns whether it has failed."""
-    changes = [notice for notice in trace.notices if notice.what == "choice" and "\nthe run " in notice.text]
-    if count := sum("goes back" in notice.text for notice in changes):
-        last, times = changes[-1], "once" if count == 1 else f"{count} times"
-        text = last.text.replace("\n", "; ")
-        err.print(f"offbeat: the run has rolled back {times}. After {last.gradients:,} gradients, {shown(text)}")
-    for text in trace.shortfalls:
-        err.print(f"offbeat: the run is incomplete: {shown(text)}")
-    if trace.verdict:
-        err.print(f"offbeat: the run has failed: {shown(trace.verdict)}")
-    return bool(trace.verdict)
-
-
-def show_model(folder: Path) -> None:
-    """Print where the model is, and the call that loads it if it is one of transformers or PEFT."""
-    out.print(f"model: {shown(folder / MODEL)}", soft_wrap=True)
-    for call in loading_calls(folder):
-        out.print(f"load it with {shown(call)}", soft_wrap=True)
-
-
-def _read_trace(folder: Path) -> Trace:
-    """The trace of a run, or an excerpt of a long one; empty if it has none yet."""
-    path = file_in(folder)
-    return read_for_page(path) if path.exists() else Trace()
-
-
-def _write_results(
-    trace: Trace, waiting: dict[int, float], folder: Path, argv: Sequence[str], model: bool, unfinished: str
-) -> list[list[str]]:
-    """Write the summary and the page of a run that has ended. Returns its figures as lines of a table."""
-    figures: dict[str, float] = {}
-    if model:
-        last = trace.evaluations[-1].figures if trace.evaluations else {}
-        run = Run(torch.empty(0), trace, trace[-1].seconds, last)  # no figure depends on the model
-        totals = trace.figures() if isinstance(trace, Excerpt) else {}
-        figures = {n: v for n, v in (run.summary() | totals).items() if v == v}
-    failure = WATCHDOG if trace.verdict else ""
-    summary = {
-        "command": command_line(argv),
-        "failure": failure,
-        "message": trace.verdict,
-        "incomplete": [*trace.shortfalls, unfinished] if unfinished else trace.shortfalls,
-        "figures": figures,
-        "waiting": waiting,
-        "optimizer": trace.header.get("optimizer", ""),
-    }
-    try:
-        (folder / "summary.json").write_text(dumps(summary, indent=1) + "\n", encoding="utf-8")
-        page((trace, summary), folder)
-    except OSError as error:  # the run is complete, and has its model
-        err.print(f"no summary and no page: {shown(error)}; fix this, then run offbeat report {shown(folder)}")
-    return entries(figures, trace) if figures else []

@@ -33,8 +33,10 @@ from ..simulator.faults import Fault
 from ..simulator.speed import Speed
 from ..watch import status
 from ..watch.background import prepare_watcher
+from .board import board
 from .command import FAILED, Command, UsageError, usage_errors, writable
-from .display import board, err, show_throughput, shown
+from .display import err, shown
+from .ending import show_outcome
 from .flags import NONE, ModuleNames, Trackers, task_of
 from .invitation import PORTS, Invitation, invitation, plain_text_warning
 from .unblocked import drain, unblocked_output
@@ -262,8 +264,7 @@ class Serve(Command):
             is_over = not server.stop_requested or server.is_final
             _reporter(server, show_status, over=True)()  # tells a launcher which workers have left
             if not self.status:
-                names = status.RunStatus(server.status()).names
-                show_throughput(server.throughput, server.machine.admission.optimizer_header(), err, names)
+                show_outcome(status.RunStatus(server.status()), is_complete=complete and server.has_passed)
             if self.stay and complete and not server.stop_requested:
                 SERVER.info(
                     f"the run is over, and its files are in {folder}; this process keeps running until it is stopped"

@@ -24,7 +24,9 @@ from torch import nn
 from .._base import formats
 from .._base.files import remove, replace_text, whole_file
 from .._base.json import dumps, dumps_note
+from .._base.log import printable
 from ..replica.data.passes import Passes
+from ..runtime.protocol.accounts.notes import OUTPUT
 from .trainers import DATA_STATE, IDENTITY, noted, run_identity
 
 STATE = "trainer_state.json"
@@ -97,6 +99,7 @@ class RunCheckpoints:
         self._earlier = [Path(name) for name in known if not _is_same(folder, name)][-MAX_FOLDERS:]
         if is_main:
             passes.note(FOLDERS, dumps_note([str(path) for path in (*self._earlier, folder)]))
+            passes.note(OUTPUT, printable(str(folder)))
         is_earlier = is_main and not passes.note(IDENTITY)
         self.identity = run_identity(passes)
         if is_earlier and ((before := passes.note(EARLIER)) or passes.worker.terms.step):

@@ -204,7 +204,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
 
 def _added(trace: Trace, method: Automatic) -> Method:
     """The method of an automatic run. Raises ``ValueError`` if the run has changed its method or was rolled back."""
-    if trace.header.get("messages") != "server" or any("goes back" in notice.text for notice in trace.notices):
+    if trace.header.get("messages") != "server" or trace.rollbacks:
         raise ValueError("cannot replay an automatic run that has changed its method: record one with a --method")
     return method.adding()
 

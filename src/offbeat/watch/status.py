@@ -80,6 +80,13 @@ class RunStatus:
         return {int(worker): device for worker, device in self.content.get("devices", {}).items() if device}
 
     @property
+    def shares(self) -> dict[int, float]:
+        """Each worker's share of all steps so far."""
+        steps = {int(worker): count for worker, count in self.content.get("steps", {}).items()}
+        total = max(1, sum(steps.values()))
+        return {worker: steps[worker] / total for worker in sorted(steps)}
+
+    @property
     def total(self) -> int | None:
         """Minibatches of the whole run; None if unknown."""
         total = self.content.get("total")

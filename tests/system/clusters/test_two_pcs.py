@@ -101,9 +101,9 @@ def test_what_the_page_says(machines: Machines, start: Start, tmp_path: Path) ->
     attic.type(f"{word}\n")
     train(0, 1, 2)
     for terminal in desktop, laptop, attic:
-        terminal.wait_for(r"desktop +1 of 1 +[\d.]+/s +\d+ % +the host")
+        terminal.wait_for(r"desktop +[\d.,]+/s +\d+ % .* the host")
         for name in GUESTS:
-            terminal.wait_for(rf"{name} +1 of 1 +[\d.]+/s +\d+ % +[\d.]+ ms, [\d.]+ MB")
+            terminal.wait_for(rf"{name} +[\d.,]+/s +\d+ % .* [\d.]+ ms, [\d.]+ MB")
 
     laptop.press_ctrl_c()
     laptop.wait(130)

@@ -38,6 +38,7 @@ from ...trace import Event as Gradient
 from ..io.actor import Actor
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.course import End
+from ..protocol.accounts.notes import OUTPUT
 from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
@@ -110,6 +111,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.machine = self._new_machine(config)
         self.stopping = system.event()  # ends the thread that serves connections
         self.attention = system.event()  # wakes the thread that calls `run`
+        self.has_passed = False
+        """Whether the run has ended with its work done, and has passed its final checks."""
         self.snapshot_requested = False
         self._ending_since = math.inf  # see `_expects_end`
         self.stop_requested = self.stop_repeated = False
@@ -584,6 +587,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         if pilot is not None and (verdict := pilot.verdict(self.seconds)) is not None:
             findings.append((verdict.what, verdict.text + self._write_best_model()))
         self.verdict = "\n".join(text for what, text in findings if what == "failed")
+        self.has_passed = machine.is_done and not (shortfalls or self.verdict)
         findings = [(what, text) for what, text in findings if what != "failed"]
         for what, text in findings:
             self.log.warning(f"the run is incomplete: {text}" if what == "incomplete" else text)
@@ -775,8 +779,10 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "sent_away": sorted(machine.records.sent_away),
                 "last_left": machine.last_left,
                 "is_done": machine.is_done,
+                "has_passed": self.has_passed,
                 "end": machine.end.value,
                 "ending": self.ending,
+                "output": machine.dispatcher.notes.read(OUTPUT),
                 "shortage": machine.shortage,
                 "notices": self.board.notices(),
             }
