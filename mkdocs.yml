@@ -79,6 +79,7 @@ nav:
       - guide/own-method.md
       - predict.md
       - troubleshooting.md
+  - Papers: [papers/dana.md, papers/gap-aware.md, papers/gem.md, papers/slowmo.md, papers/jin.md]
   - Methods: [methods/index.md]
   - Recipes:
       - recipes/index.md

@@ -31,9 +31,10 @@ class DanaZero(Master):
     """DANA-Zero: a worker computes its gradient at the server's future parameters, as predicted from all momenta.
 
     Hakimi, Barkai, Gabel, Schuster. Taming Momentum in a Distributed Asynchronous Environment. arXiv:1907.11612.
-    Differences from the paper: the sum of all momenta is updated in O(d) at each visit, and not computed again in
-    O(nd); it drifts by rounding only. A change of the learning rate needs no momentum correction, because the momentum
-    buffers do not contain the learning rate. The look-ahead uses the current learning rate for all momenta.
+    Differences from the paper: its text was not available, and the form follows a public program. The sum of all
+    momenta is updated in O(d) at each visit, and not computed again in O(nd); it drifts by rounding only. A change of
+    the learning rate needs no momentum correction, because the momentum buffers do not contain the learning rate. The
+    look-ahead uses the current learning rate for all momenta.
     Weight decay acts on the server's parameters theta. Evaluation uses theta. When a worker leaves, its momentum is
     taken out of the sum. A newcomer starts at the current look-ahead, without momentum.
     """

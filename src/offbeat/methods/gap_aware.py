@@ -86,7 +86,7 @@ class GapPenalty(Correction):
 class AppliedGapPenalty(GapPenalty):
     """The gap penalty for Adam: C is the running root mean square of *applied* steps, including the learning rate.
 
-    Barkai, Hakimi, Schuster. ICLR 2020. arXiv:1909.10802; in the form of later pipeline code of their group. There the
+    Barkai, Hakimi, Schuster. ICLR 2020. arXiv:1909.10802; in the form of FTPipe, a later project. There the
     mean decays with Adam's beta2 and has no bias correction. The step of visit t enters it at visit t + 1.
     """
 
@@ -148,7 +148,7 @@ class GapAware(ASGD):
     """ASGD with momentum at the server and the Gap-Aware penalty.
 
     Barkai, Hakimi, Schuster. Gap-Aware Mitigation of Gradient Staleness. ICLR 2020. arXiv:1909.10802.
-    Differences from the paper: its text was not available. The form follows later public code of the authors: an
+    Differences from the paper: its text was not available. The form follows FTPipe, which cites it: an
     elementwise penalty with the largest learning rate so far, for weight decay too. That code skips the first update;
     here P is 1 for parameters that have not moved yet. During a warm-up the largest learning rate still grows, so P is
     larger than later on.
@@ -169,7 +169,7 @@ class GapAwareAdam(AsyncAdam):
     """Adam at the server with the Gap-Aware penalty, which measures the gap in applied steps of Adam.
 
     Barkai, Hakimi, Schuster. Gap-Aware Mitigation of Gradient Staleness. ICLR 2020. arXiv:1909.10802.
-    Differences from the paper: its Adam variant was not available. The form follows later public code of the authors,
+    Differences from the paper: its Adam variant was not available. The form follows FTPipe, which cites it,
     in which R decays with Adam's beta2 and includes each step from the next visit on. The penalty comes before Adam's
     normalisation and shrinks the second moment too, so part of its effect cancels.
     Weight decay acts on the server's parameters theta and is divided by P. Evaluation uses theta. For each worker the
