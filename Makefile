@@ -3,6 +3,8 @@ PYTHON ?= python3
 BIN := .venv/bin
 # Files run in the order that tests/conftest.py gives them. xdist would put those with few tests last, the slow ones.
 PARALLEL := --numprocesses auto --dist loadfile --no-loadscope-reorder
+# With SHARES=3, test-clusters and test-windows run a third of their cases with several machines. The commit chooses which.
+SHARE = $(if $(SHARES),--share-of=$(shell git rev-parse HEAD) --shares=$(SHARES))
 
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
@@ -59,7 +61,7 @@ test-all: install
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.
 test-clusters: install
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[clusters]'
-	$(BIN)/python -m pytest $(PARALLEL) tests/system/clusters
+	$(BIN)/python -m pytest $(PARALLEL) $(SHARE) tests/system/clusters
 
 # On Windows, under Wine: the tests of what depends on the system, real runs, and "Two PCs" with Linux, both ways round.
 # See tests/system/wine/install.sh for what it needs.
@@ -74,7 +76,7 @@ PORTABLE := tests/base tests/model tests/core/test_core.py tests/simulator/test_
 	tests/replica/test_custody.py tests/system/test_every_system.py $(SOCKETS) $(KERNELS)
 test-windows: install build/wine/installed
 	build/wine/python -m pytest $(PARALLEL) $(PORTABLE) -m "not matrix" </dev/null
-	$(BIN)/python -m pytest tests/system/wine
+	$(BIN)/python -m pytest $(SHARE) tests/system/wine
 
 # On a machine with a GPU: see docs/gpus.md.
 test-gpu: install

@@ -21,7 +21,7 @@ import offbeat as ob
 from offbeat.replica.exit import ExitGuard, _process
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.host_link import HostLink
-from tests.support.cases import COLLECTED, is_in_share
+from tests.support.cases import COLLECTED, share_of
 from tests.support.endpoints import Endpoint, open_files
 from tests.support.runs import (
     ForkServer,
@@ -48,6 +48,7 @@ SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "t
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--share-of", metavar="COMMIT", help="run only the share of the cases that this commit tests")
+    parser.addoption("--shares", type=int, default=16, help="how many shares --share-of chooses from")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -70,7 +71,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.nodeid.startswith(SLOW):
             item.add_marker(pytest.mark.further)
     if commit := config.getoption("--share-of"):
-        items[:] = [item for item in items if is_in_share(item.nodeid, commit)]
+        items[:] = share_of(commit, items, config.getoption("--shares"))
     items.sort(key=lambda item: item.path.name not in SLOW_FILES)
 
 

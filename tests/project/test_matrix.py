@@ -7,7 +7,7 @@ from collections import defaultdict
 import pytest
 
 from tests import ROOT
-from tests.support.cases import COLLECTED, SHARES, is_in_share
+from tests.support.cases import COLLECTED, share_of
 from tests.support.sweeps import SWEEPS, in_matrix
 
 TESTS = ROOT / "tests"
@@ -72,7 +72,7 @@ def test_of_a_sweep_make_test_keeps_one_case_in_five_and_those_of_the_default_me
 
 
 def test_each_commit_tests_a_share_of_the_matrix_and_each_case_is_in_one_share() -> None:
-    cases = [f"tests/a.py::test_b[{k}]" for k in range(100 * SHARES)]
-    shares = {tuple(case for case in cases if is_in_share(case, f"{commit:040x}")) for commit in range(200)}
+    cases = [f"tests/a.py::test_b[{k}]" for k in range(1600)]
+    shares = {tuple(share_of(f"{commit:040x}", cases, 16)) for commit in range(200)}
     assert sorted(case for share in shares for case in share) == sorted(cases)
-    assert all(50 < len(share) < 150 for share in shares)
+    assert all(len(share) == 100 for share in shares)

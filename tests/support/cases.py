@@ -10,13 +10,11 @@ import pytest
 
 COLLECTED: pytest.StashKey[list[pytest.Item]] = pytest.StashKey()
 """All collected cases, including those that `-m` deselects later."""
-SHARES = 16
-"""`make test-matrix` runs one of so many shares of the matrix."""
 
 
-def is_in_share(case: str, commit: str) -> bool:
-    """Whether the ``case`` with this ID is in the share that a ``commit`` tests."""
-    return zlib.crc32(case.encode()) % SHARES == zlib.crc32(commit.encode()) % SHARES
+def share_of(commit: str, cases: list[Any], shares: int) -> list[Any]:
+    """The one of so many ``shares`` of the ``cases`` that a ``commit`` tests."""
+    return cases[zlib.crc32(commit.encode()) % shares :: shares]
 
 
 def matrix_except(cases: Iterable[Any], *kept: Any) -> list[Any]:
