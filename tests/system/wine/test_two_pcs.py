@@ -34,7 +34,8 @@ class PC:
 
     def offbeat(self, *words: str) -> Terminal:
         script = [".\\train.py" if self.python == WINDOWS else "train.py", "--epochs", "5000"]
-        return Terminal([self.python, "-m", "offbeat", *words, "--name", self.folder.name, *script], self.folder)
+        command = [self.python, "-m", "offbeat", *words, "--name", self.folder.name, *script]
+        return Terminal(command, self.folder, OFFBEAT_GRACE="60")  # on a busy machine, Python can take 10 s to exit
 
 
 @pytest.mark.parametrize("pythons", [(WINDOWS, sys.executable), (sys.executable, WINDOWS)], ids=["windows", "linux"])
