@@ -57,6 +57,7 @@ RARE = {
     "only a reader of a note outlives the host": 1762,
     "the run has gone on since the main worker's checkpoint": 1873,
     "a worker that cannot reconnect leaves with a note to send": 2411,
+    "a guest still waits in reduce when the host has gone back by a pass": 2241,
 }
 
 

@@ -38,6 +38,7 @@ class Dispatcher:
     def leave(self, worker: int) -> int:
         """Remove a worker: see `Leases.leave`."""
         self.samples.forget(worker)
+        self.sums.forget(worker)
         self._held_back.discard(worker)
         self._finished.pop(worker, None)
         return self.leases.leave(worker)

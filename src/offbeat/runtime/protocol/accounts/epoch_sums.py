@@ -44,6 +44,16 @@ class EpochSums:
     def __init__(self) -> None:
         self._parts: dict[tuple[tuple[int, int], str], dict[int, Part]] = {}
         self._takers: dict[tuple[int, int], set[int]] = {}
+        self._latest: dict[int, tuple[int, int]] = {}  # the pass of each worker's last part
+
+    def forget(self, worker: int) -> None:
+        """Forget how far a worker that has left had come. Its parts stay."""
+        self._latest.pop(worker, None)
+
+    def _is_beyond(self, worker: int, key: tuple[int, int]) -> bool:
+        """Whether a worker sums over a later pass. If it has done so since before this host began, only that shows it."""
+        series, number = self._latest.get(worker, key)
+        return (series < 0) == (key[0] < 0) and number > key[1]
 
     def note_taker(self, key: tuple[int, int], worker: int) -> None:
         """Record that a worker was given minibatches of the pass ``key``."""
@@ -61,14 +71,15 @@ class EpochSums:
                     f"reduce: this worker passes {len(part.numbers)} numbers, and worker {other} {len(theirs.numbers)}: "
                     "make the same calls in the same order everywhere, or give each a name"
                 )
-        parts[worker] = part
+        parts[worker], self._latest[worker] = part, part.key
         if len(self._parts) > KEPT:
             del self._parts[next(iter(self._parts))]
         ordered = [parts[w] for w in sorted(parts)]
         sums = map(sum, zip(*(each.numbers for each in ordered), strict=True))
         covered, absent = sum(each.minibatches for each in ordered), self._takers.get(part.key, set()) - parts.keys()
         is_short = covered < (part.of or math.inf)
-        awaited = [w for w in present if w in absent or (is_short and w not in parts)]
+        coming = (w for w in present if not self._is_beyond(w, part.key))
+        awaited = [w for w in coming if w in absent or (is_short and w not in parts)]
         has_surplus = covered - sum(each.skipped for each in ordered) > (part.of or math.inf)
         numbers = tuple(n if abs(n) < LIMIT else float(n) for n in sums)
         is_repeated = has_surplus or any(each.is_doubtful for each in ordered)
