@@ -21,6 +21,7 @@ from rich.table import Table
 
 from offbeat.report import png
 
+from .measure import Row
 from .picture import draw
 from .record import OUT, Record
 
@@ -38,12 +39,24 @@ def main(names: Sequence[str]) -> None:
         if name not in known:
             raise SystemExit(f"{name!r} is no benchmark: choose among {', '.join(known)}")
     for name in names or known:
-        question = (known[name].__doc__ or name).splitlines()[0]
-        console().print(f"[bold]{name}[/]: {question}")
-        start = time.perf_counter()
-        record = Record.new(name, question, known[name].run(), time.perf_counter() - start)
-        show(record)
-        publish(record, getattr(known[name], "draw", draw))
+        report(name, known[name].__doc__, known[name].run, draw=getattr(known[name], "draw", draw))
+
+
+def report(
+    name: str,
+    docstring: str | None,
+    measure: Callable[[], Sequence[Row]],
+    is_whole: bool = True,
+    draw: Callable[[Record], Figure] = draw,
+) -> None:
+    """Run a benchmark, and print its table. Only one that ``is_whole`` replaces the stored record."""
+    question = (docstring or name).splitlines()[0]
+    console().print(f"[bold]{name}[/]: {question}")
+    start = time.perf_counter()
+    record = Record.new(name, question, measure(), time.perf_counter() - start)
+    show(record)
+    if is_whole:
+        publish(record, draw)
 
 
 def console() -> Console:

@@ -142,7 +142,7 @@ JOBS = {
     "lora": Job("LoRA on DistilGPT2 learns Shakespeare", lora, 2, 1e-3, 200),
     "gpt2": Job("all 82 M weights of DistilGPT2 learn Shakespeare", gpt2, 2, 1e-4, 160),
     "encoder": Job("MiniLM, 23 M weights, learns who speaks a line of Shakespeare", encoder, 16, 5e-5, 320),
-    "limit": Job("that encoder at six times the learning rate", encoder, 16, 3e-4, 320),
+    "limit": Job("that encoder at six times the rate, a third of one at which it fails", encoder, 16, 3e-4, 320),
     "resnet": Job("ResNet-18 learns CIFAR-10 from scratch", resnet, 32, 1e-3, 600),
     "t5": Job("LoRA on Flan-T5 small learns to translate German", t5, 4, 1e-3, 200),
 }

@@ -1,6 +1,8 @@
 """Home PCs train one model together: how much sooner do they reach its loss than the fastest of them alone?
 
-    python -m benchmarks.race [--fleet NAME ...] [--case NAME ...] [--recipe NAME ...] [--no-baseline]
+    python -m benchmarks.race [--fleet NAME ...] [--case NAME ...] [--recipe NAME ...] [--steps N ...] [--no-baseline]
+
+Without the first four options, two and four PCs run two typical jobs and a hard one.
 
 Each PC is a network namespace behind a link of a real rate. The first runs `offbeat launch --invite`, the others
 `offbeat join`, and no method is named. They train a small recipe of `benchmarks/recipes.py` on real data. Its model gets
@@ -29,10 +31,10 @@ from __future__ import annotations
 
 import argparse
 import math
-import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -44,7 +46,6 @@ from . import recipes
 from .alone import needed_alone
 from .fleet import FAILURES, fleet, round_of
 from .measure import Row
-from .record import Record
 
 SCRIPT = "racer.py"
 LONGEST_STEP = 0.1
@@ -64,6 +65,7 @@ class Case:
 CASES = {
     "lan": Case("BERT on a gigabit LAN", 110e6, 0.1, 1e9),
     "llama": Case("a Llama of 34 M on a gigabit LAN", 34e6, 0.16, 1e9),
+    "lora": Case("LoRA of a 7 B model on a gigabit LAN", 40e6, 1.5, 1e9),
     "wifi": Case("GPT-2 on Wi-Fi of 200 Mbit/s", 124e6, 0.4, 200e6),
     "internet": Case("LoRA of a 7 B model on 20 Mbit/s", 40e6, 1.5, 20e6),
 }
@@ -74,8 +76,6 @@ FLEETS = {
     "eight": ("eight equal PCs", (1.0,) * 8),
 }
 """Each with its title, and the speeds of its PCs."""
-USUAL = {"fleet": ["two", "uneven", "four"], "case": ["lan"], "recipe": ["gpt", "muon", "resnet"]}
-"""The races without options: all combinations of these."""
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,7 @@ class Race:
 
     @property
     def setting(self) -> str:
-        return f"{FLEETS[self.fleet][0]}, {CASES[self.case].title}"
+        return f"{FLEETS[self.fleet][0]}, {CASES[self.case].title}, {self.steps:,} steps"
 
     @property
     def title(self) -> str:
@@ -118,6 +118,16 @@ class Race:
     def script(self) -> list[str]:
         numbers = self.steps, self.seed, round(self.scaled.parameters), self.scaled.seconds, *self.speeds
         return [str(Path(__file__).parent / "peers" / SCRIPT), self.recipe, *map(str, numbers)]
+
+
+USUAL = [
+    Race(fleet, *job)
+    for job in [("lora", "lora", 2400), ("llama", "gpt", 4800), ("lan", "gpt", 1200)]
+    for fleet in ("two", "four")
+]
+"""The races without options: two typical jobs, and a short run on the worst link."""
+UNNAMED = {"fleet": ["two", "four"], "case": ["lan"], "recipe": ["gpt", "muon", "resnet"], "steps": [Race.steps]}
+"""If one of these options is given, all their combinations are run, and the others have these values."""
 
 
 def loss_alone(recipe: str, steps: int, seed: int) -> float:
@@ -182,7 +192,7 @@ def measure_all(races: Sequence[Race], baseline: bool = True, keep: Path | None 
     """The rows of all ``races``, and then the mean and the worst speed-up of each setting that has several recipes."""
     rows, speed_ups = list[Row](), defaultdict[tuple[str, str, bool], list[float]](list)
     for race in races:
-        for row in measure(race, baseline, keep and keep / f"{race.fleet}-{race.case}-{race.recipe}"):
+        for row in measure(race, baseline, keep and keep / f"{race.fleet}-{race.case}-{race.recipe}-{race.steps}"):
             rows.append(row)
             if row.what.endswith("speed-up"):
                 speed_ups[race.setting, row.what, row.peer].append(row.median)
@@ -195,33 +205,30 @@ def measure_all(races: Sequence[Race], baseline: bool = True, keep: Path | None 
 
 
 def run() -> list[Row]:
-    return measure_all([Race(*names) for names in product(*USUAL.values())])
+    return measure_all(USUAL)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    from .__main__ import end_on_sigterm, publish, show
+    from .__main__ import end_on_sigterm, report
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, known in {"fleet": FLEETS, "case": CASES, "recipe": recipes.RECIPES}.items():
-        usual = f"default: {' '.join(USUAL[name])}"
-        parser.add_argument(f"--{name}", nargs="+", choices=known, default=USUAL[name], help=usual)
-    parser.add_argument("--steps", type=int, default=Race.steps, help="of all PCs together; default: %(default)s")
+        parser.add_argument(f"--{name}", nargs="+", choices=known, help=f"default: {' '.join(UNNAMED[name])}")
+    parser.add_argument("--steps", nargs="+", type=int, help=f"of all PCs together; default: {Race.steps}")
     parser.add_argument("--cores", type=float, default=Race.cores, help="see above; default: %(default)s")
     parser.add_argument("--seed", type=int, default=Race.seed, help="default: %(default)s")
     parser.add_argument("--no-baseline", action="store_true", help="measure only offbeat")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="for the logs, the trace and the page of each race")
     args = parser.parse_args(argv)
-    for name in "steps", "cores":
-        if not 1 <= getattr(args, name) < math.inf:
-            parser.error(f"--{name} {getattr(args, name)}: must be at least 1")
+    chosen = {name: values for name in UNNAMED if (values := getattr(args, name))}
+    for name, value in ("steps", min(args.steps or [1])), ("cores", args.cores):
+        if not 1 <= value < math.inf:
+            parser.error(f"--{name} {value}: must be at least 1")
     end_on_sigterm()
-    races = [Race(*names, args.steps, args.cores, args.seed) for names in product(args.fleet, args.case, args.recipe)]
-    began = time.perf_counter()
-    rows = measure_all(races, not args.no_baseline, args.keep)
-    record = Record.new("race", __doc__.splitlines()[0], rows, time.perf_counter() - began)
-    show(record)
-    if vars(args) | {"keep": None} == vars(parser.parse_args([])):  # a part must not replace the whole record
-        publish(record)
+    races = [Race(*each) for each in product(*(UNNAMED | chosen).values())] if chosen else USUAL
+    races = [replace(race, cores=args.cores, seed=args.seed) for race in races]
+    rows = partial(measure_all, races, not args.no_baseline, args.keep)
+    report("race", __doc__, rows, races == USUAL and not args.no_baseline)
 
 
 if __name__ == "__main__":

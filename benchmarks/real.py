@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import argparse
 import math
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
@@ -34,7 +33,6 @@ from .fleet import FAILURES, fleet
 from .jobs import JOBS
 from .measure import Row
 from .race import AVERAGES_IN_A_PERIOD
-from .record import Record
 from .worth import kept
 
 TRAINER, LOOP = (Path(__file__).parent / "peers" / name for name in ("job_trainer.py", "job_loop.py"))
@@ -156,7 +154,7 @@ def run() -> list[Row]:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    from .__main__ import end_on_sigterm, publish, show
+    from .__main__ import end_on_sigterm, report
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--job", nargs="+", choices=JOBS, default=list(MEGABITS), help=f"default: {' '.join(MEGABITS)}")
@@ -170,13 +168,12 @@ def main(argv: Sequence[str] | None = None) -> None:
         if (value := getattr(args, name)) is not None and not least <= value < math.inf:
             parser.error(f"--{name} {value}: must be at least {least}")
     end_on_sigterm()
-    began = time.perf_counter()
-    groups = (contests_of(job, args.seeds, args.steps, args.megabits) for job in args.job)
-    rows = [row for contests in groups for row in measure(contests, not args.no_baseline, args.keep)]
-    record = Record.new("real", __doc__.splitlines()[0], rows, time.perf_counter() - began)
-    show(record)
-    if vars(args) | {"keep": None} == vars(parser.parse_args([])):  # a part must not replace the whole record
-        publish(record)
+    groups = [contests_of(job, args.seeds, args.steps, args.megabits) for job in args.job]
+
+    def rows() -> list[Row]:
+        return [row for contests in groups for row in measure(contests, not args.no_baseline, args.keep)]
+
+    report("real", __doc__, rows, vars(args) | {"keep": None} == vars(parser.parse_args([])))
 
 
 if __name__ == "__main__":

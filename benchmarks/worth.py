@@ -1,6 +1,6 @@
 """What is a step of the default method worth on real models, in the simulator?
 
-    python -m benchmarks.worth [--job NAME ...] [--workers N ...] [--seeds N] [--link STEPS]
+    python -m benchmarks.worth [--job NAME ...] [--workers N ...] [--seeds N] [--link STEPS] [--length FACTOR]
 
 A run's *worth* is the share of its steps with which one machine alone reaches its loss on held-out data. That machine
 trains for several lengths, each with its whole schedule, and these losses are cached. The *speed-up* is the worth times
@@ -15,10 +15,9 @@ import argparse
 import ctypes
 import hashlib
 import platform
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
@@ -38,7 +37,6 @@ from . import jobs
 from .alone import needed_alone
 from .jobs import CLIP, JOBS
 from .measure import Row
-from .record import Record
 
 LINK = 7.0
 """The steps for which the dense model is on a link."""
@@ -120,8 +118,11 @@ def loss_alone(name: str, steps: int, seed: int) -> float:
     """The loss after a whole schedule of so many ``steps`` on one machine. It is computed once."""
     if not (file := kept("simulated", name, steps, seed)).exists():
         print(f"{name}: {steps:,} steps alone, to compare with", flush=True)
-        run = ob.simulate(ob.Local(rule_of(name, steps)), JobProblem(name, seed, 1), ob.Cluster(1), gradients=steps)
-        file.write_text(repr(run.figures["loss"]))
+        problem, rule = JobProblem(name, seed, 1), rule_of(name, steps)
+        state, x = rule.init(problem.start), problem.start
+        for step in range(steps):  # the simulator would also measure gaps, which takes half as long again
+            state, x = rule.step(state, x, problem.grad(x, 0, step)[0])
+        file.write_text(repr(problem.evaluate(x)["loss"]))
     return float(file.read_text())
 
 
@@ -151,13 +152,15 @@ class Trial(NamedTuple):
         return needed / self.steps, needed / seconds
 
 
-def measure(names: Sequence[str], sizes: Sequence[int], seeds: int, link: float = LINK) -> list[Row]:
+def measure(
+    names: Sequence[str], sizes: Sequence[int], seeds: int, link: float = LINK, length: float = 1.0
+) -> list[Row]:
     torch.set_num_threads(1)  # for the same bits on each machine
     keep_freed_memory()
     rows = []
     for name, workers in product(names, sizes):
         found = []
-        for trial in (Trial(name, workers, seed, link) for seed in range(seeds)):
+        for trial in (Trial(name, workers, seed, link, length) for seed in range(seeds)):
             run = trial.run()
             found.append(trial.figures(run.figures["loss"], run.seconds))
             print(f"{name}, {workers} workers, seed {trial.seed}: worth {found[-1][0]:.2f}", flush=True)
@@ -172,23 +175,21 @@ def run() -> list[Row]:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    from .__main__ import publish, show
+    from .__main__ import report
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--job", nargs="+", choices=JOBS, default=list(JOBS), help="default: all")
     parser.add_argument("--workers", nargs="+", type=int, default=[2, 4], help="default: 2 4")
     parser.add_argument("--seeds", type=int, default=3, help="how many; default: %(default)s")
     parser.add_argument("--link", type=float, default=LINK, help="steps to send the model; default: %(default)s")
+    parser.add_argument("--length", type=float, default=1.0, help="as a multiple of each job's steps; default: 1")
     args = parser.parse_args(argv)
-    for name, value, least in ("workers", min(args.workers), 2), ("seeds", args.seeds, 1), ("link", args.link, 1e-3):
+    for name, least in ("workers", 2), ("seeds", 1), ("link", 1e-3), ("length", 0.125):
+        value = min(args.workers) if name == "workers" else getattr(args, name)
         if not value >= least:
             parser.error(f"--{name} {value}: must be at least {least}")
-    began = time.perf_counter()
-    rows = measure(args.job, args.workers, args.seeds, args.link)
-    record = Record.new("worth", __doc__.splitlines()[0], rows, time.perf_counter() - began)
-    show(record)
-    if args == parser.parse_args([]):  # a part must not replace the whole record
-        publish(record)
+    rows = partial(measure, args.job, args.workers, args.seeds, args.link, args.length)
+    report("worth", __doc__, rows, args == parser.parse_args([]))
 
 
 if __name__ == "__main__":
