@@ -495,6 +495,20 @@ def test_reserves_for_a_round_lie_side_by_side(paces: tuple[int, ...]) -> None:
     assert sorted(held + leases.passes[0, 0].returned) == list(range(leases.passes[0, 0].next))
 
 
+def test_equal_workers_end_a_run_together_although_one_asks_for_a_larger_reserve() -> None:
+    leases, opening, used = new_leases(0, 1), Opening(0, 0, 200, "order"), [0, 0]
+    leases.epochs = 1
+    for _ in range(30):
+        for worker, reserve in (1, 30), (0, 8):
+            request = LeaseRequest(opening, minibatches=reserve - len(leases.held[worker]), ahead=True, pace=1)
+            Dispatcher(leases).answer(worker, request)
+        for worker in 0, 1:
+            leases.use(worker, stepped := list(leases.held[worker])[:5])
+            used[worker] += len(stepped)
+    assert sum(used) == 200
+    assert used == pytest.approx([100, 100], abs=2)
+
+
 def test_a_resumed_run_knows_its_length_in_the_pass_that_it_continues() -> None:
     before, after, opening = Leases(), Leases(), Opening(0, 0, 10, "a loader")
     for leases in before, after:

@@ -433,7 +433,7 @@ class Leases:
             share = self._share(worker, request.pace)
             is_owed = self._is_owed(pass_)
             own = len(self.held.get(worker, ())) * is_owed  # others take such a pass one by one, and have no reserves
-            count = math.ceil(min(count, max(not is_owed, (left + own) * share - own)))
+            count = math.ceil(min(count, max(not is_owed, (left + own) * share - own), self._due_to(worker, share)))
             present, awaited = self._taking_part(worker)
             if pass_.length is not None and present > 1 and not is_owed:
                 stride = min(MAX_STRIDE, present / awaited / max(share, 1e-9))
@@ -446,6 +446,12 @@ class Leases:
             others = (lease for other, leases in self.held.items() if other != worker for lease in leases)
             grant.wait = any(lease.series == current.series for lease in others)
         return grant
+
+    def _due_to(self, worker: int, share: float) -> float:
+        """What a worker does not hold yet of its ``share`` of the rest of the run. With more in reserve, it would train
+        on alone at the end."""
+        rest = (self.foreseen or 0) - self.used
+        return max(0.0, rest * share - len(self.held.get(worker, ()))) if rest > self.leased else math.inf
 
     def _owed_before(self, opening: Opening) -> list[Key]:
         """The earlier passes that a run which has gone back repeats first."""
