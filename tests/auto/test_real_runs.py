@@ -302,7 +302,7 @@ def test_a_momentum_of_unknown_meaning_limits_the_gain(clock, is_declared):
         replica.leave()
 
     together(run, work, 3)
-    assert (max(event.extra["gain"] for event in run.trace() if event.extra["gain"] > 0) > 1.5) == is_declared
+    assert (max(event.extra["gain"] for event in run.trace() if event.extra["gain"] > 0) > 2) == is_declared
 
 
 @pytest.mark.parametrize("launched", [False, True], ids=["alone", "launched"])

@@ -171,7 +171,7 @@ class Adjustment:
         if momentum.unsure:
             doubt = "adds up gradients, so it is treated as an average, which is safe but slow if it is a sum"
         else:
-            doubt = "is a momentum, so it stays as it is, and the gain stays at 1.5 or less"
+            doubt = "is a momentum, so it stays as it is, and the gain stays at 2 or less"
         self.passes.worker.log.warning(
             f"the automatic mode cannot tell whether {key!r} of {name} {doubt}. To declare it, set optimizer.{DECLARATION} to "
             f'{{"{key}": "sum"}} if it lengthens the steps as in SGD, to {{"{key}": "average"}} if it does not, as in '

@@ -6,22 +6,13 @@ import pytest
 import torch
 
 from offbeat.core.sketch import SKETCH
-from offbeat.methods.added_moves.gain import (
-    EDGE_RATE,
-    MEMORY,
-    RAMP,
-    WARM_UP,
-    Changes,
-    Feedback,
-    damping_for,
-    whole_workers,
-)
+from offbeat.methods.added_moves.gain import RAMP, STRAINED_RATE, WARM_STEPS, WARM_UP, Changes, Feedback, whole_workers
 
-EIGHT = 8.0, 2.0, 8.0
-"""Eight workers take two steps each."""
+TWO, EIGHT = (2.0, 2.0), (8.0, 8.0)
+"""So many equal workers."""
 
 
-def after(rounds, agreement, persistence=0.0, feedback=None):
+def after(rounds, agreement, persistence=0.5, feedback=None):
     """The feedback after ``rounds`` of two steps."""
     feedback = feedback or Feedback()
     for _ in range(rounds):
@@ -34,7 +25,7 @@ def test_a_run_whose_changes_do_not_agree_has_the_full_gain_at_once():
 
 
 def test_a_run_whose_changes_agree_starts_gently_and_reaches_the_full_gain():
-    gains = [after(rounds, 0.3).gain(*EIGHT).total for rounds in (1, RAMP // 8, RAMP // 4, RAMP // 2)]
+    gains = [after(rounds, 0.3).gain(*EIGHT).total for rounds in (2, RAMP // 8, RAMP // 4, RAMP // 2)]
     assert gains[0] < 3.1 < gains[1] < gains[2] < 5 < gains[3] == 8
 
 
@@ -46,31 +37,37 @@ def test_after_a_jolt_the_gain_starts_gently_again():
     assert after(RAMP, 0.3, feedback=jolted).gain(*EIGHT).total == 8
 
 
-def test_a_swing_lowers_the_rate_for_a_long_time_but_not_the_gain():
-    swung = after(4, 0.9)
-    soon, late = (after(rounds, 0.1, feedback=swung).gain(*EIGHT) for rounds in (RAMP // 2, MEMORY // 2))
-    assert (soon.total, soon.rate) == (8, pytest.approx(EDGE_RATE))
-    assert (late.total, late.rate) == (8, pytest.approx(8**0.25))
+def test_two_calm_workers_have_the_plain_sum():
+    assert after(1, 0.05).gain(*TWO) == (2, 2, 2, 0)
+    assert after(1, 0.05).gain(1.9, 2.0) == (1.9, pytest.approx(2), 2, 0)  # real ones are never quite equal
+
+
+@pytest.mark.parametrize(("agreement", "persistence"), [(0.3, 0.0), (0.0, -0.2)], ids=["agreeing", "behind overlap"])
+def test_moves_that_turn_back_lower_the_rate_but_not_the_gain_until_they_keep_their_direction(agreement, persistence):
+    strained = after(RAMP, agreement, persistence)
+    assert strained.gain(*EIGHT)[:2] == (8, pytest.approx(STRAINED_RATE))
+    assert after(1, 0.0, None, strained).strain == 1  # as after a resume
+    assert after(4, 0.0, 0.2, strained).gain(*EIGHT)[:2] == (8, 2)
 
 
 def test_a_momentum_that_is_not_shortened_gets_none_on_top():
-    assert after(RAMP, 0.0).gain(*EIGHT, keeps_momentum=True) == (1.5, 1.5, 8, 0)
+    assert after(RAMP, 0.0).gain(*EIGHT, keeps_momentum=True) == (2, 2, 8, 0)
 
 
-def test_moves_that_keep_their_direction_are_no_swing():
-    assert after(RAMP, 0.1, feedback=after(4, 0.9, 0.8)).gain(*EIGHT).rate == pytest.approx(8**0.25)
+@pytest.mark.parametrize(("agreement", "persistence"), [(0.8, 0.8), (0.02, -0.02)], ids=["slope", "noise"])
+def test_neither_a_slope_nor_noise_is_strain(agreement, persistence):
+    assert after(RAMP, agreement, persistence).strain == 0
 
 
-def test_longer_rounds_put_less_of_the_gain_into_the_rate_unless_the_slope_is_steady():
-    rates = [after(RAMP, 0.3).gain(4, steps, 4).rate for steps in (1, 4, 16, 64)]
-    assert 1.5 == rates[0] == rates[1] > rates[2] > rates[3]
-    assert after(RAMP, 0.0).gain(4, 64, 4).rate == 1.5
+def test_the_first_rounds_of_a_fine_tuning_leave_no_strain():
+    """When the first slope ends, the moves of all workers change alike."""
+    assert after(1, 0.06, 0.4, after(1, 0.7, 0.3, after(1, 0.4, None))).strain == 0
 
 
 @pytest.mark.parametrize(("work", "divisor"), [([8, 4, 4, 4], 4), ([4, 1], 1.5), ([40, 1], 1.05)], ids=str)
 def test_a_worker_with_half_the_steps_counts_whole_in_the_mean(work, divisor):
     """Else the sum of the weights would be up to 2, and a round would overshoot in steep directions."""
-    assert Feedback().gain(sum(work) / max(work), max(work), whole_workers(work)).divisor == pytest.approx(divisor)
+    assert Feedback().gain(sum(work) / max(work), whole_workers(work)).divisor == pytest.approx(divisor)
 
 
 def test_rate_divisor_and_momentum_always_make_up_the_gain():
@@ -79,7 +76,7 @@ def test_rate_divisor_and_momentum_always_make_up_the_gain():
         feedback = Feedback(draw.uniform(-1, 1), 9, draw.uniform(0, 2 * RAMP), draw.random(), draw.random())
         work = [draw.uniform(0.1, 30) for _ in range(draw.randint(1, 40))]
         size = sum(work) / max(work)
-        gain = feedback.gain(size, max(work), whole_workers(work))
+        gain = feedback.gain(size, whole_workers(work))
         assert 1 <= gain.total <= size
         assert 0 <= gain.momentum < 1
         assert gain.rate / gain.divisor / (1 - gain.momentum) == pytest.approx(gain.total / size, rel=1e-9)
@@ -87,12 +84,12 @@ def test_rate_divisor_and_momentum_always_make_up_the_gain():
 
 @pytest.mark.parametrize("work", [[], [7.0]], ids=str)
 def test_a_worker_alone_takes_its_own_steps_whatever_has_happened(work):
-    assert after(4, 0.9).gain(1.0, 7.0, whole_workers(work)) == (1, 1, 1, 0)
+    assert after(4, 0.9).gain(1.0, whole_workers(work)) == (1, 1, 1, 0)
 
 
 @pytest.mark.parametrize(
     ("before", "agreement", "persistence"),
-    [(1, 0, 8 / 9), (-1, 2 / 3, 0), (0, 0.5, 1)],
+    [(1, 0, 8 / 9), (-1, 2 / 3, -8 / 9), (0, 0.5, None)],
     ids=["slope", "swing", "first"],
 )
 def test_the_signs_of_a_round(before, agreement, persistence):
@@ -104,19 +101,20 @@ def test_the_signs_of_a_round(before, agreement, persistence):
     assert (changes.agreement(), changes.persistence()) == pytest.approx((agreement, persistence), abs=0.03)
 
 
-def test_a_run_whose_first_moves_agree_warms_up_and_the_momentum_does_not_make_up_for_it():
+@pytest.mark.parametrize(("workers", "length"), [(2, 2 * WARM_STEPS), (8, WARM_UP)])
+def test_a_run_whose_first_moves_agree_warms_up_and_the_momentum_does_not_make_up_for_it(workers, length):
     feedback = after(RAMP, 0.0, feedback=after(1, 0.4))  # only the first agreement counts
-    gain = feedback.gain(2.0, 4.0, 2.0)
-    assert gain == (2, 1.5, 2, 0.25)
-    warmed = [feedback.warmed(gain, 2.0, position) for position in (0, WARM_UP / 2, WARM_UP, 1.5 * WARM_UP)]
-    assert [each.rate for each in warmed] == pytest.approx([0.5, 0.5, 1, 1.5])
-    assert all(each.total / each.rate == pytest.approx(2 / 1.5) and each.momentum == 0.25 for each in warmed)
+    gain = feedback.gain(workers, workers)
+    warmed = [feedback.warmed(gain, workers, share * length) for share in (0, 0.5, 1, 1.5, 3)]
+    assert [each.rate for each in warmed] == pytest.approx([0.5, 0.5, 1, 1.5, 2])
+    assert [each.total / each.rate for each in warmed] == pytest.approx([workers / 2] * 5)
+    assert {each.momentum for each in warmed} == {1 - 2 / workers}
 
 
 def test_a_short_run_has_a_short_warm_up():
     steep = after(3, 0.5)
-    gain = steep.gain(2.0, 4.0, 2.0)
-    assert steep.warmed(gain, 2.0, 15, 160) == gain != steep.warmed(gain, 2.0, 15, 360)
+    gain = steep.gain(*TWO)
+    assert steep.warmed(gain, 2.0, 15, 160) == gain != steep.warmed(gain, 2.0, 15, 600)
     assert steep.warmed(gain, 2.0, 60, 10_000) == steep.warmed(gain, 2.0, 60) != gain
 
 
@@ -124,10 +122,4 @@ def test_careful_fine_tuning_and_a_worker_alone_have_no_warm_up():
     careful = after(3, 0.0)
     assert careful.warmed(careful.gain(*EIGHT), 8.0, 0) == careful.gain(*EIGHT)
     steep = after(3, 0.5)
-    assert steep.warmed(steep.gain(1.0, 7.0, 1.0), 1.0, 0) == (1, 1, 1, 0)
-
-
-def test_late_minibatches_keep_the_momentum_from_a_young_run_only():
-    feedback = after(RAMP, 0.0)
-    young, older, old = (feedback.gain(*EIGHT, damping=damping_for(50, position)) for position in (100, 500, 10_000))
-    assert (young.momentum, older.momentum, old) == (0, pytest.approx(0.6), feedback.gain(*EIGHT))
+    assert steep.warmed(steep.gain(1.0, 1.0), 1.0, 0) == (1, 1, 1, 0)

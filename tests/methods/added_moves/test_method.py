@@ -148,8 +148,8 @@ def test_the_gain_counts_work_in_units_of_the_fastest_worker():
 
 def test_a_run_on_a_steep_slope_begins_with_a_warm_up():
     method, problem = ob.AddedMoves(ob.SGD(0.001), use_all=True), ob.tasks.Quadratic(d=200, noise=0.01)
-    gains = figure(ob.simulate(method, problem, cluster(1, 1, 1, 1), gradients=400), "gain", 8)
-    assert gains[0] == pytest.approx(4 * 0.5 / 1.5, rel=0.05)
+    gains = figure(ob.simulate(method, problem, cluster(1, 1, 1, 1), gradients=1200), "gain", 8)
+    assert gains[0] == pytest.approx(4 * 0.5 / 2, rel=0.05)
     assert max(gains) == pytest.approx(4, rel=0.05)
 
 
@@ -178,6 +178,18 @@ def test_a_rate_at_the_edge_of_stability_is_lowered_and_the_gain_returns():
     )
 
 
+def test_the_slope_is_seen_although_a_worker_has_moved_before_the_other_joined():
+    server = ParameterServer.start(ob.AddedMoves(ob.SGD(1.0), overlap=False, bits=5), Slope().x0())
+    states = {0: server.method.init(server.join(0))}
+    codecs_of_rounds(server, states, 1)
+    hub, own = server.state, server.own[0]
+    hub, other, start = hub.admitted(is_near=False)
+    for k, (member, w) in enumerate([(own, states[0]), (other, server.method.init(start))]):
+        w = server.method.local(server.method.spent(w, 1.0, 0.0), NOISE + NOISE.roll(1 + k))  # the first was `NOISE`
+        hub, _ = hub.served(member, server.method.push(w))
+    assert hub.ended().situation.feedback.onset == pytest.approx(0.5, abs=0.1)
+
+
 def test_a_round_that_only_flushes_applies_no_momentum():
     """No gradient would correct it, so each last message of a run would push the model further up a steep side."""
     server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=32, use_all=True), Slope().x0())
@@ -185,7 +197,7 @@ def test_a_round_that_only_flushes_applies_no_momentum():
     states = {k: method.init(server.join(k)) for k in range(4)}
     codecs_of_rounds(server, states, 6)
     before, version = server.x(), method.round(server.state)
-    assert server.state.gain.momentum > 0.5
+    assert server.state.gain.momentum == 0.5
     for k, w in states.items():
         server.visit(k, method.push(w))
     assert method.round(server.state) == version + 1
@@ -198,14 +210,14 @@ def test_the_gain_of_a_round_holds_when_a_worker_leaves(no_warm_up):
     before = server.join(3).orders
     server.leave(0)
     after = server.join(4).orders
-    assert (after.size, after.rate) == (before.size, before.rate) == (3, 1.5)
+    assert (after.size, after.rate) == (before.size, before.rate) == (3, 2)
 
 
-@pytest.mark.parametrize(("earlier", "rate"), [(0, 0.5), (500, 1.5)])
+@pytest.mark.parametrize(("earlier", "rate"), [(0, 0.5), (500, 2)])
 def test_a_run_from_a_checkpoint_does_not_warm_up_again(earlier, rate):
     server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=32), Slope().x0())
     states = {k: server.method.init(server.join(k)) for k in range(2)}
-    server.inform(0, Costs(0, 0, 0, 0, minibatches=500, earlier=earlier))
+    server.inform(0, Costs(0, 0, 0, 0, minibatches=2000, earlier=earlier))
     codecs_of_rounds(server, states)
     hub = server.state
     steep = hub.situation._replace(feedback=hub.situation.feedback._replace(onset=1.0))
@@ -272,6 +284,14 @@ def test_a_large_model_begins_with_a_codec_and_overlap_if_other_machines_are_inv
     monkeypatch.setattr("offbeat.methods.added_moves.method.LARGE", 1)
     assert first_orders(invites=False) == (0, 0)
     assert first_orders(invites=True) == (TERNARY, FIRST_OVERLAP)
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_large_model_goes_on_overlapping_unless_waiting_is_clearly_better(monkeypatch, is_large):
+    monkeypatch.setattr("offbeat.methods.added_moves.method.LARGE", D if is_large else D + 1)
+    monkeypatch.setattr("offbeat.methods.added_moves.plan.MARGIN", 100.0)
+    waiting = slide(cluster(1, 1, model=20), 200).summary()["mean_waiting"]
+    assert (waiting < 0.05) == is_large
 
 
 def test_a_worker_whose_guests_never_come_ends_with_its_own_model(monkeypatch):

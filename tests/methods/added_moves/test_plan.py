@@ -254,3 +254,12 @@ def test_an_exchange_that_takes_the_steps_cores_makes_rounds_longer_and_the_fore
     )
     assert on_cpu.seconds > 1.5 * on_gpu.seconds
     assert on_cpu.speedup < 0.85 * on_gpu.speedup
+
+
+def test_an_exchange_that_hides_in_a_step_does_not_make_dense_messages_seem_quick():
+    """LoRA on 20 Mbit/s. A dense exchange is on the wire for more than three steps."""
+    setup, guest = Setup(1.2, 1.1, 20), ExchangeTimes(0.08, 0.18, 0.01, 0.06, 0.02, TERNARY, 15)
+    paces = [Pace(setup.step, guest._replace(wire=0.0), True), Pace(setup.step, guest)]
+    planner = Planner(paces, setup.prices, 100.0, minibatches=200, position=70)
+    assert planner.plan(Choice(0, True)).turns[1].exchange > 3 * setup.step
+    assert planner.choice(Choice(TERNARY, True)) == Choice(TERNARY, True)

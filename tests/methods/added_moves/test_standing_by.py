@@ -24,9 +24,7 @@ METHOD = ob.AddedMoves(bits=2)
 def _harmful_guests(monkeypatch):
     """The plan takes only the workers that it needs, or else one. Flushes are compressed, as on a slow link."""
 
-    def chosen(fleet, may_change=True, usual=Fleet.chosen):
-        if not may_change:  # as in the short rounds at the start
-            return usual(fleet, may_change)
+    def chosen(fleet):
         return [place for place, each in fleet.candidates.items() if each.is_needed] or [*fleet.candidates][:1]
 
     monkeypatch.setattr(Fleet, "chosen", chosen)
@@ -187,7 +185,7 @@ def test_a_run_in_which_a_worker_has_stood_by_and_returned_is_replayed(serve, mo
             if number == 0 and not is_called:
                 hold(None, worker.node.step)
                 if is_standing_by(run):
-                    monkeypatch.setattr(Fleet, "chosen", lambda fleet, may_change=True: [*fleet.candidates])
+                    monkeypatch.setattr(Fleet, "chosen", lambda fleet: [*fleet.candidates])
                     is_called.append(True)
             g, loss = problem.grad(worker.x, number, worker.node.step)
             run.clock.sleep(0.002)

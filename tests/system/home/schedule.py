@@ -107,16 +107,16 @@ class Play:
         home.launch(first)
         self._look()
         chosen = Fleet.chosen
-        with mock.patch.object(Fleet, "chosen", lambda fleet, may_change=True: self._chosen(fleet, may_change, chosen)):
+        with mock.patch.object(Fleet, "chosen", lambda fleet: self._chosen(fleet, chosen)):
             return self.world.run(lambda: home.is_over, 1500.0, 400_000)
 
     def _alone(self, pc: PC):
         return type(pc.machine)(pc.name, pc.folder)
 
-    def _chosen(self, fleet: Fleet, may_change: bool, usual) -> list[int]:
+    def _chosen(self, fleet: Fleet, usual) -> list[int]:
         """For a while after "stand by", plans take only the workers that they need."""
-        if not may_change or self.world.now > self._spares_until:
-            return usual(fleet, may_change)
+        if self.world.now > self._spares_until:
+            return usual(fleet)
         return [place for place, each in fleet.candidates.items() if each.is_needed] or [*fleet.candidates][:1]
 
     def _look(self) -> None:

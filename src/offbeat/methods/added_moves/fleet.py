@@ -61,13 +61,13 @@ class Fleet(NamedTuple):
     def active(self) -> list[int]:
         return [place for place, each in self.candidates.items() if each.since is None]
 
-    def chosen(self, may_change: bool = True) -> list[int]:
+    def chosen(self) -> list[int]:
         """The places of the workers for the next round, ascending."""
         candidates, active = self.candidates, self.active
         if candidates and not active:  # all others have stalled
             active = [min(candidates, key=lambda place: candidates[place].pace.step)]
         needed = {place for place, each in candidates.items() if each.is_needed}
-        is_known = may_change and self.active and self._usual().seconds
+        is_known = self.active and self._usual().seconds
         if len(needed) == len(candidates) or not is_known or self._left < LAST_ROUNDS * self.work:
             return sorted({*active, *needed})
         ranked = self._ranked()

@@ -1,17 +1,17 @@
 """The gain of `AddedMoves`: how much further than the mean of the workers' moves a round takes the model.
 
-The rule's main sign is the *agreement* c: the mean cosine between the changes of the workers' moves from one round to
-the next. Noise and a steady slope give 0. It rises to 1 if all workers correct the same overshoot.
+The rule begins with the plain sum, whose gain is the workers' combined speed. Its sign of trouble is the *agreement* c:
+the mean cosine between the changes of the workers' moves from one round to the next. Noise and a steady slope give 0. It
+rises to 1 if all workers correct the same overshoot.
 
-- At the start and after a jolt, any agreement lowers the gain. Training from scratch has some, so it starts gently.
-  Careful fine-tuning has none, so it has the full gain at once.
+- Agreement lowers the gain. A run that stays calm tolerates more and more of it, because a healthy run also corrects
+  its steep directions.
 - A run whose very first moves agree is on a steep slope, where all workers learn the same. Its schedule passes faster
-  than its model changes, which cuts its warm-up short. So it begins at a lower rate, with a warm-up of our own.
-- A run that stays calm tolerates more and more agreement, because a healthy run also corrects its steep directions.
-- Strong agreement of moves that do not keep their direction is a *swing*. It shows a learning rate at the edge of
-  stability. For a long time afterwards the workers take shorter steps, and the server's momentum supplies the gain.
+  than its model changes, which cuts its warm-up short. So unless the run is short, it gets a warm-up of our own.
+- Moves that do not keep their direction show that the workers' steps are too long for the landscape. This builds up
+  *strain*, under which they take shorter steps, and the server's momentum supplies the gain.
 
-`docs/decisions/automatic.md` has the reasons for the constants.
+`docs/decisions/automatic.md` says what is lost without each part.
 """
 
 from __future__ import annotations
@@ -29,31 +29,26 @@ BOLDNESS = 0.2
 FIRST_AGREEMENT = 0.25
 """The agreement until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8
 for two workers, and of less than 4.6 for any number."""
-WARM_UP, WARM_RATE, FULL_ONSET = 180, 0.5, 0.2
-"""The factor of the learning rate is at most 1 after `WARM_UP` minibatches, and in proportion before and after, but not
-below `WARM_RATE`. That holds in full if `Feedback.onset` is at least `FULL_ONSET`."""
-SHORT_RUN = 720
+WARM_UP, WARM_STEPS, WARM_RATE, FULL_ONSET = 180, 45, 0.5, 0.2
+"""The factor of the learning rate is at most 1 after `WARM_UP` minibatches, or after `WARM_STEPS` steps of the fastest
+worker if that is sooner. It is in proportion before and after, but not below `WARM_RATE`. That holds in full if
+`Feedback.onset` is at least `FULL_ONSET`."""
+SHORT_RUN = 1200
 """A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length."""
 TOLERATED, RAMP = 0.35, 80
 """The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker."""
 JOLT = 0.6
 """A higher agreement ends the calm."""
-INNER, SAFE_RATE = 1 / 4, 1.5
-"""The workers' learning rate supplies the gain G up to `SAFE_RATE`, or G ** `INNER` if that is larger."""
-STEEP, EDGE, EDGE_RATE = 0.45, 0.75, 0.7
-"""The factor of the learning rate falls to `EDGE_RATE` as the swing rises from `STEEP` to `EDGE`."""
-SHORT_ROUND = 4
-"""In a round of more steps, a worker goes further up the opposite side of a valley. `STEEP` then falls with the square
-root of the steps."""
+SAFE_RATE = 2.0
+"""The workers' learning rate supplies the gain up to this factor."""
+LEAST_MOMENTUM = 0.1
+"""A smaller momentum is not worth a copy of the model on the server, so the learning rate supplies its part too."""
+RELIEF, STRAINED_RATE = 0.075, 0.7
+"""In each round, the strain grows by the agreement, and falls by the persistence and by `RELIEF`. At full strain, the
+factor of the learning rate is `STRAINED_RATE`."""
 FULL_SHARE = 0.5
 """In a steep direction, a worker with this share of the fastest one's steps goes all the way too. So it counts as a
 whole worker in the mean of the moves."""
-HIDDEN = 0.35
-"""The share of a swing that the errors of a ternary or sparse codec hide."""
-LATENESS = 4.0
-"""A run gets no momentum from its server until it has used this multiple of the minibatches that are late in a round."""
-MEMORY = 1000
-"""The steps of the fastest worker in which a swing fades by the factor e."""
 
 
 class Changes(NamedTuple):
@@ -75,10 +70,10 @@ class Changes(NamedTuple):
         sums = self.products + product, self.lengths + length, self.squares + length * length
         return Changes(self.new + new, self.old + old, *sums)
 
-    def persistence(self) -> float:
-        """The cosine between this round's move and the one before, at least 0. It is 1 if either is missing."""
+    def persistence(self) -> float | None:
+        """The cosine between this round's move and the one before; None if either is missing."""
         lengths = float(self.new.norm() * self.old.norm())
-        return max(0.0, float((self.new * self.old).sum()) / lengths) if lengths else 1.0
+        return float((self.new * self.old).sum()) / lengths if lengths else None
 
     def agreement(self) -> float | None:
         """c of this round; None unless two workers have moved. Small changes on top of a steady move count little."""
@@ -95,7 +90,7 @@ class Gain(NamedTuple):
     total: float = 1.0
     """G, at most the combined speed of the workers. It is below 1 only in the warm-up."""
     rate: float = 1.0
-    """r, the factor for the workers' learning rate; at most G."""
+    """r, the factor for the workers' learning rate."""
     divisor: float = 1.0
     """m, by which the server divides the sum of the moves."""
     momentum: float = 0.0
@@ -111,77 +106,51 @@ class Feedback(NamedTuple):
     """The rounds in which it was measured."""
     calm: float = 0.0
     """The steps of the fastest worker in those rounds, since the last jolt."""
-    swing: float = 0.0
-    """The strongest swing, from 0 to 1, as far as it has not faded."""
-    persistence: float = 0.0
-    """`Changes.persistence`, smoothed over the last rounds; 0 until it is measured."""
+    strain: float = 0.0
+    """From 0 to 1: see `RELIEF`."""
     onset: float = FIRST_AGREEMENT
     """The agreement of the first moves."""
 
-    def after(self, agreement: float, persistence: float, steps: float) -> Feedback:
+    @property
+    def lacks_onset(self) -> bool:
+        """Whether the next agreement is to be that of the moves themselves, and not of their changes."""
+        return not self.compared
+
+    def after(self, agreement: float, persistence: float | None, steps: float) -> Feedback:
         """The feedback after a round in which the fastest worker has taken ``steps``. See `Changes` for the rest."""
-        if self.compared > 1:  # the first moves have none before them, so they also agree on a steady slope
+        if self.lacks_onset:  # that agreement is high on a steady slope too, so it can only show that all is well
+            return self._replace(agreement=min(agreement, self.agreement), compared=1.0, calm=steps, onset=agreement)
+        strain = self.strain if persistence is None else self.strain + agreement - persistence - RELIEF
+        if self.compared > 1:
             agreement = (self.agreement + agreement) / 2
         calm = 0.0 if agreement > JOLT else self.calm + steps
-        swing = max(self.swing * math.exp(-steps / MEMORY), agreement * (1 - persistence))
-        if self.compared != 1:
-            persistence = (self.persistence + persistence) / 2 if self.compared else 0.0
-        onset = self.onset if self.compared else agreement
-        return Feedback(agreement, self.compared + 1, calm, swing, persistence, onset)
+        return Feedback(agreement, self.compared + 1, calm, min(1.0, max(0.0, strain)), self.onset)
 
-    def through_codec(self) -> Feedback:
-        """The feedback of a run whose moves are compressed, with the swing that the moves themselves would show."""
-        return self._replace(swing=min(1.0, self.swing / (1 - HIDDEN)))
-
-    def strain(self, steps: float = 1.0) -> float:
-        """How close to the edge of stability the run is, from 0 to 1, for rounds of so many ``steps``."""
-        steep = STEEP * math.sqrt(SHORT_ROUND / max(steps, SHORT_ROUND))
-        return min(1.0, max(0.0, self.swing - steep) / (EDGE - steep))
-
-    def gain(
-        self,
-        size: float,
-        steps: float,
-        whole: float,
-        keeps_momentum: bool = False,
-        damping: float = 0.0,
-    ) -> Gain:
-        """The gain for a round in which the fastest worker takes ``steps``, and all take ``size`` times as many. They
-        count as ``whole`` workers: see `whole_workers`.
+    def gain(self, size: float, whole: float, keeps_momentum: bool = False) -> Gain:
+        """The gain for a round in which all workers take ``size`` times the steps of the fastest one. They count as
+        ``whole`` workers: see `whole_workers`.
 
         A worker that ``keeps_momentum`` does not shorten it. The server's momentum on top of that would make the run
         swing slowly, which the agreement does not show. So the gain is then only what the learning rate can supply.
-        The server's momentum is at most 1 - ``damping``: see `damping_for`.
         """
         tolerated = TOLERATED * min(1.0, self.calm / RAMP)
         c = max(0.0, self.agreement - tolerated) / (1 - tolerated)
         total = max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
         total = min(total, SAFE_RATE) if keeps_momentum else total
-        strain = self.strain(steps)
-        bold, careful = max(min(total, SAFE_RATE), total**INNER), max(EDGE_RATE, 1 / size)
-        rate = bold ** (1 - strain) * careful**strain
+        rate = min(total, SAFE_RATE) ** (1 - self.strain) * max(STRAINED_RATE, 1 / size) ** self.strain
         divisor = max(size, whole)
-        if damping > 0:
-            total = min(total, max(1.0, rate, rate * (size / divisor) / damping))
-        return Gain(total, rate, divisor, 1 - rate / total * (size / divisor))
+        if (momentum := 1 - rate / total * (size / divisor)) < LEAST_MOMENTUM:
+            rate, momentum = rate / (1 - momentum), 0.0
+        return Gain(total, rate, divisor, momentum)
 
     def warmed(self, gain: Gain, size: float, position: float, total: float = 0.0) -> Gain:
         """The ``gain`` of workers with the combined speed ``size``, as far as the warm-up allows it after ``position`` of
         ``total`` minibatches (0: unknown). The server's momentum does not make up for the lower rate, because that does
         the same harm."""
-        length = WARM_UP * min(1.0, (total or math.inf) / SHORT_RUN) ** 2
+        length = min(WARM_UP, WARM_STEPS * size) * min(1.0, (total or math.inf) / SHORT_RUN) ** 2
         allowed = max(WARM_RATE, 1 / size, position / length)
         factor = min(1.0, allowed / gain.rate) ** min(1.0, max(0.0, self.onset / FULL_ONSET) ** 2)
         return gain._replace(total=factor * gain.total, rate=factor * gain.rate)
-
-
-def damping_for(late: float, position: float) -> float:
-    """The least damping for a round in which so many minibatches are ``late``, after ``position`` minibatches.
-
-    A step during an exchange lacks the last update, so it corrects an overshoot too late, and the agreement does not
-    show that. It matters while the model changes fast, at the start of a run.
-    """
-    return LATENESS * late / max(position, 1.0)
 
 
 def whole_workers(work: Sequence[float]) -> float:

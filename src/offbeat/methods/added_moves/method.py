@@ -37,7 +37,7 @@ class AddedMoves(ClockedMethod):
     Here the gain falls only if the workers' updates change in the same way from round to round, which means that the
     run oscillates, and the longer a run stays calm, the more of that it tolerates. If the learning rate is at the edge
     of stability, the workers lower it. A large gain comes from the server's momentum, because in steep directions each
-    worker has already reached the minimum. A run whose first updates agree begins with a warm-up. An update that is far
+    worker has already reached the minimum. A long run whose first updates agree gets a warm-up. An update that is far
     larger than usual is not added to a high momentum. If the script edits its weights, such an update is averaged
     instead of added, since the other workers may have made the same edit. A round does not wait for a worker whose
     steps or link are too slow: that worker's update counts in the round in which it arrives. Whatever compression drops
@@ -259,7 +259,7 @@ class AddedMoves(ClockedMethod):
             "planned": len(planned.turns),
             "standby": len(planned.standby),
             "throughput": timetable.throughput,
-            "worth": 0.0 if planned.is_probing else planned.speedup,
+            "worth": planned.speedup,
             "longest_exchange": longest.seconds,
             "bottleneck": longest.bottleneck,
         }

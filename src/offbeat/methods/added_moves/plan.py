@@ -9,17 +9,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from statistics import fmean, median_high, median_low
+from statistics import fmean, median_low
 from typing import NamedTuple
 
 from .codecs import DENSE, TERNARY, Price
-from .gain import FULL_SHARE
 from .times import Pace
 
 DELAY_COST, YOUTH_COST, YOUTH, MEMORY_POWER = 0.001, 3.0, 200, 0.75
 """See `delay_cost`."""
-STRAIN_COST = 10.0
-"""At the edge of stability, a delay costs this multiple more. The few steps of a slow worker are then of no use."""
 GROWN = 500
 """A `Choice` lasts, so it is made as if the run had used at least so many minibatches."""
 FEW_OTHERS = 0.25
@@ -31,8 +28,6 @@ they last `ALONE_SECONDS`. A single worker sends its model uncompressed if that 
 SLACK, STALE = 0.15, 0.4
 """A step is planned if it overruns the round by at most the fraction `SLACK`. Steps that arrive in a later round count
 with the weight `STALE`."""
-FAR_SLOWER = 5.0
-"""No `Planner.shortest` round waits for a step that takes this many times as long as the fastest."""
 QUEUE = 2.5
 """The last worker in the queue at the host needs at most this multiple of the usual time for an exchange."""
 COARSER = 1.01
@@ -75,11 +70,6 @@ class Plan(NamedTuple):
     speedup: float  # that is expected over the fastest worker alone; 0: not known yet
     turns: Sequence[Turn]  # of each worker
 
-    @property
-    def late(self) -> float:
-        """The steps that all workers take during their exchanges."""
-        return sum(max(0.0, turn.work - turn.steps) for turn in self.turns) if self.choice.overlaps else 0.0
-
 
 class Turn(NamedTuple):
     """A worker's part of a round. It ends in a later round if these seconds and steps do not fit into this one."""
@@ -118,7 +108,6 @@ class Planner(NamedTuple):
     position: float = 0.0  # minibatches that have reached the server
     has_untimed: bool = False  # whether a worker has joined, maybe one without a pace, whose steps and link are unknown
     crowding: float = 0.0  # see `Costs`
-    strain: float = 0.0  # `Feedback.strain`
 
     @property
     def is_crowded(self) -> bool:
@@ -190,14 +179,6 @@ class Planner(NamedTuple):
                 return last._replace(speedup=plan.speedup)
         return plan
 
-    def shortest(self, codec: int) -> Plan:
-        """A round without overlap in which two workers take a step, unless one of them is far slower."""
-        choice = Choice(codec, False)
-        times = self._times(choice)
-        first, second, *_ = sorted(each.step for each in times)
-        exchange = median_high(each.exchange for each in times)
-        return self._evaluate(choice, times, exchange + (second if second < FAR_SLOWER * first else first))
-
     def best_speedup(self, codec: int) -> float:
         """The speed-up of the best plan with ``codec`` or a ternary one."""
         choices = [choice for choice in self._choices(codec, False) if choice.codec in (codec, TERNARY)]
@@ -217,9 +198,6 @@ class Planner(NamedTuple):
         may_overlap = self.is_measured and not self.is_crowded
         overlapping = [Choice(codec, True) for codec in codecs if may_overlap and (codec or not is_alone)]
         return [Choice(codec, False) for codec in codecs] + overlapping
-
-    def _delay_cost(self, size: float) -> float:
-        return delay_cost(self.position, size) * (1 + STRAIN_COST * self.strain)
 
     def _score(self, plan: Plan) -> float:
         """The speed-up of ``plan`` over the whole run, whose last exchange overlaps with nothing."""
@@ -247,7 +225,7 @@ class Planner(NamedTuple):
         step, exchange, blocked = awaited
         others = sum(step / each.step for each in times) - 1
         lost = blocked * (1 - self.crowding) if self.is_crowded else blocked + stolen
-        steps = math.sqrt(lost / step / (self._delay_cost(1 + others) * max(others, FEW_OTHERS)))
+        steps = math.sqrt(lost / step / (delay_cost(self.position, 1 + others) * max(others, FEW_OTHERS)))
         seconds = max(blocked + steps * step, exchange + step)
         if others < FEW_OTHERS:
             seconds = max(seconds, min(blocked / max(ALONE_COST, others / 4), self.stable_seconds / 2, ALONE_SECONDS))
@@ -267,13 +245,12 @@ class Planner(NamedTuple):
             else:
                 steps = max(1, math.floor(seconds / step / 2))
                 turns.append(Turn(exchange, steps, steps / math.ceil((exchange + steps * step) / seconds)))
-            weight = 1.0 if is_in_time else STALE
-            useful += turns[-1].work * weight * (1 - self.strain if FULL_SHARE * step > fastest else 1.0)
+            useful += turns[-1].work * (1.0 if is_in_time else STALE)
         most = max(turn.work for turn in turns)
         size = sum(turn.work for turn in turns) / most
         delay = most + fmean(hidden or [each.exchange - each.blocked for each in times]) / fastest
         others = max(size - 1, FEW_OTHERS / max(1.0, self.stable_seconds / seconds))
-        needed = 1 + self._delay_cost(size) * others * delay
+        needed = 1 + delay_cost(self.position, size) * others * delay
         needed *= 1 + self.prices[choice.codec].error * max(size - 1, FEW_OTHERS)
         useful *= max(0.1, 1 - self._stolen(choice) / seconds)
         return Plan(choice, seconds, size, useful * fastest / seconds / needed, turns)
@@ -288,7 +265,8 @@ class Planner(NamedTuple):
         Workers queue at the host's link in a changing order. So every worker is given the longest time that is not far
         above the median. Only a worker whose own link is slow is given more.
         """
-        seconds = [pace.exchange.at(self.prices, codec).seconds for pace in self.paces]
+        exchanges = (pace.exchange.at(self.prices, codec) for pace in self.paces)
+        seconds = [max(each.seconds, each.wire) for each in exchanges]  # one that hides in a step seems too short
         usual = median_low([each for each in seconds if each] or [0.0])
         common = max(each for each in seconds if each <= QUEUE * usual)
         return [max(each, common) for each in seconds]

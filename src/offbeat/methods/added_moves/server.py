@@ -213,7 +213,8 @@ class Hub(NamedTuple):
         if is_jump:
             s = s._with_feedback(s.situation.feedback._replace(calm=0.0))
         if not is_edit:
-            s = s if is_late else s._replace(changes=s.changes.add(sketch, steps * own.sketch))
+            before = no_sketch(s.x) if s.situation.feedback.lacks_onset else steps * own.sketch
+            s = s if is_late else s._replace(changes=s.changes.add(sketch, before))
             own = own._replace(sketch=sketch / steps)
         # the usual length follows slowly, because a codec sends an edit over several rounds
         return s, own._replace(length=min(length, 2 * usual) or length, steps=steps)

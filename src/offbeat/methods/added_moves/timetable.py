@@ -12,9 +12,9 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from ...core.clocked import Costs
-from .codecs import DENSE, TERNARY, Price
+from .codecs import DENSE, Price
 from .fleet import Candidate, Fleet
-from .gain import Feedback, Gain, damping_for, whole_workers
+from .gain import Feedback, Gain, whole_workers
 from .messages import Report
 from .plan import Choice, Pinned, Plan, Planner, Turn
 from .times import ExchangeTimes, Pace, smoothed
@@ -31,9 +31,6 @@ FIRST_OVERLAP = 8
 """The steps that are expected during an exchange that may take long, until one has been timed."""
 FIRST_QUEUE = 10.0
 """The most seconds for which the first round waits for a message that is next in the queue at the host's link."""
-PROBES, QUICK, PROBING_SHARE = 3, 0.25, 0.04
-"""A run begins with `PROBES` short rounds, if an exchange takes more than `QUICK` steps, and they take at most this share
-of its time."""
 SAVED = "version", "now", "began", "changed", "minibatches", "crowding"
 """The numbers of a timetable that a snapshot has."""
 NO_COSTS = Costs(0.0, 0.0, 0.0, 0.0)
@@ -60,7 +57,6 @@ class RoundPlan(NamedTuple):
     gain: Gain = Gain()
     turns: Mapping[int, Turn] = {}  # of the workers that it is planned with, by place
     standby: tuple[int, ...] = ()  # the places of those that stand by
-    is_probing: bool = False  # whether it is one of the short rounds at the start, which say nothing about later ones
 
     @property
     def work(self) -> float:
@@ -81,7 +77,8 @@ class RoundPlan(NamedTuple):
     def of(cls, figures: Mapping[str, Any]) -> RoundPlan:
         """The reverse of `figures`."""
         turns = {place: Turn(*turn) for place, *turn in figures["turns"]}
-        return cls(**figures)._replace(gain=Gain(*figures["gain"]), turns=turns, standby=tuple(figures["standby"]))
+        known = {name: figures[name] for name in cls._fields}  # release 0.6.0 has stored one more
+        return cls(**known)._replace(gain=Gain(*figures["gain"]), turns=turns, standby=tuple(figures["standby"]))
 
 
 class Row(NamedTuple):
@@ -340,11 +337,8 @@ class Timetable:
 
     def decide(self, situation: Situation) -> RoundPlan:
         """The next round."""
-        if self.round.codec >= TERNARY:
-            situation = situation._replace(feedback=situation.feedback.through_codec())
         fleet = self._fleet(situation)
-        is_probing = self._is_probing(situation)
-        places = fleet.chosen(may_change=not is_probing)
+        places = fleet.chosen()
         standby = tuple(
             k for k, row in self.rows.items() if k not in places and (row.stands_by or k in fleet.candidates)
         )
@@ -352,32 +346,19 @@ class Timetable:
             return RoundPlan(self.round.codec, standby=standby)
         planner = fleet.planner._replace(paces=fleet.paces(places), stable_seconds=self.stable_seconds(len(places)))
         may_compress = self.far or self.fixed.keeps_codec or planner.may_compress_nearby
-        present = Choice(self.round.codec if may_compress else DENSE, self.round.overlaps)
-        if is_probing:
-            plan = planner.shortest(present.codec)
-        else:
-            plan = planner.plan(planner.choice(present, is_exact=not situation.feedback.compared))
-        works = [turn.work for turn in plan.turns]
-        age, total = self.earlier + situation.position, self.minibatches and self.earlier + self.minibatches
-        damping = damping_for(plan.late, age)
-        workers = plan.size, max(works), whole_workers(works)
-        gain = situation.feedback.gain(*workers, situation.keeps_momentum, damping)
-        gain = situation.feedback.warmed(gain, plan.size, age, total)
+        overlaps = self.round.overlaps or (self.is_large and not self.round.speedup)  # see `FIRST_OVERLAP`
+        present = Choice(self.round.codec if may_compress else DENSE, overlaps)
+        plan = planner.plan(planner.choice(present, is_exact=not situation.feedback.compared))
+        gain = self._gain(plan, situation)
         times = self.patience(plan, planner.is_measured), self.dense_delay(plan.choice.codec)
         turns = dict(zip(places, plan.turns, strict=True))
-        return RoundPlan(*plan.choice, plan.seconds, plan.size, plan.speedup, *times, gain, turns, standby, is_probing)
+        return RoundPlan(*plan.choice, plan.seconds, plan.size, plan.speedup, *times, gain, turns, standby)
 
-    def _is_probing(self, situation: Situation) -> bool:
-        """Whether the run is to take some short rounds first, to see whether it is at the edge of stability. Long
-        rounds and overlap would hide that. Where exchanges are quick, all rounds show it."""
-        steps = [self.rows[place].pace.step for place in self.expected() if not self.rows[place].stands_by]
-        if situation.feedback.compared >= PROBES or len(steps) < 2 or not self.far:
-            return False
-        if self.fixed.seconds is not None or self.fixed.overlap is not None:
-            return False
-        exchange, run = self.longest(self.round.codec).seconds / min(steps), self.minibatches / len(steps) or math.inf
-        is_early = self.stable_seconds(len(steps)) < 2 * PROBES * self.round.seconds or not self.round.turns
-        return is_early and QUICK < exchange < PROBING_SHARE * run / PROBES
+    def _gain(self, plan: Plan, situation: Situation) -> Gain:
+        feedback, works = situation.feedback, [turn.work for turn in plan.turns]
+        gain = feedback.gain(plan.size, whole_workers(works), situation.keeps_momentum)
+        middle = self.earlier + situation.position + sum(works) / 2
+        return feedback.warmed(gain, plan.size, middle, self.minibatches and self.earlier + self.minibatches)
 
     def expected(self) -> list[int]:
         """The places of the workers whose steps are timed, without those that are absent."""
@@ -405,7 +386,7 @@ class Timetable:
             pace = row.pace._replace(step=fastest) if row.is_misjudged else row.pace
             candidates[place] = Candidate(pace, is_needed, row.since, behind)
         has_untimed = any(not (self._is_timed(row) or row.stands_by) for row in self.rows.values())
-        run = self.minibatches, situation.position, has_untimed, self.crowding, situation.feedback.strain()
+        run = self.minibatches, situation.position, has_untimed, self.crowding
         planner = Planner((), self.prices, math.inf, self.fixed, *run)
         return Fleet(candidates, planner, self.round.codec, self.round.work, self.now)
 

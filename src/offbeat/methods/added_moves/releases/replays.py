@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor
 
+from ..gain import Feedback
 from ..method import AddedMoves
 from ..server import Hub
-from ..timetable import RoundPlan
+from ..timetable import RoundPlan, Situation
 from ..worker import Mover
+from .feedback import FormerFeedback
 from .v0_4 import TrialHub, TrialTimetable
 from .v0_5 import ReplayedHub, ReplayedTimetable
+
+_FIRST = Situation(cast(Feedback, FormerFeedback()))
 
 
 @dataclass(frozen=True)
@@ -24,7 +28,8 @@ class _Replayed(AddedMoves):
 
     def init_server(self, x: Tensor) -> Hub:
         recorded = {version: RoundPlan.of(figures) for version, figures in self.plans.items()}
-        return ReplayedHub.first(x, ReplayedTimetable(**vars(super().init_server(x).timetable), recorded=recorded))
+        timetable = ReplayedTimetable(**vars(super().init_server(x).timetable), recorded=recorded)
+        return ReplayedHub.first(x, timetable)._replace(situation=_FIRST)
 
 
 @dataclass(frozen=True)
@@ -33,7 +38,7 @@ class _WithTrials(AddedMoves):
 
     def init_server(self, x: Tensor) -> Hub:
         first = super().init_server(x).timetable
-        return TrialHub.first(x, TrialTimetable(**vars(first), best=first.round.codec))
+        return TrialHub.first(x, TrialTimetable(**vars(first), best=first.round.codec))._replace(situation=_FIRST)
 
     def parting(self, w: Mover) -> Mover:
         return w._replace(orders=w.orders._replace(is_alone=w.orders.is_alone and not w.awaits))

@@ -1,4 +1,4 @@
-"""The server's state in snapshots of formats 4 and 5, which have its tensors in a row, without their names."""
+"""The server's state in snapshots of formats 4 to 6."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 
 from torch import Tensor
 
-from ..gain import Feedback
 from ..plan import Turn
 from ..timetable import RoundPlan
+from .feedback import FormerFeedback
 
 VECTORS = "x", "owed", "velocity"
 SKIPPED = 18
@@ -24,8 +24,14 @@ NUMBERS = (
 
 def named(state: Mapping[str, Any] | Sequence[Tensor]) -> Mapping[str, Any]:
     """The ``state`` of a snapshot of any format, as `Hub.saved` returns it."""
-    if isinstance(state, Mapping):
-        return state
+    saved = state if isinstance(state, Mapping) else _with_names(state)
+    if "swing" in saved:  # formats 5 and 6 derived the strain from it
+        return {**saved, "strain": min(1.0, max(0.0, saved["swing"] - 0.45) / 0.3)}
+    return saved
+
+
+def _with_names(state: Sequence[Tensor]) -> Mapping[str, Any]:
+    """Formats 4 and 5 have the state's tensors in a row."""
     numbers = zip(NUMBERS, state[len(VECTORS) + SKIPPED :], strict=False)
     saved: dict[str, Any] = {name: float(t) for name, t in numbers if name != "_"}
     saved |= {name: bool(saved[name]) for name in ("was_own", "is_read", "keeps_momentum") if name in saved}
@@ -36,10 +42,10 @@ def named(state: Mapping[str, Any] | Sequence[Tensor]) -> Mapping[str, Any]:
 
 def _round(saved: Mapping[str, Any]) -> RoundPlan:
     """The plan of the round in which the snapshot was taken."""
-    feedback = Feedback(**{name: saved[name] for name in Feedback._fields if name in saved})
+    feedback = FormerFeedback(**{name: saved[name] for name in FormerFeedback._fields if name in saved})
     size, work, workers = max(1.0, saved["size"]), saved["work"], int(saved["workers"])
-    damping = saved.get("delay", 0.0) * (1 - feedback.persistence**2)
-    gain = feedback.gain(size, work / size, saved.get("whole", 0.0), saved.get("keeps_momentum", False), damping)
+    whole, delay = saved.get("whole", 0.0), saved.get("delay", 0.0)
+    gain = feedback.gain(size, work / size, whole, saved.get("keeps_momentum", False), delay)
     turns = dict.fromkeys(range(workers), Turn(0.0, 1, work / max(1, workers)))
     choice = int(saved["codec"]), bool(saved["overlaps"])
     return RoundPlan(*choice, saved["seconds"], size, saved["speedup"], gain=gain, turns=turns)

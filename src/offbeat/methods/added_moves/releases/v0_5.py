@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean, median_low
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from ..codecs import DENSE, TERNARY, Price
 from ..gain import Gain, whole_workers
@@ -18,6 +18,7 @@ from ..plan import Choice, Pinned, Plan, Seconds, Turn
 from ..server import Hub
 from ..times import Pace
 from ..timetable import RoundPlan, Situation, Timetable
+from .feedback import FormerFeedback
 
 DELAY_COST, SHORT_RUN, LONG_RUN, OVERLAP_DELAY, OVERLAP_ROUNDS, FEW_OTHERS = 0.008, 3072, 300_000, 2.0, 2.5, 0.25
 ALONE_COST, ALONE_SECONDS, ALONE_DENSE = 0.01, 300.0, 5.0
@@ -84,8 +85,8 @@ class ReplayedHub(Hub):
         timetable, (feedback, _, keeps_momentum) = self._replayed, self.situation
         if timetable.is_recorded:
             return timetable.round.gain
-        round, damping = timetable.round, timetable.delay * (1 - feedback.persistence**2)
-        return feedback.gain(round.size, round.steps, timetable.whole, keeps_momentum, damping)
+        round, former = timetable.round, cast(FormerFeedback, feedback)
+        return former.gain(round.size, round.steps, timetable.whole, keeps_momentum, timetable.delay)
 
     def ended(self) -> Hub:
         s = super().ended()
