@@ -449,9 +449,11 @@ class Leases:
 
     def _due_to(self, worker: int, share: float) -> float:
         """What a worker does not hold yet of its ``share`` of the rest of the run. With more in reserve, it would train
-        on alone at the end."""
+        on alone at the end. There is no limit while its pace or the length of the run is unknown."""
         rest = (self.foreseen or 0) - self.used
-        return max(0.0, rest * share - len(self.held.get(worker, ()))) if rest > self.leased else math.inf
+        if worker not in self.paces or rest <= self.leased:
+            return math.inf
+        return max(0.0, rest * share - len(self.held.get(worker, ())))
 
     def _owed_before(self, opening: Opening) -> list[Key]:
         """The earlier passes that a run which has gone back repeats first."""
