@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from offbeat.core.sketch import SKETCH
-from offbeat.methods.added_moves.gain import RAMP, STRAINED_RATE, WARM_STEPS, WARM_UP, Changes, Feedback, whole_workers
+from offbeat.methods.added_moves.gain import LATE, RAMP, STRAINED_RATE, WARM_UP, Changes, Feedback, whole_workers
 
 TWO, EIGHT = (2.0, 2.0), (8.0, 8.0)
 """So many equal workers."""
@@ -48,6 +48,15 @@ def test_moves_that_turn_back_lower_the_rate_but_not_the_gain_until_they_keep_th
     assert strained.gain(*EIGHT)[:2] == (8, pytest.approx(STRAINED_RATE))
     assert after(1, 0.0, None, strained).strain == 1  # as after a resume
     assert after(4, 0.0, 0.2, strained).gain(*EIGHT)[:2] == (8, 2)
+
+
+def test_late_steps_limit_the_momentum_only_under_strain():
+    calm, strained = after(RAMP, 0.0), after(RAMP, 0.0, -0.2)
+    assert calm.gain(*EIGHT, late=100) == calm.gain(*EIGHT)
+    gain = strained.gain(*EIGHT, late=LATE)
+    assert gain.momentum == 0.5
+    assert STRAINED_RATE < gain.rate == pytest.approx(gain.total / 2)
+    assert gain.rate < 2 == strained.gain(64.0, 64.0, late=LATE).rate
 
 
 def test_a_momentum_that_is_not_shortened_gets_none_on_top():
@@ -101,11 +110,11 @@ def test_the_signs_of_a_round(before, agreement, persistence):
     assert (changes.agreement(), changes.persistence()) == pytest.approx((agreement, persistence), abs=0.03)
 
 
-@pytest.mark.parametrize(("workers", "length"), [(2, 2 * WARM_STEPS), (8, WARM_UP)])
-def test_a_run_whose_first_moves_agree_warms_up_and_the_momentum_does_not_make_up_for_it(workers, length):
+@pytest.mark.parametrize("workers", [2, 8])
+def test_a_run_whose_first_moves_agree_warms_up_and_the_momentum_does_not_make_up_for_it(workers):
     feedback = after(RAMP, 0.0, feedback=after(1, 0.4))  # only the first agreement counts
     gain = feedback.gain(workers, workers)
-    warmed = [feedback.warmed(gain, workers, share * length) for share in (0, 0.5, 1, 1.5, 3)]
+    warmed = [feedback.warmed(gain, workers, share * WARM_UP) for share in (0, 0.5, 1, 1.5, 3)]
     assert [each.rate for each in warmed] == pytest.approx([0.5, 0.5, 1, 1.5, 2])
     assert [each.total / each.rate for each in warmed] == pytest.approx([workers / 2] * 5)
     assert {each.momentum for each in warmed} == {1 - 2 / workers}

@@ -29,11 +29,10 @@ BOLDNESS = 0.2
 FIRST_AGREEMENT = 0.25
 """The agreement until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8
 for two workers, and of less than 4.6 for any number."""
-WARM_UP, WARM_STEPS, WARM_RATE, FULL_ONSET = 180, 45, 0.5, 0.2
-"""The factor of the learning rate is at most 1 after `WARM_UP` minibatches, or after `WARM_STEPS` steps of the fastest
-worker if that is sooner. It is in proportion before and after, but not below `WARM_RATE`. That holds in full if
-`Feedback.onset` is at least `FULL_ONSET`."""
-SHORT_RUN = 1200
+WARM_UP, WARM_RATE, FULL_ONSET = 180, 0.5, 0.2
+"""The factor of the learning rate is at most 1 after `WARM_UP` minibatches, and in proportion before and after, but not
+below `WARM_RATE`. That holds in full if `Feedback.onset` is at least `FULL_ONSET`."""
+SHORT_RUN = 1000
 """A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length."""
 TOLERATED, RAMP = 0.35, 80
 """The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker."""
@@ -46,6 +45,8 @@ LEAST_MOMENTUM = 0.1
 RELIEF, STRAINED_RATE = 0.075, 0.7
 """In each round, the strain grows by the agreement, and falls by the persistence and by `RELIEF`. At full strain, the
 factor of the learning rate is `STRAINED_RATE`."""
+LATE = 8
+"""Steps during an exchange correct an overshoot late. At full strain, so many of them limit the server's momentum to 0.5."""
 FULL_SHARE = 0.5
 """In a steep direction, a worker with this share of the fastest one's steps goes all the way too. So it counts as a
 whole worker in the mean of the moves."""
@@ -88,7 +89,7 @@ class Gain(NamedTuple):
     """The gain of a round, and how it comes about."""
 
     total: float = 1.0
-    """G, at most the combined speed of the workers. It is below 1 only in the warm-up."""
+    """G, at most the combined speed of the workers. It is below 1 only in the warm-up or under strain."""
     rate: float = 1.0
     """r, the factor for the workers' learning rate."""
     divisor: float = 1.0
@@ -126,9 +127,9 @@ class Feedback(NamedTuple):
         calm = 0.0 if agreement > JOLT else self.calm + steps
         return Feedback(agreement, self.compared + 1, calm, min(1.0, max(0.0, strain)), self.onset)
 
-    def gain(self, size: float, whole: float, keeps_momentum: bool = False) -> Gain:
+    def gain(self, size: float, whole: float, keeps_momentum: bool = False, late: float = 0.0) -> Gain:
         """The gain for a round in which all workers take ``size`` times the steps of the fastest one. They count as
-        ``whole`` workers: see `whole_workers`.
+        ``whole`` workers: see `whole_workers`. Of their steps, so many are ``late``.
 
         A worker that ``keeps_momentum`` does not shorten it. The server's momentum on top of that would make the run
         swing slowly, which the agreement does not show. So the gain is then only what the learning rate can supply.
@@ -139,7 +140,11 @@ class Feedback(NamedTuple):
         total = min(total, SAFE_RATE) if keeps_momentum else total
         rate = min(total, SAFE_RATE) ** (1 - self.strain) * max(STRAINED_RATE, 1 / size) ** self.strain
         divisor = max(size, whole)
-        if (momentum := 1 - rate / total * (size / divisor)) < LEAST_MOMENTUM:
+        momentum, limit = 1 - rate / total * (size / divisor), LATE / (LATE + self.strain * late)
+        if momentum > limit:  # the gain and the rate meet halfway
+            rate = min(SAFE_RATE, rate * math.sqrt((1 - limit) / (1 - momentum)))
+            total, momentum = rate * (size / divisor) / (1 - limit), limit
+        if momentum < LEAST_MOMENTUM:
             rate, momentum = rate / (1 - momentum), 0.0
         return Gain(total, rate, divisor, momentum)
 
@@ -147,7 +152,7 @@ class Feedback(NamedTuple):
         """The ``gain`` of workers with the combined speed ``size``, as far as the warm-up allows it after ``position`` of
         ``total`` minibatches (0: unknown). The server's momentum does not make up for the lower rate, because that does
         the same harm."""
-        length = min(WARM_UP, WARM_STEPS * size) * min(1.0, (total or math.inf) / SHORT_RUN) ** 2
+        length = WARM_UP * min(1.0, (total or math.inf) / SHORT_RUN) ** 2
         allowed = max(WARM_RATE, 1 / size, position / length)
         factor = min(1.0, allowed / gain.rate) ** min(1.0, max(0.0, self.onset / FULL_ONSET) ** 2)
         return gain._replace(total=factor * gain.total, rate=factor * gain.rate)

@@ -70,6 +70,11 @@ class Plan(NamedTuple):
     speedup: float  # that is expected over the fastest worker alone; 0: not known yet
     turns: Sequence[Turn]  # of each worker
 
+    @property
+    def late(self) -> float:
+        """The steps that all workers take during their exchanges."""
+        return sum(max(0.0, turn.work - turn.steps) for turn in self.turns) if self.choice.overlaps else 0.0
+
 
 class Turn(NamedTuple):
     """A worker's part of a round. It ends in a later round if these seconds and steps do not fit into this one."""

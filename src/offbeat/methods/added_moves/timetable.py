@@ -356,7 +356,7 @@ class Timetable:
 
     def _gain(self, plan: Plan, situation: Situation) -> Gain:
         feedback, works = situation.feedback, [turn.work for turn in plan.turns]
-        gain = feedback.gain(plan.size, whole_workers(works), situation.keeps_momentum)
+        gain = feedback.gain(plan.size, whole_workers(works), situation.keeps_momentum, plan.late)
         middle = self.earlier + situation.position + sum(works) / 2
         return feedback.warmed(gain, plan.size, middle, self.minibatches and self.earlier + self.minibatches)
 
