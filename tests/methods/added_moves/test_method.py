@@ -37,6 +37,14 @@ class Slope:
         return {"steps": -float(x.mean())}
 
 
+class HalfSlope(Slope):
+    """Twice as steep in half of the parameters. The two rows of a sketch cancel a `Slope`, so the gain sees only its noise."""
+
+    def grad(self, x, worker, step):
+        g, loss = super().grad(x, worker, step)
+        return g + torch.where(torch.arange(D) < D // 2, 1, -1), loss
+
+
 def cluster(*speeds, model=0.0, **more):
     """Workers with these seconds for a step, to which the dense ``model`` takes so many seconds."""
     network = ob.Network(bandwidth=MODEL / model) if model else ob.Network()
@@ -72,12 +80,10 @@ def test_on_a_steady_slope_each_minibatch_moves_the_model_as_far_as_alone(speeds
 
 
 @pytest.mark.parametrize(("bits", "overlap"), [(5, True), (2, False), (2, True), (1, False), (0.31, True)])
-def test_codes_and_overlap_delay_moves_and_lose_none(bits, overlap):
+def test_codes_and_overlap_delay_moves_and_lose_none(no_warm_up, bits, overlap):
     start = 450 if bits >= 1 else 1800  # until then the errors that wait to be sent still grow
-    short, long = (
-        slide(cluster(1, 1, 1, model=2.0), n, bits=bits, overlap=overlap, seconds=6.0, use_all=True)
-        for n in (start, start + 450)
-    )
+    method = ob.AddedMoves(ob.SGD(1.0), bits=bits, overlap=overlap, seconds=6.0, use_all=True)
+    short, long = (ob.simulate(method, HalfSlope(), cluster(1, 1, 1, model=2.0), gradients=start + n) for n in (0, 450))
     assert long.figures["steps"] - short.figures["steps"] == pytest.approx(450, rel=0.05)
     assert max(event.sent for event in long.trace) < D * max(bits, 1) / 8 + 500
     assert (sum(event.waited for event in list(long.trace)[100:]) == 0) == overlap
