@@ -11,7 +11,7 @@ rises to 1 if all workers correct the same overshoot.
 - Moves that do not keep their direction show that the workers' steps are too long for the landscape. This builds up
   *strain*, under which they take shorter steps, and the server's momentum supplies the gain.
 
-`docs/decisions/automatic.md` says what is lost without each part.
+`docs/decisions/automatic.md` has the reasons for each part.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ RELIEF, STRAINED_RATE = 0.075, 0.7
 """In each round, the strain grows by the agreement, and falls by the persistence and by `RELIEF`. At full strain, the
 factor of the learning rate is `STRAINED_RATE`."""
 LATE = 8
-"""Steps during an exchange correct an overshoot late. At full strain, so many of them limit the server's momentum to 0.5."""
+"""Steps taken during an exchange react late to an overshoot. At full strain, a round with `LATE` such steps limits the
+server's momentum to 0.5, and more steps limit it further."""
 FULL_SHARE = 0.5
 """In a steep direction, a worker with this share of the fastest one's steps goes all the way too. So it counts as a
 whole worker in the mean of the moves."""
@@ -129,7 +130,7 @@ class Feedback(NamedTuple):
 
     def gain(self, size: float, whole: float, keeps_momentum: bool = False, late: float = 0.0) -> Gain:
         """The gain for a round in which all workers take ``size`` times the steps of the fastest one. They count as
-        ``whole`` workers: see `whole_workers`. Of their steps, so many are ``late``.
+        ``whole`` workers: see `whole_workers`. ``late`` is the number of steps that they take during their exchanges.
 
         A worker that ``keeps_momentum`` does not shorten it. The server's momentum on top of that would make the run
         swing slowly, which the agreement does not show. So the gain is then only what the learning rate can supply.

@@ -32,7 +32,7 @@ class FormerFeedback(NamedTuple):
         return FormerFeedback(agreement, self.compared + 1, calm, swing, persistence)
 
     def gain(self, size: float, steps: float, whole: float, keeps_momentum: bool, delay: float) -> Gain:
-        """The gain of a round of so many ``steps``, of which the share ``delay`` overlaps an exchange."""
+        """``steps`` is the length of the round, and ``delay`` the fraction of it that overlaps an exchange."""
         tolerated = 0.35 * min(1.0, self.calm / 80)
         c = max(0.0, self.agreement - tolerated) / (1 - tolerated)
         total = max(1.0, size * min(1.0, (1 + 0.2 * (1 - c)) / (1 + (size - 1) * c)))
