@@ -177,7 +177,7 @@ def test_a_worker_leaves_after_sigterm(processes: Processes) -> None:
     (left,) = (i for i in trace.incidents if i.worker == 1 and i.what != "joined")
     assert (left.what, left.lost) == ("left", 0)
     assert left.seconds < trace[-1].seconds
-    assert "worker 1" not in run.processes.output(run.process)
+    assert "offbeat: worker 1" not in run.processes.output(run.process)  # no notice; the summary has its share
 
 
 @pytest.mark.parametrize("method", matrix_except(["asgd", "async-local-sgd"], "async-local-sgd"))
