@@ -12,7 +12,7 @@ import torch
 import offbeat as ob
 from offbeat.core.clocked import Costs
 from offbeat.core.server import ParameterServer
-from offbeat.methods.added_moves.codecs import TERNARY, prices
+from offbeat.methods.added_moves.codecs import DENSE, TERNARY, prices
 from offbeat.methods.added_moves.method import LARGE
 from offbeat.methods.added_moves.plan import Choice, Pinned, Planner
 from offbeat.methods.added_moves.times import Bottleneck, ExchangeTimes, Pace
@@ -263,3 +263,15 @@ def test_an_exchange_that_hides_in_a_step_does_not_make_dense_messages_seem_quic
     planner = Planner(paces, setup.prices, 100.0, minibatches=200, position=70)
     assert planner.plan(Choice(0, True)).turns[1].exchange > 3 * setup.step
     assert planner.choice(Choice(TERNARY, True)) == Choice(TERNARY, True)
+
+
+@pytest.mark.parametrize("contention", [0.0, 0.5, 1.0])
+@pytest.mark.parametrize("blocked", [0.02, 0.05])
+def test_noisy_steps_do_not_trade_short_rounds_for_waiting_or_for_dense_messages(contention, blocked):
+    """That LoRA on processors whose steps vary by more than an exchange costs, so that any contention may be measured."""
+    guest = ExchangeTimes(0.25, 0.18, 0.02, 0.07, blocked, TERNARY, 20)
+    near = guest._replace(seconds=0.09, wire=0.0)
+    paces = [Pace(1.4, each, each is near, 1.4, contention) for each in (near, guest)]
+    planner = Planner(paces, Setup(1.2, 1.4, 20).prices, 60.0, minibatches=200, position=90)
+    assert planner.choice(Choice(TERNARY, True)) == Choice(TERNARY, True)
+    assert planner.choice(Choice(TERNARY, False)).codec != DENSE

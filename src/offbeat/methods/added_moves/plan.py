@@ -38,7 +38,8 @@ exchanges were `DOUBT` times slower or faster than measured."""
 EARLY, FIRST_DOUBT = 2, 1.15
 """`DOUBT` is smaller for the first `EARLY` timed exchanges, so that what has to change does so early."""
 REFINING = 1.03
-"""A further factor for a finer codec that still compresses. A small gain is not worth longer exchanges, which are only predicted."""
+"""A further factor for a finer codec or an end of the overlap, except for dense messages that do not lengthen the
+round. A small gain is not worth longer exchanges and waits, which are only predicted."""
 HEAVY = 20_000_000
 """The bytes of a dense message from which a codec may pay even on one machine, since copies take longer than encoding."""
 CROWDED = 0.4
@@ -55,7 +56,7 @@ class Pinned(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """The parts of a plan that last for many rounds."""
+    """The parts of a plan that last for many rounds. A lesser choice has a finer codec, or else no overlap."""
 
     codec: int
     overlaps: bool
@@ -148,7 +149,11 @@ class Planner(NamedTuple):
         far = [pace for pace in self.paces if not pace.is_near]
         is_steady = max(pace.exchange.timed for pace in far or self.paces) > EARLY
         doubt = DOUBT if is_steady else FIRST_DOUBT
-        scores |= {choice: scores[choice] / REFINING for choice in scores if DENSE < choice.codec < present.codec}
+        seconds = {plan.choice: plan.seconds for plan in plans}
+        for choice in scores:
+            usual = seconds.get(choice._replace(codec=present.codec), seconds[present])
+            is_free = choice.codec == DENSE and seconds[choice] <= (1 + SLACK) * usual
+            scores[choice] /= REFINING if choice < present and not is_free else 1.0
         rivals = [choice for choice, score in scores.items() if score > MARGIN * scores[present]]
         for factor in (doubt, 1 / doubt) if rivals else ():
             other = self._replace(paces=[pace._replace(exchange=pace.exchange.slowed(factor)) for pace in self.paces])
