@@ -242,12 +242,12 @@ def test_an_automatic_run_of_format_4_resumes_with_its_agreement_and_a_gentle_ga
     assert state.situation.feedback.gain(8.0, 0.0)[::2] == pytest.approx((8 * 1.14 / 3.1, 8))
 
 
-@pytest.mark.parametrize(("swing", "strain"), [(0.2, 0.0), (0.6, 0.5), (0.9, 1.0)])
-def test_a_run_of_format_6_resumes_as_close_to_the_edge_of_stability_as_it_was(swing: float, strain: float) -> None:
+@pytest.mark.parametrize(("swing", "codec", "strain"), [(0.2, 0, 0.0), (0.6, 0, 0.5), (0.9, 0, 1.0), (0.39, 2, 0.5)])
+def test_a_run_of_format_6_resumes_as_close_to_the_edge_of_stability_as_it_was(swing, codec, strain):
     method = ob.AddedMoves()
-    saved = method.saved(method.init_server(torch.zeros(64))) | {"swing": swing, "persistence": 0.1}
+    saved = method.saved(method.init_server(torch.zeros(4096))) | {"swing": swing, "persistence": 0.1}
     del saved["strain"]
-    saved["round"]["is_probing"] = True
+    saved["round"] |= {"is_probing": True, "codec": codec}
     assert method.restored(saved).situation.feedback.strain == pytest.approx(strain)
 
 

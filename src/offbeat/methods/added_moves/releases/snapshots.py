@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ..codecs import TERNARY
 from ..plan import Turn
 from ..timetable import RoundPlan
 from .feedback import FormerFeedback
@@ -26,7 +27,8 @@ def named(state: Mapping[str, Any] | Sequence[Tensor]) -> Mapping[str, Any]:
     """The ``state`` of a snapshot of any format, as `Hub.saved` returns it."""
     saved = state if isinstance(state, Mapping) else _with_names(state)
     if "swing" in saved:  # formats 5 and 6 derived the strain from it
-        return {**saved, "strain": min(1.0, max(0.0, saved["swing"] - 0.45) / 0.3)}
+        visible = 0.65 if saved["round"]["codec"] >= TERNARY else 1.0  # the codec's errors hide the rest
+        return {**saved, "strain": min(1.0, max(0.0, saved["swing"] / visible - 0.45) / 0.3)}
     return saved
 
 
