@@ -50,6 +50,21 @@ def test_moves_that_turn_back_lower_the_rate_but_not_the_gain_until_they_keep_th
     assert after(4, 0.0, 0.2, strained).gain(*EIGHT)[:2] == (8, 2)
 
 
+@pytest.mark.parametrize(("steps", "rate"), [(1, 2), (2.6, 2), (4, 1.25), (5, 1), (100, 1)])
+def test_in_long_rounds_the_momentum_takes_over_from_the_rate_except_on_the_first_slope(steps, rate):
+    steep = after(3, 0.0, feedback=after(1, 0.4))
+    assert steep.steadied(steep.gain(*TWO), steps) == (2, 2, 2, 0)
+    for calm in after(RAMP, 0.0, feedback=steep), after(3, 0.0):
+        assert calm.steadied(calm.gain(*TWO), steps) == pytest.approx((2, rate, 2, 1 - rate / 2))
+
+
+def test_long_rounds_change_nothing_for_one_worker_for_many_or_under_strain():
+    calm, strained = after(RAMP, 0.0), after(RAMP, 0.0, -0.2)
+    for feedback, size in (calm, 1.0), (calm, 8.0), (strained, 8.0):
+        gain = feedback.gain(size, size, late=3 * LATE)
+        assert feedback.steadied(gain, 20) == gain
+
+
 def test_late_steps_limit_the_momentum_only_under_strain():
     calm, strained = after(RAMP, 0.0), after(RAMP, 0.0, -0.2)
     assert calm.gain(*EIGHT, late=100) == calm.gain(*EIGHT)
@@ -85,7 +100,7 @@ def test_rate_divisor_and_momentum_always_make_up_the_gain():
         feedback = Feedback(draw.uniform(-1, 1), 9, draw.uniform(0, 2 * RAMP), draw.random(), draw.random())
         work = [draw.uniform(0.1, 30) for _ in range(draw.randint(1, 40))]
         size = sum(work) / max(work)
-        gain = feedback.gain(size, whole_workers(work))
+        gain = feedback.steadied(feedback.gain(size, whole_workers(work)), max(work))
         assert 1 <= gain.total <= size
         assert 0 <= gain.momentum < 1
         assert gain.rate / gain.divisor / (1 - gain.momentum) == pytest.approx(gain.total / size, rel=1e-9)

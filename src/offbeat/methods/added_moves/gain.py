@@ -10,6 +10,8 @@ rises to 1 if all workers correct the same overshoot.
   than its model changes, which cuts its warm-up short. So unless the run is short, it gets a warm-up of our own.
 - Moves that do not keep their direction show that the workers' steps are too long for the landscape. This builds up
   *strain*, under which they take shorter steps, and the server's momentum supplies the gain.
+- A higher rate also multiplies the noise that a worker gathers within a round. So if a calm run has long rounds, the
+  server's momentum supplies the first doubling of the gain.
 
 `docs/decisions/automatic.md` has the reasons for each part.
 """
@@ -42,6 +44,9 @@ SAFE_RATE = 2.0
 """The workers' learning rate supplies the gain up to this factor."""
 LEAST_MOMENTUM = 0.1
 """A smaller momentum is not worth a copy of the model on the server, so the learning rate supplies its part too."""
+SHORT_ROUND = 2.5
+"""In rounds with more steps, the gain begins to pass from the learning rate to the server's momentum. That is complete
+at twice as many."""
 RELIEF, STRAINED_RATE = 0.075, 0.7
 """In each round, the strain grows by the agreement, and falls by the persistence and by `RELIEF`. At full strain, the
 factor of the learning rate is `STRAINED_RATE`."""
@@ -118,6 +123,11 @@ class Feedback(NamedTuple):
         """Whether the next agreement is to be that of the moves themselves, and not of their changes."""
         return not self.compared
 
+    @property
+    def steepness(self) -> float:
+        """From 0 to 1: how clearly the run has begun on a steep slope."""
+        return min(1.0, max(0.0, self.onset / FULL_ONSET) ** 2)
+
     def after(self, agreement: float, persistence: float | None, steps: float) -> Feedback:
         """The feedback after a round in which the fastest worker has taken ``steps``. See `Changes` for the rest."""
         if self.lacks_onset:  # that agreement is high on a steady slope too, so it can only show that all is well
@@ -155,8 +165,17 @@ class Feedback(NamedTuple):
         the same harm."""
         length = WARM_UP * min(1.0, (total or math.inf) / SHORT_RUN) ** 2
         allowed = max(WARM_RATE, 1 / size, position / length)
-        factor = min(1.0, allowed / gain.rate) ** min(1.0, max(0.0, self.onset / FULL_ONSET) ** 2)
+        factor = min(1.0, allowed / gain.rate) ** self.steepness
         return gain._replace(total=factor * gain.total, rate=factor * gain.rate)
+
+    def steadied(self, gain: Gain, steps: float) -> Gain:
+        """The same total ``gain`` with a lower rate, if the fastest worker takes many ``steps`` in a round. The server's
+        momentum delays progress, which costs more than noise in the first `RAMP` steps on a steep slope."""
+        reach = gain.rate / (1 - gain.momentum)
+        momentum = (1 - self.strain) * min(0.5, 1 - SHORT_ROUND / steps, 1 - 1 / reach)
+        if self.calm <= self.steepness * RAMP or momentum < max(gain.momentum, LEAST_MOMENTUM):
+            return gain
+        return gain._replace(rate=reach * (1 - momentum), momentum=momentum)
 
 
 def whole_workers(work: Sequence[float]) -> float:

@@ -358,7 +358,8 @@ class Timetable:
         feedback, works = situation.feedback, [turn.work for turn in plan.turns]
         gain = feedback.gain(plan.size, whole_workers(works), situation.keeps_momentum, plan.late)
         middle = self.earlier + situation.position + sum(works) / 2
-        return feedback.warmed(gain, plan.size, middle, self.minibatches and self.earlier + self.minibatches)
+        gain = feedback.warmed(gain, plan.size, middle, self.minibatches and self.earlier + self.minibatches)
+        return gain if situation.keeps_momentum else feedback.steadied(gain, max(works))
 
     def expected(self) -> list[int]:
         """The places of the workers whose steps are timed, without those that are absent."""
