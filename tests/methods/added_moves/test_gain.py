@@ -29,12 +29,10 @@ def test_a_run_whose_changes_agree_starts_gently_and_reaches_the_full_gain():
     assert gains[0] < 3.1 < gains[1] < gains[2] < 5 < gains[3] == 8
 
 
-def test_after_a_jolt_the_gain_starts_gently_again():
-    calm = after(RAMP, 0.3)
-    jolted = after(2, 0.95, feedback=calm)
-    assert jolted.gain(*EIGHT).total < 1.5
-    assert after(8, 0.3, feedback=jolted).gain(*EIGHT).total < 4
-    assert after(RAMP, 0.3, feedback=jolted).gain(*EIGHT).total == 8
+def test_a_high_agreement_lowers_the_gain_of_an_old_run_too():
+    overshot = after(2, 0.95, feedback=after(RAMP, 0.3))
+    assert overshot.gain(*EIGHT).total < 1.6
+    assert after(8, 0.3, feedback=overshot).gain(*EIGHT).total == 8
 
 
 def test_two_calm_workers_have_the_plain_sum():
@@ -56,6 +54,7 @@ def test_in_long_rounds_the_momentum_takes_over_from_the_rate_except_on_the_firs
     assert steep.steadied(steep.gain(*TWO), steps) == (2, 2, 2, 0)
     for calm in after(RAMP, 0.0, feedback=steep), after(3, 0.0):
         assert calm.steadied(calm.gain(*TWO), steps) == pytest.approx((2, rate, 2, 1 - rate / 2))
+        assert calm.steadied(calm.gain(*TWO), steps, rounds=10) == (2, 2, 2, 0)
 
 
 def test_long_rounds_change_nothing_for_one_worker_for_many_or_under_strain():

@@ -10,7 +10,7 @@ rises to 1 if all workers correct the same overshoot.
   than its model changes, which cuts its warm-up short. So unless the run is short, it gets a warm-up of our own.
 - Moves that do not keep their direction show that the workers' steps are too long for the landscape. This builds up
   *strain*, under which they take shorter steps, and the server's momentum supplies the gain.
-- A higher rate also multiplies the noise that a worker gathers within a round. So if a calm run has long rounds, the
+- A higher rate also multiplies the noise that a worker gathers within a round. So in long rounds, the
   server's momentum supplies the first doubling of the gain.
 
 `docs/decisions/automatic.md` has the reasons for each part.
@@ -38,8 +38,6 @@ SHORT_RUN = 1000
 """A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length."""
 TOLERATED, RAMP = 0.35, 80
 """The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker."""
-JOLT = 0.6
-"""A higher agreement ends the calm."""
 SAFE_RATE = 2.0
 """The workers' learning rate supplies the gain up to this factor."""
 LEAST_MOMENTUM = 0.1
@@ -47,6 +45,8 @@ LEAST_MOMENTUM = 0.1
 SHORT_ROUND = 2.5
 """In rounds with more steps, the gain begins to pass from the learning rate to the server's momentum. That is complete
 at twice as many."""
+FEW_ROUNDS = 16
+"""That momentum holds back half a round's progress, which is more than 3 % of a run with fewer rounds."""
 RELIEF, STRAINED_RATE = 0.075, 0.7
 """In each round, the strain grows by the agreement, and falls by the persistence and by `RELIEF`. At full strain, the
 factor of the learning rate is `STRAINED_RATE`."""
@@ -112,7 +112,7 @@ class Feedback(NamedTuple):
     compared: float = 0.0
     """The rounds in which it was measured."""
     calm: float = 0.0
-    """The steps of the fastest worker in those rounds, since the last jolt."""
+    """The steps of the fastest worker in those rounds, since the last jolt: see `server.JUMP`."""
     strain: float = 0.0
     """From 0 to 1: see `RELIEF`."""
     onset: float = FIRST_AGREEMENT
@@ -135,8 +135,7 @@ class Feedback(NamedTuple):
         strain = self.strain if persistence is None else self.strain + agreement - persistence - RELIEF
         if self.compared > 1:
             agreement = (self.agreement + agreement) / 2
-        calm = 0.0 if agreement > JOLT else self.calm + steps
-        return Feedback(agreement, self.compared + 1, calm, min(1.0, max(0.0, strain)), self.onset)
+        return Feedback(agreement, self.compared + 1, self.calm + steps, min(1.0, max(0.0, strain)), self.onset)
 
     def gain(self, size: float, whole: float, keeps_momentum: bool = False, late: float = 0.0) -> Gain:
         """The gain for a round in which all workers take ``size`` times the steps of the fastest one. They count as
@@ -168,12 +167,14 @@ class Feedback(NamedTuple):
         factor = min(1.0, allowed / gain.rate) ** self.steepness
         return gain._replace(total=factor * gain.total, rate=factor * gain.rate)
 
-    def steadied(self, gain: Gain, steps: float) -> Gain:
-        """The same total ``gain`` with a lower rate, if the fastest worker takes many ``steps`` in a round. The server's
-        momentum delays progress, which costs more than noise in the first `RAMP` steps on a steep slope."""
+    def steadied(self, gain: Gain, steps: float, rounds: float = math.inf) -> Gain:
+        """The same total ``gain`` with a lower rate, if the fastest worker takes many ``steps`` in each of the run's
+        ``rounds``. In the first `RAMP` steps on a steep slope, the delay of a momentum costs more than noise."""
+        if rounds < FEW_ROUNDS or self.calm <= self.steepness * RAMP:
+            return gain
         reach = gain.rate / (1 - gain.momentum)
         momentum = (1 - self.strain) * min(0.5, 1 - SHORT_ROUND / steps, 1 - 1 / reach)
-        if self.calm <= self.steepness * RAMP or momentum < max(gain.momentum, LEAST_MOMENTUM):
+        if momentum < max(gain.momentum, LEAST_MOMENTUM):
             return gain
         return gain._replace(rate=reach * (1 - momentum), momentum=momentum)
 

@@ -359,7 +359,8 @@ class Timetable:
         gain = feedback.gain(plan.size, whole_workers(works), situation.keeps_momentum, plan.late)
         middle = self.earlier + situation.position + sum(works) / 2
         gain = feedback.warmed(gain, plan.size, middle, self.minibatches and self.earlier + self.minibatches)
-        return gain if situation.keeps_momentum else feedback.steadied(gain, max(works))
+        rounds = (self.minibatches or situation.position) / sum(works)
+        return gain if situation.keeps_momentum else feedback.steadied(gain, max(works), rounds)
 
     def expected(self) -> list[int]:
         """The places of the workers whose steps are timed, without those that are absent."""
