@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Self
 
-from offbeat._base.provenance import hardware, versions
+from offbeat._base.provenance import checkout, hardware, versions
 
 from .measure import Row
 
@@ -35,8 +35,8 @@ class Record:
     @classmethod
     def new(cls, name: str, question: str, rows: Sequence[Row], seconds: float) -> Self:
         """The record of rows that were just measured on this machine."""
-        day = datetime.now(UTC).date().isoformat()
-        return cls(name, question, tuple(rows), seconds, f"python -m benchmarks {name}", day, hardware(), versions())
+        day, code = datetime.now(UTC).date().isoformat(), versions() | checkout()
+        return cls(name, question, tuple(rows), seconds, f"python -m benchmarks {name}", day, hardware(), code)
 
     @classmethod
     def read(cls, path: Path) -> Self:

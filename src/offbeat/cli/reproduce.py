@@ -15,7 +15,7 @@ from typing import Annotated, Literal
 from tyro.conf import Positional, arg
 
 from .._base.json import dumps
-from .._base.provenance import hardware, versions
+from .._base.provenance import checkout, hardware, versions
 from ..core.values import require, unknown
 from ..experiment import CellFailed, Key
 from ..experiment.summaries import outcome
@@ -84,7 +84,7 @@ class Reproduce(Command):
 
     def _reproduce(self, study: Study, results: Results, argv: Sequence[str]) -> None:
         """Run the cells of a study that have no result yet. Print its table, and write table and picture."""
-        began = clocks()
+        began, code = clocks(), versions() | checkout()
         with usage_errors():
             grids = study.grids(self.scale, range(self.seeds))
             if on_gpu := self.device != "cpu":
@@ -118,7 +118,7 @@ class Reproduce(Command):
             "date": datetime.now(UTC).date().isoformat(),
             **{name: round(seconds) for name, seconds in spent.items()},
             "machine": hardware(),
-            "versions": versions(),
+            "versions": code,
             "paper": study.paper,
             "claim": study.claim,
             "setting": study.setting[self.scale],
