@@ -12,8 +12,8 @@ that, the program runs alone for several lengths, each with its whole schedule, 
 *speed-up* is the product of the two.
 
 The baselines are plain loops over gloo, on the same link: DDP, and torch's post-local SGD with a period four times as
-long as an average takes. Their learning rate is higher by the root of 2. Where DDP needs several steps' time for each
-exchange, only the throughput of a few steps is measured.
+long as an average takes. Their learning rate is twice the job's for a fine-tuning, and higher by the root of 2 from
+scratch. Where DDP's exchanges alone make it slower than one PC, only the throughput of a few steps is measured.
 
 This benchmark needs root, `ip`, `tc` and `taskset`, two idle cores, the extra `trainers`, and the jobs' data.
 """
@@ -38,7 +38,9 @@ from .worth import kept
 TRAINER, LOOP = (Path(__file__).parent / "peers" / name for name in ("job_trainer.py", "job_loop.py"))
 MEGABITS = {"lora": 20.0, "gpt2": 100.0, "resnet": 50.0}
 """The jobs of the benchmark without options, and their links. Any other job has the last one."""
-HOPELESS, FEW = 3.0, 6
+FACTORS = dict.fromkeys(JOBS, 2.0) | {"resnet": math.sqrt(2)}
+"""For the learning rate of the baselines."""
+HOPELESS, FEW = 1.5, 8
 """If an exchange takes `HOPELESS` steps, DDP is timed for `FEW` steps of both PCs together."""
 PATIENCE = 3600.0
 
@@ -116,7 +118,7 @@ class Contest:
         return self._with_gloo(self.steps, "--period", str(period))
 
     def _with_gloo(self, steps: int, *options: str) -> dict[str, float]:
-        script = [str(LOOP), self.job, str(steps), str(self.seed), str(math.sqrt(2)), *options]
+        script = [str(LOOP), self.job, str(steps), str(self.seed), str(FACTORS[self.job]), *options]
         with fleet(2, f"{1000 * self.megabits:.0f}kbit", PATIENCE, is_pinned=True) as machines:
             result = Result.of(machines.with_gloo(script))
         return self.figures(result)
@@ -149,8 +151,12 @@ def contests_of(job: str, seeds: int, steps: int | None = None, megabits: float 
     return [Contest(job, steps or JOBS[job].steps, link, seed) for seed in range(seeds)]
 
 
+def measure_all(groups: Sequence[Sequence[Contest]], baseline: bool = True, keep: Path | None = None) -> list[Row]:
+    return [row for contests in groups for row in measure(contests, baseline, keep)]
+
+
 def run() -> list[Row]:
-    return [row for job in MEGABITS for row in measure(contests_of(job, 2))]
+    return measure_all([contests_of(job, 2) for job in MEGABITS])
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -169,10 +175,7 @@ def main(argv: Sequence[str] | None = None) -> None:
             parser.error(f"--{name} {value}: must be at least {least}")
     end_on_sigterm()
     groups = [contests_of(job, args.seeds, args.steps, args.megabits) for job in args.job]
-
-    def rows() -> list[Row]:
-        return [row for contests in groups for row in measure(contests, not args.no_baseline, args.keep)]
-
+    rows = partial(measure_all, groups, not args.no_baseline, args.keep)
     report("real", __doc__, rows, vars(args) | {"keep": None} == vars(parser.parse_args([])))
 
 

@@ -190,6 +190,15 @@ def test_a_recipe_learns(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert recipe.evaluate() < before
 
 
+def test_a_real_run_is_compared_with_the_lone_run_that_has_its_loss(monkeypatch):
+    monkeypatch.setattr(real, "alone", lambda job, steps, seed: real.Result(steps, 2.0 * steps, math.nan))
+    monkeypatch.setattr(real, "loss_alone", lambda job, seed, steps: 10 - math.log(steps))
+    contest = real.Contest("lora", 200, 20.0)
+    found = contest.figures(real.Result(200, 250.0, 10 - math.log(150)))
+    assert found == pytest.approx({"speed-up": 1.2, "throughput": 1.6, "worth": 0.75})
+    assert contest.figures(real.Result(real.FEW, 4.0 * real.FEW, 9.0)) == {"throughput": 0.5}
+
+
 def test_all_scripts_exist_and_are_used() -> None:
     scripts = {automatic.SCRIPT, pace.SCRIPT, race.SCRIPT, real.TRAINER.name, real.LOOP.name, straggler.DDP.script}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
