@@ -31,7 +31,7 @@ def test_a_run_whose_changes_agree_starts_gently_and_reaches_the_full_gain():
 
 def test_a_high_agreement_lowers_the_gain_of_an_old_run_too():
     overshot = after(2, 0.95, feedback=after(RAMP, 0.3))
-    assert overshot.gain(*EIGHT).total < 1.6
+    assert overshot.gain(*EIGHT).total < 1.5
     assert after(8, 0.3, feedback=overshot).gain(*EIGHT).total == 8
 
 
