@@ -21,7 +21,7 @@ import warnings
 from array import array
 from collections.abc import Iterator, Sequence
 from enum import Enum
-from itertools import islice, repeat
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, overload
 
@@ -31,7 +31,7 @@ from torch import Tensor
 
 from ._base import formats
 from ._base.json import dumps, numbers
-from ._base.throughput import Throughput
+from ._base.throughput import MARKS, Throughput
 from .core.old_names import OldNames
 
 
@@ -222,7 +222,7 @@ def line(what: Event | Note | dict[str, Any]) -> str:
 def count(entry: Event | Note, throughput: Throughput) -> None:
     """Add the next entry of a trace to ``throughput``."""
     if isinstance(entry, Event):
-        throughput.add(entry.seconds, entry.worker, entry.compute, entry.waited, entry.extra.get("overdue"))
+        throughput.add(entry.seconds, entry.worker, entry.compute, entry.waited, entry.extra)
         throughput.add_round(entry.extra)
     elif isinstance(entry, Incident):
         throughput.add_incident(entry.worker, entry.what)
@@ -337,10 +337,10 @@ class Trace(Sequence[Event], OldNames):
         """
         throughput, done = Throughput(), 0
         # making an `Event` of each row would take several times as long
-        times = zip(self.times(), self._extra.get("overdue") or repeat(None), strict=False)
+        times, marks = enumerate(self.times()), [(name, self._extra[name]) for name in MARKS if name in self._extra]
         for before, note in (*self._notes, (len(self), None)):
-            for row, overdue in islice(times, before - done):
-                throughput.add(*row, overdue)
+            for k, row in islice(times, before - done):
+                throughput.add(*row, {name: column[k] for name, column in marks})
             done = before
             if note is not None:
                 count(note, throughput)

@@ -81,6 +81,15 @@ def test_steps_that_an_exchange_slows_down_are_not_those_of_a_worker_alone() -> 
     assert relative_work(trace) == streamed.figures()["relative_work"] == pytest.approx(60 / 100, abs=1e-9)
 
 
+def test_nor_is_a_step_that_hides_a_whole_exchange() -> None:
+    trace, streamed = ob.Trace(), Throughput()
+    for k in range(61):  # a round has three steps, and its reply arrives in the first of the next one
+        extra = {"gain": 1.0} if k % 3 == 0 else {}
+        trace.add(ob.Event(k + (k + 2) // 3, 0, k, 0, 0.0, 0.0, 0.0, 2.0 if k % 3 == 1 else 1.0, extra=extra))
+        count(trace[-1], streamed)
+    assert relative_work(trace) == streamed.figures()["relative_work"] == pytest.approx(60 / 80, abs=1e-9)
+
+
 def test_the_first_and_the_last_exchange_are_a_part_of_the_training() -> None:
     """Steps take 1 s. The first message is under way for 5 s, all others for 1 s, and each reply for 1 s."""
     trace, figures = ob.Trace(), {"gain": 1.0, "size": 1.0, "exchange": 2.0}

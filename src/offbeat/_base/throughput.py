@@ -23,6 +23,8 @@ LISTED = 8
 """Largest number of workers that a sentence lists."""
 FIGURES = ("relative_work", "mean_waiting", "max_waiting", "mean_gain", "last_gain")
 """The names that `Throughput.figures` may have."""
+MARKS = ("overdue", "gain")
+"""The figures of a step that show an exchange during the next one: a reply is overdue, or its round has ended."""
 
 
 @dataclass(slots=True)
@@ -131,8 +133,9 @@ class Throughput:
         self._before = 0.0  # seconds of training before the last time without any worker
         self._begin, self._end = math.inf, 0.0  # of the training since then
 
-    def add(self, seconds: float, worker: int, compute: float, waited: float, overdue: float | None = None) -> None:
-        """Add a gradient: see `Event`. Unknown times are 0 or nan. ``overdue`` is 1 if a reply was due after it."""
+    def add(self, seconds: float, worker: int, compute: float, waited: float, extra: Mapping[str, Any] = {}) -> None:
+        """Add a gradient: see `Event`. Unknown times are 0 or nan. Of ``extra``, only the `MARKS` are read."""
+        is_overdue, ends_round = extra.get("overdue") == 1, (extra.get("gain") or 0) > 0
         pace = self.workers.get(worker) or self.workers.setdefault(worker, WorkerTimes())
         pace.gradients += 1
         self._end = seconds
@@ -140,11 +143,11 @@ class Throughput:
             self._elapsed[worker] = 0.0
         elif 0 < compute < math.inf and 0 <= waited < math.inf:
             pace.timed.add(compute)
-            if overdue != 1 and not pace.awaits:
+            if not (is_overdue or pace.awaits):
                 pace.undisturbed.add(compute)
             pace.waited += waited
             self._elapsed[worker] += compute + waited
-        pace.awaits = overdue == 1
+        pace.awaits = is_overdue or ends_round
         # a gradient has the time at which its message arrived, so the quickest message shows best when training began
         self._begin = min(self._begin, seconds - self._elapsed[worker])
 

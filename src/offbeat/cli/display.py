@@ -170,7 +170,7 @@ def watching(show_progress: ShowProgress) -> Callable[[Event], None]:
     def watch(event: Event) -> None:
         nonlocal done, loss, remarks, due
         done += 1
-        throughput.add(event.seconds, event.worker, event.compute, event.waited, event.extra.get("overdue"))
+        throughput.add(event.seconds, event.worker, event.compute, event.waited, event.extra)
         throughput.add_round(event.extra)
         if done >= due:  # the figures take as long as a simulated gradient of each worker
             due = done + max(done / 100, len(throughput.workers))

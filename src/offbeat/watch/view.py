@@ -168,7 +168,7 @@ class View:
             self.extra |= {name: value for name, value in entry.items() if name not in COLUMNS and value is not None}
             self.throughput.add_round(entry)
         times = seconds, number, entry.get("compute") or 0.0, entry.get("waited") or 0.0
-        self.throughput.add(*times, entry.get("overdue"))
+        self.throughput.add(*times, entry)
         self.timeline.add(*times)
         if worker.curve is not None:
             worker.curve.at(seconds).add(loss, lag, gap)
