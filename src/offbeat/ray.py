@@ -190,9 +190,9 @@ class RayRun:
     def wait(self, watch: Callable[[dict[str, Any]], None] = lambda status: None, model: bool = True) -> RunResult:
         """Wait until the run is over, and return its result.
 
-        ``watch`` is called with the run's status every few seconds. With ``model=False`` the result has no tensors, so
-        a large model stays on disk. The run continues if a worker fails for good. Raises ``RuntimeError`` if all
-        workers fail, or if the host does.
+        ``watch`` is called with the run's status every few seconds, and at the end. With ``model=False`` the result has
+        no tensors, so a large model stays on disk. The run continues if a worker fails for good. Raises
+        ``RuntimeError`` if all workers fail, or if the host does.
         """
         number = {task: i for i, task in enumerate(self.tasks)}
         returned, failed, running = [None] * len(self.tasks), dict[int, str](), list(self.tasks)
@@ -216,6 +216,8 @@ class RayRun:
             ray.kill(self.host)
             raise RuntimeError(f"no worker is left; the last one failed with {list(failed.values())[-1]}")
         trace, tensors = ray.get(self.host.result.remote(model))
+        with contextlib.suppress(GetTimeoutError, RayError):
+            watch(self.status())
         ray.kill(self.host)
         with tempfile.NamedTemporaryFile(suffix=".jsonl") as file:  # the run's folder may be on another machine
             file.write(trace)

@@ -20,7 +20,6 @@ import struct
 import warnings
 from array import array
 from collections.abc import Iterator, Sequence
-from enum import Enum
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, overload
@@ -156,13 +155,6 @@ class Traffic(NamedTuple):
     received: float  # by the worker, from the server or the coordinator
 
 
-class ChangeOfCourse(Enum):
-    """What an automatic run does after an alarm. The values belong to the format of a trace, which has only a text."""
-
-    ROLLBACK = "the run goes back"
-    UNDO = "the run returns"
-
-
 class Notice(NamedTuple):
     """A message from the run about its own state."""
 
@@ -170,18 +162,21 @@ class Notice(NamedTuple):
     gradients: int
     what: str
     """``choice``: what the run expects, or how it continues. ``rise``: the loss has risen, perhaps on purpose.
-    ``warning``: a worker differs from the run. ``alarm``: training is going wrong. At the end, ``failed``: the run has ended in that state; ``incomplete``: one of
-    its final checks has failed."""
+    ``warning``: a worker differs from the run. ``alarm``: training is going wrong. At the end, ``failed``: the run has
+    ended in that state; ``incomplete``: one of its final checks has failed."""
     text: str
 
-    @classmethod
-    def of_change(cls, seconds: float, gradients: int, reason: str, change: ChangeOfCourse, target: str) -> Notice:
-        return cls(seconds, gradients, "choice", f"{reason}\n{change.value} to {target}")
 
-    @property
-    def change(self) -> ChangeOfCourse | None:
-        """The argument of `of_change`; None for any other notice."""
-        return next((each for each in ChangeOfCourse if self.what == "choice" and each.value in self.text), None)
+class Rollback(Notice):
+    """The choice of an automatic run to go back to its last good model."""
+
+    __slots__ = ()
+
+
+class Undo(Notice):
+    """The choice to return to the model from before a `Rollback`, which has not helped."""
+
+    __slots__ = ()
 
 
 Note = Incident | Evaluation | Operations | Decision | Load | Traffic | Notice
@@ -190,6 +185,8 @@ _COLUMNS = {name: k for k, name in enumerate(Event._fields[:-1])}
 _ROW = struct.Struct(f"{len(_COLUMNS)}d")
 _INTEGERS = ("worker", "step", "lag")  # a double holds integers up to 2**53 exactly
 _EARLIER = {"deeds": "operations", "lanes": "batched", "abreast": "threaded"}
+_NOTICES = {kind.__name__.lower(): kind for kind in (Notice, Rollback, Undo)}
+_EARLIER_CHOICES = {"the run goes back": "rollback", "the run returns": "undo"}
 _RESERVED = (
     *Event._fields,
     "incident",
@@ -216,6 +213,8 @@ def line(what: Event | Note | dict[str, Any]) -> str:
         return msgspec.json.format(text, indent=0).decode()
     if isinstance(what, Traffic):
         return dumps({"traffic": fields, "operations": Operations(-1, 0, [])._asdict()})
+    if isinstance(what, Notice):
+        return dumps({"notice": fields | {"kind": type(what).__name__.lower()}})
     return dumps({type(what).__name__.lower(): fields})
 
 
@@ -301,9 +300,9 @@ class Trace(Sequence[Event], OldNames):
         return last[0].text if last and last[0].what == "failed" and last[0].gradients >= self.gradients else ""
 
     @property
-    def rollbacks(self) -> list[Notice]:
+    def rollbacks(self) -> list[Rollback]:
         """The notices with which the run has gone back to an earlier model."""
-        return [each for each in self.notices if each.change is ChangeOfCourse.ROLLBACK]
+        return [note for _, note in self._notes if isinstance(note, Rollback)]
 
     @property
     def shortfalls(self) -> list[str]:
@@ -474,7 +473,7 @@ class Trace(Sequence[Event], OldNames):
         elif "load" in line:
             self.note(Load(**numbers(line["load"])))  # type: ignore[arg-type]
         elif "notice" in line and "step" not in line:
-            self.note(Notice(**line["notice"]))
+            self.note(_notice(**line["notice"]))
         elif "decision" in line and "step" not in line:
             self.note(Decision(**line["decision"]))
         elif "traffic" in line and "operations" in line:
@@ -487,6 +486,14 @@ class Trace(Sequence[Event], OldNames):
             extra = line.pop("extra", {}) | {name: line.pop(name) for name in list(line) if name not in _COLUMNS}
             values: dict[str, Any] = numbers(line) | {name: line[name] for name in _INTEGERS}  # which must not be null
             self.add(Event(**values, extra=numbers(extra)))
+
+
+def _notice(seconds: float, gradients: int, what: str, text: str, kind: str | None = None) -> Notice:
+    """The notice with these fields of a line. Up to format 3, only the text shows its ``kind``."""
+    if kind is None:
+        kinds = (name for words, name in _EARLIER_CHOICES.items() if what == "choice" and words in text)
+        kind = next(kinds, "notice")
+    return _NOTICES[kind](seconds, gradients, what, text)
 
 
 def _renamed(fields: dict[str, Any]) -> dict[str, Any]:

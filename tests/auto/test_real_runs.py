@@ -401,7 +401,7 @@ def test_going_back_is_undone_if_the_script_has_changed_its_loss(clock):
     trace = run.trace()
     back, undone = trace.notices
     assert ("goes back" in back.text, "has not helped" in undone.text) == (True, True)
-    assert (back.change, undone.change) == (ob.trace.ChangeOfCourse.ROLLBACK, ob.trace.ChangeOfCourse.UNDO)
+    assert (type(back), type(undone)) == (ob.trace.Rollback, ob.trace.Undo)
     assert all(trace[k].loss < 100.01 for k in range(undone.gradients, len(trace)))
     assert run.machine.admission.method.scale == 1
     torch.testing.assert_close(

@@ -31,7 +31,7 @@ from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE
 from offbeat.runtime.worker.host_link import HostLink
-from offbeat.trace import Note, line
+from offbeat.trace import Note, Notice, Rollback, Undo, line
 from tests import ROOT
 from tests.project.promises import RELEASES
 from tests.support.runs import ServerThread, connect_worker, make_logger, wait_until
@@ -68,7 +68,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "run"
 
 
-@pytest.mark.parametrize("number", [0, 4, 10])
+@pytest.mark.parametrize("number", [0, 5, 10])
 def test_a_trace_of_another_version_is_refused(run: Path, number: int, capsys: pytest.CaptureFixture[str]) -> None:
     path = run / "trace.jsonl"
     header, *rest = path.read_text().splitlines()
@@ -157,6 +157,7 @@ FIELDS = {
     },
 }
 FIELDS["offbeat trace 3"] = FIELDS["offbeat trace 2"] | {"decision": "seconds round plan"}
+FIELDS["offbeat trace 4"] = FIELDS["offbeat trace 3"] | {"notice": "seconds gradients what text kind"}
 FIELDS["offbeat snapshot 4"] = FIELDS["offbeat snapshot 3"] | {
     "": FIELDS["offbeat snapshot 3"][""].replace("buffers", "changed"),
     "leases": FIELDS["offbeat snapshot 3"]["leases"] + " rates stepless",
@@ -184,6 +185,33 @@ def test_a_trace_has_the_fields_of_its_number() -> None:
 
     found = {name: set(content) for kind in get_args(Note) for name, content in written(kind).items()}
     assert found | {"Event": set(written(ob.Event))} == fields(formats.TRACE)
+
+
+def notices_in(lines: list[str], format: str, folder: Path) -> list[Notice]:
+    (path := folder / "trace.jsonl").write_text("\n".join([json.dumps({"format": format, "seed": 0}), *lines, ""]))
+    return ob.Trace.read(path).notices
+
+
+def test_the_kind_of_a_notice_does_not_depend_on_its_text(tmp_path: Path) -> None:
+    notices = [kind(1.0, 8, "choice", "the run goes back") for kind in (Notice, Undo)] + [
+        Rollback(1.0, 8, "choice", "")
+    ]
+    found = notices_in([line(notice) for notice in notices], formats.TRACE, tmp_path)
+    assert (found, [type(notice) for notice in found]) == (notices, [Notice, Undo, Rollback])
+
+
+@pytest.mark.parametrize("format", formats.EARLIER_TRACES)
+def test_an_earlier_trace_has_its_rollbacks(format: str, tmp_path: Path) -> None:
+    said = [
+        ("choice", "the loss has risen\nthe run goes back to its last good model, with 0.25 times the learning rate"),
+        ("choice", "that has not helped\nthe run returns to the model and the learning rate that it had before"),
+        ("choice", "this link leaves no gain"),
+        ("warning", "the run goes back by a pass"),
+    ]
+    lines = [
+        json.dumps({"notice": {"seconds": 1.0, "gradients": 8, "what": what, "text": text}}) for what, text in said
+    ]
+    assert [type(notice) for notice in notices_in(lines, format, tmp_path)] == [Rollback, Undo, Notice, Notice]
 
 
 def test_a_comparison_has_the_fields_of_its_number(tmp_path: Path) -> None:

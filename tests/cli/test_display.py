@@ -69,8 +69,8 @@ def test_a_run_that_ends_does_not_count_its_workers() -> None:
 
 
 def test_the_last_lines_have_the_outcome_the_time_and_the_shares(capsys) -> None:
-    ending.show_outcome(at_home(total=10), is_complete=True)
-    ending.show_outcome(RunStatus(status(steps={"1": 2, "0": 8}, seconds=3.0)), is_complete=False)
+    ending.show_outcome(at_home(total=10, has_passed=True))
+    ending.show_outcome(RunStatus(status(steps={"1": 2, "0": 8}, seconds=3.0, has_passed=False)))
     assert capsys.readouterr().out.splitlines() == [
         "the run is complete: 10 of 10 minibatches in 0:01:15",
         "shares of the work: desktop (60 %), rack (30 %), attic (10 %)",

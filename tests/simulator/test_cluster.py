@@ -84,7 +84,7 @@ def test_workers_that_share_a_record_of_times_start_at_different_places() -> Non
 def test_an_unsuitable_trace_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "other.jsonl"
     path.write_text('{"format": "somebody else 1"}\n')
-    with pytest.raises(ValueError, match=r"line 1 is not a line of an 'offbeat trace 3' file.*give a file"):
+    with pytest.raises(ValueError, match=r"line 1 is not a line of an 'offbeat trace 4' file.*give a file"):
         ob.Cluster.from_trace(path)
     with pytest.raises(ValueError, match=r"no seconds per gradient.*record the run again"):
         ob.Cluster.from_trace(ob.Trace({"method": "ASGD()"}))

@@ -573,7 +573,7 @@ def trace_file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    "header", [{"format": "offbeat trace 4"}, {"format": "other"}, {"format": 1}, {}, {"rows": []}]
+    "header", [{"format": "offbeat trace 5"}, {"format": "other"}, {"format": 1}, {}, {"rows": []}]
 )
 def test_a_trace_of_another_format_or_version_is_refused(trace_file: Path, header: dict[str, Any]) -> None:
     """The error names the line, the expected format and the cure."""
@@ -583,7 +583,7 @@ def test_a_trace_of_another_format_or_version_is_refused(trace_file: Path, heade
     trace_file.write_text("\n".join([json.dumps(first | header), *lines[1:]]))
     damaged = r"line 1 is not a line of an 'offbeat trace \d' file .*; give a file that"
     with pytest.raises(
-        ValueError, match=rf"{damaged}|has the format 'offbeat trace 4', .* knows 'offbeat trace 3': install a newer"
+        ValueError, match=rf"{damaged}|has the format 'offbeat trace 5', .* knows 'offbeat trace 4': install a newer"
     ):
         ob.Cluster.from_trace(trace_file)
 

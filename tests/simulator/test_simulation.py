@@ -869,7 +869,7 @@ def test_an_empty_file_is_refused(tmp_path: Path) -> None:
 def test_each_line_is_json(trace_with_incidents: ob.Trace, tmp_path: Path) -> None:
     trace_with_incidents.write(tmp_path / "t")
     header, *rest = [json.loads(line) for line in (tmp_path / "t").read_text("utf-8").splitlines()]
-    assert header["format"] == "offbeat trace 3"
+    assert header["format"] == "offbeat trace 4"
     trace = trace_with_incidents
     assert len(rest) == len(trace) + len(trace.incidents) + len(trace.evaluations) + len(trace.traffic)
 

@@ -10,9 +10,10 @@ import re
 
 from .. import __version__
 
-TRACE = "offbeat trace 3"
-EARLIER_TRACES = "offbeat trace 1", "offbeat trace 2"
-"""They are read as they are. Both lack the plans of rounds. The first also lacks traffic and workers' last messages."""
+TRACE = "offbeat trace 4"
+EARLIER_TRACES = "offbeat trace 1", "offbeat trace 2", "offbeat trace 3"
+"""They are read as they are. All lack the kinds of notices, and the first two the plans of rounds. The first also lacks
+traffic and workers' last messages."""
 COMPARISON = "offbeat comparison 1"
 SNAPSHOT = "offbeat snapshot 7"
 WORKER = "offbeat worker 1"

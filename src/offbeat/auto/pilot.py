@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from ..core.method import Method
 from ..methods.added_moves import AddedMoves
-from ..trace import ChangeOfCourse, Event, Notice
+from ..trace import Event, Notice, Rollback, Undo
 from .diagnosis import diagnosis, happened
 from .outlook import Outlook
 from .watchdog import RISE, UNKNOWN, Objective, Symptom, Vitals, Watchdog
@@ -103,14 +103,13 @@ class Pilot:
         self.method, self.trial = change.method, change.trial
         if change.is_undo:
             self.was_mistaken = True
-            kind, target = ChangeOfCourse.UNDO, "the model and the learning rate that it had before"
             self.watchdog.begin_anew()
-        else:
-            self.retreats += 1
-            kind = ChangeOfCourse.ROLLBACK
-            target = f"its last good model, with {change.method.scale:g} times the learning rate"
-            self.watchdog.go_back()
-        return Notice.of_change(seconds, self.watchdog.gradients, change.reason, kind, target)
+            text = "the run returns to the model and the learning rate that it had before"
+            return Undo(seconds, self.watchdog.gradients, "choice", f"{change.reason}\n{text}")
+        self.retreats += 1
+        self.watchdog.go_back()
+        text = f"the run goes back to its last good model, with {change.method.scale:g} times the learning rate"
+        return Rollback(seconds, self.watchdog.gradients, "choice", f"{change.reason}\n{text}")
 
     def verdict(self, seconds: float) -> Notice | None:
         """Why a run that ends now has failed, or that it ends with a loss that has risen; else None."""

@@ -16,18 +16,19 @@ from ..experiment.summaries import WATCHDOG, show
 from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import MODEL
 from ..simulator.run import Run
-from ..trace import Trace, file_in
+from ..trace import Rollback, Trace, Undo, file_in
 from ..watch.status import RunStatus
 from .board import work_done
 from .display import command_line, err, out, page, read_for_page, shown
 from .flags import value_of
 
 
-def show_outcome(status: RunStatus, is_complete: bool) -> None:
+def show_outcome(status: RunStatus) -> None:
     """Print how far a run with this last ``status`` has come, in what time, and who has done the work."""
     if not (content := status.content):
         return
-    state, lasted = "is complete" if is_complete else "has ended", timedelta(seconds=round(content["seconds"]))
+    state = "is complete" if content.get("has_passed") else "has ended"
+    lasted = timedelta(seconds=round(content["seconds"]))
     out.print(f"the run {state}: {work_done(content)} in {lasted}", soft_wrap=True)
     shares = [(machine["name"], machine["share"]) for machine in content.get("machines", ())]
     if not shares and 1 < len(status.shares) <= LISTED:
@@ -61,15 +62,13 @@ def unfinished_work(status: RunStatus, have_scripts_ended: bool) -> str:
     content = status.content
     if content.get("is_done", True) or (have_scripts_ended and status.total is None):
         return ""
-    if status.total is None:
-        return f"it has ended after {content['gradients']:,} gradients"
     cure = " (if the script is meant to end there, call replica.stop())" if have_scripts_ended else ""
-    return f"it has used {content['minibatches']:,} of {status.total:,} minibatches{cure}"
+    return f"it has {'ended after' if status.total is None else 'used'} {work_done(content)}{cure}"
 
 
 def show_verdict(trace: Trace) -> bool:
     """Print what is wrong with a run that has ended. Returns whether it has failed."""
-    changes = [notice for notice in trace.notices if notice.change is not None]
+    changes = [notice for notice in trace.notices if isinstance(notice, Rollback | Undo)]
     if count := len(trace.rollbacks):
         last, times = changes[-1], "once" if count == 1 else f"{count} times"
         text = last.text.replace("\n", "; ")

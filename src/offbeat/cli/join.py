@@ -183,7 +183,7 @@ class JoinCommand(Command):
             return INTERRUPTED if end.ending is RunOutcome.STOPPED else FAILED
         copies.discard(folder)
         last = RunStatus(guest.status)
-        show_outcome(last, is_complete=last.content["has_passed"])
+        show_outcome(last)
         if self.model:
             show_model(folder)
         show_own_files(last, self.script, has_main_worker=guest.first == 0)

@@ -229,18 +229,24 @@ class LaunchCommand(Command):
             )
             connect()
             folder, lock = claim(self.out, Path("runs") / "launch", "launch", writable, self.resume)
+        last: dict[str, Any] = {}
         with lock, board() as show_status:
+
+            def on_status(status: dict[str, Any]) -> None:
+                last.update(status)
+                show_status(status)
+
             settings = {name: getattr(self, name) for name in ("every", "restarts", "gradients", "resume", "imports")}
             settings["worker"] = {"num_gpus": self.gpus}
             try:
-                failed = train(script, self.workers, method, out=folder, watch=show_status, **settings)
+                failed = train(script, self.workers, method, out=folder, watch=on_status, **settings)
             except RuntimeError as error:
                 err.print(f"offbeat: {shown(error)}")
                 return FAILED
         for worker, why in failed.items():
             err.print(f"offbeat: worker {worker} has failed and is not restarted: {shown(why)}")
         trace = read_trace(folder)
-        show_outcome(RunStatus.read(folder), is_complete=not (trace.shortfalls or trace.verdict))
+        show_outcome(RunStatus(last))
         write_results(trace, folder, argv, model=True)
         show_model(folder)
         if show_verdict(trace):
@@ -335,9 +341,9 @@ class LaunchCommand(Command):
                 err.print(f"offbeat: merging the model failed; see {shown(folder / 'shard-*' / MODEL)}: {shown(error)}")
                 return FAILED
         last = RunStatus.read(file_in(folder).parent)
-        unfinished = unfinished_work(RunStatus.read(folder), end.ending is RunOutcome.OVER)
+        unfinished = unfinished_work(last, end.ending is RunOutcome.OVER)
         if end.whole:
-            show_outcome(last, end.ending is RunOutcome.OVER and not (unfinished or trace.shortfalls or trace.verdict))
+            show_outcome(last)
             show_evaluation(trace)
         write_results(trace, folder, argv, end.whole, unfinished)
         if end.whole:

@@ -264,7 +264,7 @@ class Serve(Command):
             is_over = not server.stop_requested or server.is_final
             _reporter(server, show_status, over=True)()  # tells a launcher which workers have left
             if not self.status:
-                show_outcome(status.RunStatus(server.status()), is_complete=complete and server.has_passed)
+                show_outcome(status.RunStatus(server.status()))
             if self.stay and complete and not server.stop_requested:
                 SERVER.info(
                     f"the run is over, and its files are in {folder}; this process keeps running until it is stopped"

@@ -43,6 +43,7 @@ class GradientResult(NamedTuple):
     g: Tensor  # [d]
     loss: float
     error: str = ""  # what is wrong with it, if anything is
+    is_malformed: bool = False  # whether that is its shape or type, and not its values
 
 
 PendingGradient: TypeAlias = Callable[[], GradientResult]
@@ -219,7 +220,8 @@ def _checked(x: Tensor, gradient: Callable[[], tuple[Tensor, Tensor]]) -> Gradie
     g, loss = gradient()
     if not isinstance(g, Tensor) or g.shape != x.shape or g.dtype != x.dtype:
         kind = f"{tuple(g.shape)} {g.dtype}" if isinstance(g, Tensor) else type(g).__name__
-        return GradientResult(g, 0.0, f"the gradient is {kind}, the parameters are {tuple(x.shape)} {x.dtype}")
+        error = f"the gradient is {kind}, the parameters are {tuple(x.shape)} {x.dtype}"
+        return GradientResult(g, 0.0, error, is_malformed=True)
     return _result(g, float(loss), float(torch.dot(g, g)))
 
 

@@ -93,10 +93,11 @@ class Recorder:
         figures = {name: float(value) for name, value in self.problem.evaluate(x).items()}
         self.trace.note(Evaluation(max(earliest, self.trace[-1].seconds), len(self.trace), figures))
 
-    def diverged(self, reason: str, worker: int, step: int) -> Diverged:
+    def diverged(
+        self, reason: str, worker: int, step: int, cure: str = "lower the learning rate or lengthen the warm-up"
+    ) -> Diverged:
         """The failure of a run that diverges at this gradient."""
         self.trace.note(Incident(self.clock.now, worker, "diverged"))
         place = f"worker {worker}, step {step}, at {self.clock.now:.6g} s after {len(self.trace)} gradients"
-        cure = "lower the learning rate or lengthen the warm-up" if "finite" in reason else "correct the problem's grad"
         method = type(self.population.method).__name__
         return Diverged(f"{method} diverged at {place}: {reason}; {cure}", self.trace, worker, step)

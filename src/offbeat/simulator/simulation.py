@@ -574,11 +574,9 @@ class Simulation:
         if version(worker.x) != worker.version:  # other nodes share this tensor, and would get the change at once
             raise ValueError(f"{self.method!r} has changed parameters in place: its handlers must return new tensors")
         self.recorder.evaluate_due()
-        if (
-            gradient.error
-            and "finite" in gradient.error
-            and self.pilot.retreat(f"training has diverged: {gradient.error}")
-        ):
+        if gradient.is_malformed:
+            raise self.recorder.diverged(gradient.error, worker.node.id, worker.steps - 1, "correct the problem's grad")
+        if gradient.error and self.pilot.retreat(f"training has diverged: {gradient.error}"):
             self.clock.at(self.clock.now, 0, self._change_method)
             return
         if gradient.error:

@@ -319,7 +319,8 @@ def test_commands_run_on_ray_with_a_method_of_ones_own(cluster: Any, tmp_path: P
 
     (tmp_path / "job.py").write_text(SCRIPT)
     (tmp_path / "own.py").write_text(OWN)
-    assert "model: run/model.pt" in offbeat("launch --on ray --import own --method own --out run job.py 90")
+    said = offbeat("launch --on ray --import own --method own --out run job.py 90")
+    assert ("the run is complete: 90 " in said, "model: run/model.pt" in said) == (True, True), said
     assert len(ob.Trace.read(tmp_path / "run/trace.jsonl")) == 90
     offbeat("compare --on ray --import own --methods own --gradients 50 --workers 2 --out grid")
     assert (tmp_path / "grid/comparison.json").exists()

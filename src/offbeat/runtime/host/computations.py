@@ -28,7 +28,9 @@ class Computations:
         self._wake = wake
         self._incoming: dict[Link, Incoming] = {}
         self._storing: list[background.BackgroundJob] = []
-        self._seconds, self._is_prepared = 0.0, False
+        self._is_prepared = False
+        self.seconds = 0.0
+        """Of the computations that have ended: see `collect`."""
 
     def unpack(self, link: Link, form: Form, unpack: Callable[[Message], Message]) -> None:
         """Begin with the message that is about to arrive at ``link``."""
@@ -50,20 +52,20 @@ class Computations:
         memory of an earlier one."""
         if (incoming := self._incoming.get(link)) is not None:
             incoming.expect_no_more()
+        self.collect()
         return self.is_storing or (incoming is not None and incoming.is_busy)
 
     @property
     def is_storing(self) -> bool:
         """Whether a `store` has not ended."""
-        self._collect()
-        return bool(self._storing)
+        return not all(job.is_done for job in self._storing)
 
     def finish(self, link: Link, payload: Payload | None = None) -> None:
         """End the unpacking at ``link``, and give its result to ``payload`` if that has arrived."""
         if (incoming := self._incoming.pop(link, None)) is not None:
             del link.sinks[f.Push]
             if isinstance(payload, Parcel):
-                self._seconds += incoming.seconds
+                self.seconds += incoming.seconds
                 with contextlib.suppress(f.Corrupt, Malformed):  # the machine finds that itself, and refuses the worker
                     if (message := incoming.result()) is not None:
                         payload.set_unpacked(message)
@@ -74,16 +76,10 @@ class Computations:
         for link in [link for link in self._incoming if not link.open]:
             self.finish(link)
 
-    @property
-    def seconds(self) -> float:
-        """Of all computations that have ended."""
-        self._collect()
-        return self._seconds
-
-    def _collect(self) -> None:
-        """Forget the jobs that have ended. Raises the error of one."""
+    def collect(self) -> None:
+        """Count and forget the jobs that have ended. Raises the error of one."""
         while self._storing and self._storing[0].is_done:
             job = self._storing.pop(0)
-            self._seconds += job.seconds
+            self.seconds += job.seconds
             if job.error is not None:
                 raise job.error

@@ -111,7 +111,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.machine = self._new_machine(config)
         self.stopping = system.event()  # ends the thread that serves connections
         self.attention = system.event()  # wakes the thread that calls `run`
-        self.has_passed = False
+        self.has_passed = False  # whether the run is complete: its work is done, checked and written
         """Whether the run has ended with its work done, and has passed its final checks."""
         self.snapshot_requested = False
         self._ending_since = math.inf  # see `_expects_end`
@@ -359,6 +359,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         steps, worker, size = self.machine.records.steps, self._worker_at(event.link), carried(event.payload)
         before, self._last_payload = steps.get(worker), event.payload.numel()
         self.computations.finish(event.link, event.payload)
+        self.computations.collect()
         self.machine.computed = self.computations.seconds + self.network.computing.seconds
         super().handle(event)
         if steps.get(worker) == before:
@@ -510,6 +511,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         if self.archive.trace is not None:
             with self.archive.writing:
                 complete = self.archive.trace.close() and complete
+        self.has_passed = self.has_passed and complete
         if self.reception is not None and self.is_final:
             if complete and self.machine.running:
                 self._hand_out(self.reception, watch)
