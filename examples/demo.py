@@ -286,7 +286,7 @@ def report(results: dict[str, Result], args: argparse.Namespace) -> None:
         axes.yaxis.set_major_formatter(FormatStrFormatter("%g"))
         axes.grid(axis="y")
         axes.legend(frameon=False)
-        axes.set_title(f"One machine, and {WORKERS} of which one is {args.slow:g} times slower", loc="left")
+        axes.set_title(f"{WORKERS} emulated machines, one of them slow, against one alone", loc="left")
         return figure
 
     (args.out / "demo.png").write_bytes(png(draw))
