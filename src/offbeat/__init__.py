@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from .core.old_names import OldModules
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 sys.meta_path.append(OldModules())
 

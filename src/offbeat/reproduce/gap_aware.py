@@ -10,7 +10,7 @@ from ..experiment import Grid, Key
 from ..methods import AsyncAdam, GapAware, GapAwareAdam, StalenessAware, StalenessPenalty
 from ..tasks import Cifar10, MnistMLP, TinyShakespeare, WikiText103
 from .dana import DECAY, timed
-from .study import Finding, Outcome, Scale, Study, by_workers, enough, over_seeds, percent
+from .study import Finding, Outcome, Scale, Study, by_workers, enough, over_seeds, percent, texts
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -59,6 +59,9 @@ class GapAwareStudy(Study):
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
         of = [{key: r for key, r in results.items() if key.label in methods} for methods in (IMAGES, TEXT)]
         return [*over_seeds(of[0], "accuracy"), *over_seeds(of[1], "loss")]
+
+    def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
+        return texts([row._replace(label=f"{row.label}: test {row.figure}") for row in self.rows(results)])
 
     def draw(self, results: dict[Key, Outcome]) -> Figure:
         from ..report import canvas
