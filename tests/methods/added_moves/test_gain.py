@@ -57,9 +57,16 @@ def test_in_long_rounds_the_momentum_takes_over_from_the_rate_except_on_the_firs
         assert calm.steadied(calm.gain(*TWO), steps, rounds=10) == (2, 2, 2, 0)
 
 
-def test_long_rounds_change_nothing_for_one_worker_for_many_or_under_strain():
+@pytest.mark.parametrize("size", [3.0, 4.0, 8.0])
+@pytest.mark.parametrize(("steps", "rate"), [(2, 2), (3, 5 / 3), (4, 1.5), (100, 1.5)])
+def test_more_workers_lower_their_rate_in_long_rounds_too(size, steps, rate):
+    calm = after(RAMP, 0.0)
+    assert calm.steadied(calm.gain(size, size), steps) == pytest.approx((size, rate, size, 1 - rate / size))
+
+
+def test_long_rounds_change_nothing_for_one_worker_or_under_strain():
     calm, strained = after(RAMP, 0.0), after(RAMP, 0.0, -0.2)
-    for feedback, size in (calm, 1.0), (calm, 8.0), (strained, 8.0):
+    for feedback, size in (calm, 1.0), (strained, 8.0):
         gain = feedback.gain(size, size, late=3 * LATE)
         assert feedback.steadied(gain, 20) == gain
 

@@ -10,8 +10,8 @@ rises to 1 if all workers correct the same overshoot.
   than its model changes, which cuts its warm-up short. So unless the run is short, it gets a warm-up of our own.
 - Moves that do not keep their direction show that the workers' steps are too long for the landscape. This builds up
   *strain*, under which they take shorter steps, and the server's momentum supplies the gain.
-- A higher rate also multiplies the noise that a worker gathers within a round. So in long rounds, the
-  server's momentum supplies the first doubling of the gain.
+- A higher rate also multiplies the noise that a worker gathers within a round. So in long rounds, the server's
+  momentum supplies more of the gain.
 
 `docs/decisions/automatic.md` has the reasons for each part.
 """
@@ -43,8 +43,9 @@ SAFE_RATE = 2.0
 LEAST_MOMENTUM = 0.1
 """A smaller momentum is not worth a copy of the model on the server, so the learning rate supplies its part too."""
 SHORT_ROUND = 2.5
-"""In rounds with more steps, the gain begins to pass from the learning rate to the server's momentum. That is complete
-at twice as many."""
+"""In rounds with more steps, the factor of the learning rate falls in proportion, and the server's momentum rises."""
+STEADY_RATE = 1.5
+"""That factor falls to half of the gain or to this number, whichever is less, but not below 1."""
 FEW_ROUNDS = 16
 """That momentum holds back half a round's progress, which is more than 3 % of a run with fewer rounds."""
 RELIEF, STRAINED_RATE = 0.075, 0.7
@@ -173,7 +174,8 @@ class Feedback(NamedTuple):
         if rounds < FEW_ROUNDS or self.calm <= self.steepness * RAMP:
             return gain
         reach = gain.rate / (1 - gain.momentum)
-        momentum = (1 - self.strain) * min(0.5, 1 - SHORT_ROUND / steps, 1 - 1 / reach)
+        rate = max(1.0, min(reach / 2, STEADY_RATE), min(reach, SAFE_RATE) * SHORT_ROUND / steps)
+        momentum = (1 - self.strain) * (1 - rate / reach)
         if momentum < max(gain.momentum, LEAST_MOMENTUM):
             return gain
         return gain._replace(rate=reach * (1 - momentum), momentum=momentum)
