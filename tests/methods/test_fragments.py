@@ -253,6 +253,21 @@ def test_a_merge_waits_for_a_part_of_the_time_until_the_next_exchange() -> None:
     assert server.x().tolist() == [-7 / 3, -7 / 3]
 
 
+def test_a_move_that_waits_for_others_is_merged_when_the_last_learner_leaves() -> None:
+    """The run's model is written then, whether or not the grace has passed."""
+    method = DecoupledDiLoCo(SGD, period=1, fragments=1, merge=WeightedMean(), outer_lr=1.0, outer_momentum=0.0)
+    server, step = ParameterServer.start(method, torch.zeros(2, dtype=torch.float64)), torch.tensor(1.0).double()
+    for worker in range(2):
+        server.join(worker)
+    server.elapse(10.0)
+    server.hand_in(1, (step.repeat(2), step, 0 * step, 0 * step))
+    server.leave(1)
+    assert (server.x().tolist(), server.due) == ([0, 0], 15.0)
+    assert method.master(server.state_without_workers()).tolist() == [-1, -1]
+    server.leave(0)
+    assert (server.x().tolist(), server.due) == ([-1, -1], float("inf"))
+
+
 @pytest.mark.parametrize("merge", [WeightedMean(), Radial(), ClippedMean(), TrimmedMean()], ids=repr)
 def test_late_moves_give_the_same_model_as_if_the_server_had_waited_for_them(merge: Merge) -> None:
     """Without grace, all moves of a round are late except the first."""

@@ -41,7 +41,7 @@ class WeightedMean(Merge):
 NEVER = 1e300
 """The time of a merge that is not planned yet, in seconds. It is finite, as all numbers of a state must be."""
 AT_END = 2 * NEVER
-"""The time of a merge that is not planned yet, but happens at the latest when no worker is left."""
+"""The time of a merge that is not planned yet. Like a planned one, it happens at the latest when no worker is left."""
 
 
 class Learner(NamedTuple):
@@ -286,7 +286,7 @@ class StreamingDiLoCo(KeepsShare, StopsWaiting, name="streaming-diloco"):
         # If all workers wait and no merge is scheduled, no further update can arrive. They may wait at different
         # fragments, because a late update does not wait. Then those with the most updates are merged.
         needed = s.workers if self.due(s) < math.inf or s.offers.sum() < s.workers else s.offers.max()
-        complete = (s.offers > 0) & (s.offers >= needed) | (s.merge_times == AT_END) & (s.workers == 0)
+        complete = (s.offers > 0) & (s.offers >= needed) | (s.merge_times != NEVER) & (s.workers == 0)
         for k in (complete | (s.merge_times <= s.now)).nonzero().flatten().tolist():
             s = s._replace(
                 parts=(*s.parts[:k], self.merged(s.parts[k]), *s.parts[k + 1 :]),
