@@ -323,8 +323,9 @@ def test_a_move_that_jumps_gets_no_momentum():
             g, loss = super().grad(x, worker, step)
             return g + 1000 * (step == 20), loss
 
-    run = ob.simulate(ob.AddedMoves(ob.SGD(1.0), bits=32, seconds=4.0), Cliff(), cluster(*[1] * 8), gradients=800)
-    assert 1000 < run.figures["steps"] - 800 < 2000
+    method = ob.AddedMoves(ob.SGD(1.0), bits=32, seconds=4.0)
+    usual, jumped = (ob.simulate(method, problem, cluster(*[1] * 8), gradients=800) for problem in (Slope(), Cliff()))
+    assert 1000 < jumped.figures["steps"] - usual.figures["steps"] < 2000
 
 
 @pytest.mark.parametrize(
