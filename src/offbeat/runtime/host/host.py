@@ -111,8 +111,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.machine = self._new_machine(config)
         self.stopping = system.event()  # ends the thread that serves connections
         self.attention = system.event()  # wakes the thread that calls `run`
-        self.has_passed = False  # whether the run is complete: its work is done, checked and written
-        """Whether the run has ended with its work done, and has passed its final checks."""
+        self.has_passed = False
+        """Whether the run has ended with its work done, has passed its final checks, and has written its files."""
         self.snapshot_requested = False
         self._ending_since = math.inf  # see `_expects_end`
         self.stop_requested = self.stop_repeated = False
