@@ -135,6 +135,8 @@ def test_a_study_has_a_table_and_a_picture_even_if_runs_failed(study: Study, fai
     rows = study.rows(results)
     assert rows
     assert all(len(row.texts()) == len(TITLES) for row in rows)
+    titles, *lines = study.table(results)
+    assert {len(line) for line in lines} == {len(titles)}
     assert png(lambda: study.draw(results)).startswith(b"\x89PNG")
 
 

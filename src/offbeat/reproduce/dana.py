@@ -81,6 +81,11 @@ def timed(
     return as_they_are(rated, task, workers, seeds, gradients, **settings)
 
 
+def accuracies(results: dict[Key, Outcome]) -> list[Finding]:
+    """The rows of all methods, with labels that name their figure."""
+    return [row._replace(label=f"{row.label}: test accuracy") for row in over_seeds(results, "accuracy")]
+
+
 def draw_accuracy(axes: Any, rows: Sequence[Finding], labels: Collection[str]) -> None:
     """Draw the accuracy of some methods over the number of workers, and that of one worker."""
     from ..report import FAINT
@@ -103,7 +108,7 @@ class Dana(Study):
     )
     setting: ClassVar[dict[Scale, str]] = {
         "laptop": "MNIST, a perceptron with batch normalisation, batches of 128, 16,000 gradients in all, learning "
-        "rate 0.1, Nesterov momentum 0.9; several seeds with 1, 16 and 32 workers, otherwise one",
+        "rate 0.1, Nesterov momentum 0.9; further seeds are run only with 1, 16 and 32 workers",
         "paper": "CIFAR-10, ResNet-20, batches of 128, 160 epochs, learning rate 0.1, Nesterov momentum 0.9",
     }
 
@@ -139,7 +144,7 @@ class Dana(Study):
         gaps = {key: o for key, o in results.items() if key.workers == 16 and key.label in GAPS}
         sooner = [
             ratio(
-                f"DANA-Zero{suffix}: times sooner done than SSGD",
+                f"DANA-Zero{suffix}: throughput relative to SSGD",
                 workers,
                 each(results, f"SSGD{suffix}", workers, "seconds"),
                 each(results, f"DANA-Zero{suffix}", workers, "seconds"),
@@ -147,7 +152,7 @@ class Dana(Study):
             for workers, suffix in product((16, 32), ("", UNEVEN))
         ]
         mean_gaps = [row._replace(label=f"{row.label}: mean gap") for row in over_seeds(gaps, "mean_gap")]
-        return [*over_seeds(results, "accuracy"), *mean_gaps, *sooner]
+        return [*accuracies(results), *mean_gaps, *sooner]
 
     def draw(self, results: dict[Key, Outcome]) -> Figure:
         from ..report import canvas, label_ends, styles
@@ -189,11 +194,11 @@ class DanaOnCifar(Study):
         ]
 
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
-        return over_seeds(results, "accuracy")
+        return accuracies(results)
 
     def draw(self, results: dict[Key, Outcome]) -> Figure:
         from ..report import canvas
 
-        figure, rows = canvas(9, 4.4), self.rows(results)
+        figure, rows = canvas(9, 4.4), over_seeds(results, "accuracy")
         draw_accuracy(figure.subplots(), rows, {row.label for row in rows} - {ONE})
         return figure

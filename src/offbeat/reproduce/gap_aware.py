@@ -38,7 +38,7 @@ class GapAwareStudy(Study):
     setting: ClassVar[dict[Scale, str]] = {
         "laptop": "MNIST, a perceptron with batch normalisation, batches of 128, 16,000 gradients in all, learning "
         "rate 0.1; and Tiny Shakespeare, a transformer of two blocks, 4,000 gradients in all, Adam with learning rate "
-        "0.002; several seeds with 32 and 64 workers, otherwise one",
+        "0.002; further seeds are run only with 32 and 64 workers",
         "paper": "CIFAR-10, ResNet-20, 160 epochs, learning rate 0.1; and WikiText-103, a transformer, 100,000 "
         "gradients, learning rate 0.00025",
     }

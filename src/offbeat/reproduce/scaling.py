@@ -102,6 +102,14 @@ class Scaling(Study):
             for first in [self.first(results, kind, n) for n in WORKERS]
         ]
 
+    def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
+        lines = [["cluster", *(f"{n} workers" for n in WORKERS)]]
+        for kind in map(ClusterKind._make, product(SPREADS, COSTS)):
+            firsts = [self.first(results, kind, n) for n in WORKERS]
+            cells = [f"{first.label} {first.texts()[2]}" for first in firsts]
+            lines.append([f"{kind.spread}, a message takes {kind.cost:g} steps", *cells])
+        return lines
+
     def draw(self, results: dict[Key, Outcome]) -> Figure:
         from matplotlib.colors import LinearSegmentedColormap, TwoSlopeNorm
         from matplotlib.patches import Rectangle
