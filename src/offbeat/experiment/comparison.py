@@ -143,7 +143,7 @@ class Comparison:
         for row in rows:
             spread = {name: row.spread[name] for name in (*self.figures, "train_loss") if name in row.spread}
             texts = [show(name, row.mean[name], spread.get(name)) if row.mean else "-" for name in columns]
-            failures = [name for cell in row.cells if (name := cell.failure or WATCHDOG * ("failed" in cell.figures))]
+            failures = [cell.failure or WATCHDOG for cell in row.cells if cell.failure or "failed" in cell.figures]
             failed = f"{' '.join(sorted(set(failures)))} {len(failures)} of {len(row.cells)}" if failures else ""
             lines.append([row.label, str(row.workers), *texts, failed])
         return lines if any(line[-1] for line in lines[1:]) else [line[:-1] for line in lines]

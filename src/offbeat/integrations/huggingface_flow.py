@@ -125,7 +125,7 @@ class RunFlow:
         for number in range(self._ended + 1, step + 1):
             with self._quiet_if_past(number, step):
                 control = self._tell_begin(number, control, tell)
-                self._show(number, lacking * (number == step))
+                self._show(number, lacking if number == step else 0)
                 control = self._noting(number, tell("on_step_end", control))
         self._ended = step
         self._show(step, lacking)

@@ -65,10 +65,10 @@ class ExchangeTimes(NamedTuple):
             return Bottleneck.UNKNOWN
         one_way = self.wire / 2
         parts = {
-            Bottleneck.BANDWIDTH: one_way * ((one_way >= self.worker) + (one_way >= self.host)),
+            Bottleneck.BANDWIDTH: sum(one_way for sender in (self.worker, self.host) if one_way >= sender),
             Bottleneck.LATENCY: self.latency,
-            Bottleneck.HOST: self.host * (self.host > one_way),
-            Bottleneck.WORKER: self.worker * (self.worker > one_way),
+            Bottleneck.HOST: self.host if self.host > one_way else 0.0,
+            Bottleneck.WORKER: self.worker if self.worker > one_way else 0.0,
         }
         return max(parts, key=parts.__getitem__)
 
@@ -148,7 +148,7 @@ class Pace(NamedTuple):
 
     def processing(self, worker: float, host: float) -> float:
         """Of the processor times of a ``worker`` and a ``host``, those on this worker's machine."""
-        return worker + host * self.is_near
+        return worker + host if self.is_near else worker
 
     def stolen(self, prices: Sequence[Price], codec: int) -> float:
         """The seconds by which an exchange with ``codec`` slows down the steps that overlap it."""

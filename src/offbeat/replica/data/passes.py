@@ -145,10 +145,10 @@ class Passes:
         if resumed is not None and not self._is_outrun and first <= resumed.passes and resumed.number < epochs.stop:
             first = max(resumed.number, epochs.start)  # other workers may have been in the epoch before or after
         elif first > epochs.start:
-            anew = "; the script's variables begin anew, unless it calls replica.register_for_checkpointing"
-            self.warn_once(
-                "epoch", f"the run is at epoch {first}, and this worker begins there{anew * (not self.keeps_objects)}"
-            )
+            text = f"the run is at epoch {first}, and this worker begins there"
+            if not self.keeps_objects:
+                text += "; the script's variables begin anew, unless it calls replica.register_for_checkpointing"
+            self.warn_once("epoch", text)
             if first >= epochs.stop:  # its work is done without a step, and the run need not wait for it
                 self.guard.unfinished = False
         self.reach_epoch(min(first, epochs.stop))
@@ -208,7 +208,9 @@ class Passes:
         will ``skip`` some. ``is_whole_run``: outside of epochs, no other pass is expected."""
         self.next_training = key, first
         if self.share is None and not self.minibatches and self._resumed is None:
-            epoch = self._first_epoch if key[0] >= 0 and self._first_epoch is not None else key[1] * (key[0] >= 0)
+            epoch = 0
+            if key[0] >= 0:
+                epoch = key[1] if self._first_epoch is None else self._first_epoch
             self.origin = first + skip - (key[1] - epoch) * (length or 0)
         is_last = self.guard.epochs_left == 0 if self._current is not None else is_whole_run
         end = None if length is None else first + length

@@ -431,9 +431,12 @@ class Leases:
         if request.ahead and current is not None and (pass_ := self.passes.get(current.key)) is not None:
             left = min(pass_.new + len(pass_.returned) + pass_.offered, self.left)
             share = self._share(worker, request.pace)
-            is_owed = self._is_owed(pass_)
-            own = len(self.held.get(worker, ())) * is_owed  # others take such a pass one by one, and have no reserves
-            count = math.ceil(min(count, max(not is_owed, (left + own) * share - own), self._due_to(worker, share)))
+            if is_owed := self._is_owed(pass_):  # others take such a pass one by one, and have no reserves
+                own = len(self.held.get(worker, ()))
+                fair = max(0, (left + own) * share - own)
+            else:
+                fair = max(1, left * share)
+            count = math.ceil(min(count, fair, self._due_to(worker, share)))
             present, awaited = self._taking_part(worker)
             if pass_.length is not None and present > 1 and not is_owed:
                 stride = min(MAX_STRIDE, present / awaited / max(share, 1e-9))
