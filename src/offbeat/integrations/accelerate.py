@@ -102,7 +102,11 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     @property
     def global_step(self) -> int:
         """The optimizer steps of the whole training so far. Read it in place of a counter, which would count only this
-        worker's steps. ``load_state`` restores it; after a checkpoint that does not have it, assign it."""
+        worker's steps. ``load_state`` restores it; after a checkpoint that does not have it, assign it.
+
+        If the last step was taken outside of ``accumulate``, or left out one of several optimizers, reading it completes
+        that step. After `max_steps` it then waits for the final model, which such a script may save next.
+        """
         return self._offbeat.global_step
 
     @global_step.setter
