@@ -38,6 +38,11 @@ def test_a_slow_worker_costs_its_own_work_or_that_of_all(method: ob.Method, thro
     assert not {"mean_gain", "last_gain"} & run.summary().keys()
 
 
+def test_a_workers_full_name_has_its_machine_if_that_is_known() -> None:
+    names = Names.of([{"name": "desktop", "first": 0, "workers": 1}, {"name": "laptop", "first": 1, "workers": 2}])
+    assert [names.full(n) for n in (0, 2, 12)] == ["desktop (worker 0)", "laptop/1 (worker 2)", "worker 12"]
+
+
 def test_one_worker_that_never_waits_does_the_work_of_one() -> None:
     assert relative_work(free_running([60.0, *[1.0, 2.0, 0.5] * 20, 100.0, 1.0])) == pytest.approx(1.0, abs=1e-9)
 

@@ -30,10 +30,13 @@ import torch
 import offbeat as ob
 from gate import Gate
 from offbeat.replica.exit import interrupted
+from offbeat.runtime.protocol.accounts.requests import Tell
 
 model = torch.nn.Linear(1000, 1000 if "--large" in sys.argv else 1)
 replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), lr=1e-3))
 print("this is worker", replica.id, "OFFBEAT_INVITATION" in os.environ)
+if "--warn" in sys.argv:
+    replica.passes.request(Tell("DataLoader worker 0 is slow"))
 for epoch in replica.epochs(10):
     for _ in replica.steps(4):
         Gate().wait(replica.id, interrupted)
@@ -104,6 +107,18 @@ def test_a_guest_trains_and_gets_the_model_and_no_output_has_the_invitation(
     secrets = home.invitation.word.encode(), home.invitation.token.encode()
     files = [path for path in home.folder.rglob("*") if path.is_file() and any(s in path.read_bytes() for s in secrets)]
     assert (files, files[0].stat().st_mode & 0o777) == ([home.folder / "run/invitation"], 0o600)
+
+
+def test_a_notice_names_the_machine_at_all_terminals_and_in_the_trace(home: Home) -> None:
+    host = home.host("launch", "train.py", "--warn")
+    guest = home.guest("laptop", "train.py", "--warn")
+    notice = "laptop (worker 1): DataLoader worker 0 is slow"
+    home.shows(host, notice)
+    home.shows(guest, notice)
+    home.gate.open()
+    home.ends(host, 0)
+    home.ends(guest, 0)
+    assert notice in [each.text for each in ob.Trace.read(home.folder / "run/trace.jsonl").notices]
 
 
 def test_a_machine_that_differs_is_told_how_and_starts_no_worker(home: Home) -> None:

@@ -20,13 +20,13 @@ def status(board: NoticeBoard) -> dict:
 
 
 @pytest.mark.parametrize("is_guest", [False, True])
-def test_each_notice_is_shown_once_with_names_and_a_guest_skips_earlier_ones(is_guest: bool, tmp_path: Path) -> None:
+def test_each_notice_is_shown_once_as_it_is_and_a_guest_skips_earlier_ones(is_guest: bool, tmp_path: Path) -> None:
     board, run = NoticeBoard(make_logger()), LocalRun(tmp_path, (), (), 1, guest=object() if is_guest else None)
     board.post("it begins")
     assert run._new_notices(status(board)) == ["it begins"] * (not is_guest)
     for _ in range(2 * KEPT):
-        board.post("worker 2 and worker 12 wait for worker 0")
-        assert run._new_notices(status(board)) == ["laptop/1 (worker 2) and worker 12 wait for desktop (worker 0)"]
+        board.post("laptop/1 (worker 2): DataLoader worker 0 is slow")
+        assert run._new_notices(status(board)) == ["laptop/1 (worker 2): DataLoader worker 0 is slow"]
     assert not run._new_notices(status(board))
     (late,) = run._new_notices({"notices": [("another", 2 * LATE, "it rains")]})
     assert re.fullmatch(r"at \d\d:\d\d:\d\d: it rains", late)

@@ -7,7 +7,6 @@ memory that does not grow with the length of the run.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -111,9 +110,9 @@ class Names(dict[int, str]):
     def __missing__(self, worker: int) -> str:
         return f"worker {worker}"
 
-    def within(self, text: str) -> str:
-        """``text`` with the name of each worker that it mentions by its number."""
-        return re.sub(r"\bworker (\d+)\b", lambda m: f"{self[int(m[1])]} ({m[0]})" if int(m[1]) in self else m[0], text)
+    def full(self, worker: int) -> str:
+        """The name in a notice. It includes the number, under which the worker's log is found."""
+        return f"{self[worker]} (worker {worker})" if worker in self else self[worker]
 
     def short(self, worker: int) -> str:
         """The name under the title "worker"."""

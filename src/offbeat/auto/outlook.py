@@ -30,13 +30,13 @@ SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
 THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
 SHARED = ", but they share cores, so one alone would be faster than it is here"
-FEWER = "train fewer parameters (as with LoRA)"
+FEWER, LARGER = "train fewer parameters (as with LoRA)", "use larger minibatches"
 ADVICE = {
-    Bottleneck.UNKNOWN: ("", f"use a faster link, {FEWER}, use larger minibatches"),
-    Bottleneck.BANDWIDTH: ("the link's bandwidth", f"use a faster link, {FEWER}, use larger minibatches"),
-    Bottleneck.LATENCY: ("the link's latency", "use machines that are closer to each other, use larger minibatches"),
-    Bottleneck.HOST: ("the host's processor", f"give the host more or faster cores, {FEWER}"),
-    Bottleneck.WORKER: ("a worker's processor", f"give the workers more or faster cores, {FEWER}"),
+    Bottleneck.UNKNOWN: ("", ["use a faster link", FEWER, LARGER]),
+    Bottleneck.BANDWIDTH: ("the link's bandwidth", ["use a faster link", FEWER, LARGER]),
+    Bottleneck.LATENCY: ("the link's latency", ["use machines that are closer to each other", LARGER]),
+    Bottleneck.HOST: ("the host's processor", ["give the host more or faster cores", FEWER]),
+    Bottleneck.WORKER: ("a worker's processor", ["give the workers more or faster cores", FEWER]),
 }
 """The name of each bottleneck, and its cures."""
 
@@ -87,7 +87,7 @@ class Outlook:
         figures["crowding"] = self._crowding
         return f"{_facts(figures)}; {_verdict(figures, overall, shortest, event.compute, *self._advice(figures))}"
 
-    def _advice(self, figures: Mapping[str, float]) -> tuple[str, str]:
+    def _advice(self, figures: Mapping[str, float]) -> tuple[str, list[str]]:
         """A clause that names the bottleneck of the exchanges, empty if it is unknown, and the cures."""
         bottleneck = Bottleneck(int(figures.get("bottleneck", 0)))
         name, cures = ADVICE[bottleneck]
@@ -105,9 +105,9 @@ def why_standing_by(standby: Standby) -> str:
         return "the first exchanges have yet to show whether the host's link has room for it"
     if standby.step > SLOW_STEPS * standby.fastest:
         cause = f"its steps take {standby.step / standby.fastest:.1f} times as long as those of the fastest worker"
-        cures = "make its steps faster"
+        cures = ["make its steps faster"]
     elif standby.exchange < standby.fastest / 2:
-        cause, cures = "the model still changes too fast for more", "train for longer"
+        cause, cures = "the model still changes too fast for more", ["train for longer"]
     else:
         cause = f"an exchange takes as long as {standby.exchange / standby.fastest:.2g} steps"
         cause += name and f", mostly because of {name}"
@@ -115,8 +115,13 @@ def why_standing_by(standby: Standby) -> str:
     return (
         f"the run is expected to reach the same loss sooner with {others}, since {cause}. A worker that stands by takes "
         f"over when another one leaves, and may be called later, when delays cost less. To make it useful, "
-        f"{', or '.join(cures.rsplit(', ', 1))}"
+        f"{_one_of(*cures)}"
     )
+
+
+def _one_of(*cures: str) -> str:
+    *others, last = cures
+    return ", ".join([*others, f"or {last}"]) if others else last
 
 
 def _facts(figures: Mapping[str, float]) -> str:
@@ -125,7 +130,9 @@ def _facts(figures: Mapping[str, float]) -> str:
     return f"an exchange takes {_time(figures['exchange'])}, and a round {_time(figures['round'])}, with {messages}"
 
 
-def _verdict(figures: Mapping[str, float], overall: float, shortest: str, step: float, why: str, cures: str) -> str:
+def _verdict(
+    figures: Mapping[str, float], overall: float, shortest: str, step: float, why: str, cures: list[str]
+) -> str:
     """``why`` and ``cures`` are the advice on exchanges. A step takes ``step`` seconds."""
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
@@ -134,16 +141,16 @@ def _verdict(figures: Mapping[str, float], overall: float, shortest: str, step: 
             return f"{gain}{SHARED}. To gain more, give each worker a core of its own. {THE_REST}"
         gain = f"{gain}. {THE_REST}"
         if why and figures["worth"] < HELD_BACK * figures["size"] and figures["exchange"] > step:
-            return f"{gain}. Exchanges hold them back{why}. To gain more, {', or '.join(cures.rsplit(', ', 1))}"
+            return f"{gain}. Exchanges hold them back{why}. To gain more, {_one_of(*cures)}"
         return gain
     others = f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps"
     if figures["worth"] >= NO_GAIN:
         cause = f"{shortest} is too short for exchanges that take this long{why}"
         cure = "train for longer, or with longer epochs, or use one machine"
     elif figures["size"] >= NO_GAIN + 0.1:
-        cause, cure = f"exchanges take too long compared with the steps{why}", f"{cures}, or use one machine"
+        cause, cure = f"exchanges take too long compared with the steps{why}", _one_of(*cures, "use one machine")
     elif figures["exchange"] > figures["round"]:
-        cause, cure = f"{others}, as their exchanges are slow{why}", f"{cures}, or use that machine alone"
+        cause, cure = f"{others}, as their exchanges are slow{why}", _one_of(*cures, "use that machine alone")
     else:
         cause, cure = f"{others}, as their steps are slow", "add faster machines, or use that machine alone"
     return f"the {workers} will be no faster than the fastest one alone: {cause}. To fix it, {cure}"

@@ -20,7 +20,6 @@ from .._base.children import TICK, await_output
 from .._base.json import numbers
 from .._base.log import LAUNCH, printable
 from .._base.stopping import Request, stop_signals
-from .._base.throughput import Names
 from .._base.token import read_token
 from ..runtime.shutdown import GRACE
 from .events import (
@@ -187,16 +186,16 @@ class LocalRun:
                 yield Listening(name, bool(content.get("over")))
 
     def _new_notices(self, status: dict[str, Any]) -> list[str]:
-        """The host's notices that are yet to be shown, with the names of machines. A guest skips those before it came."""
+        """The host's notices that are yet to be shown. A guest skips those before it came."""
         notices = [*status.get("notices", ()), *((text, 0.0, text) for text in status.get("refusals", ()))]
         known, self._announced = self._announced, {name for name, _, _ in notices}
         if known is None:
             known = set() if self.guest is None else self._announced
-        names, texts = Names.of(status.get("machines", ())), []
+        texts = []
         for name, age, text in notices:
             if name not in known:
                 moment = time.strftime("at %H:%M:%S: ", time.localtime(time.time() - age)) if age > LATE else ""
-                texts.append(moment + names.within(text))
+                texts.append(moment + text)
         return texts
 
     def _carry_out(self, effects: Sequence[Effect]) -> None:

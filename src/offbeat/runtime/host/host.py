@@ -22,7 +22,7 @@ from torch import Tensor
 
 from ..._base.cpus import memory
 from ..._base.provenance import versions
-from ..._base.throughput import Throughput
+from ..._base.throughput import Names, Throughput
 from ..._base.token import require_secret
 from ...auto.choice import Automatic
 from ...core.clocked import ClockedMethod
@@ -149,10 +149,14 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         server if there is neither. ``resumed``: see `HostMachine`."""
         epoch = int(1000 * self.system.time_of_day())
         machine = machine_kind(config.method or method)(config, self.parse, self.now(), epoch, resumed)
+        machine.dispatcher.name_of = self._name_of
         machine.transfers.vault = self.archive.vault
         machine.weights = None if self.weights is None else self.weights.vector
         machine.memory_limit = memory() if config.memory is None else config.memory * 1e9
         return machine
+
+    def _name_of(self, worker: int) -> str:
+        return (Names() if self.reception is None else self.reception.names()).full(worker)
 
     @property
     def lock(self) -> threading.RLock:

@@ -19,8 +19,9 @@ import msgspec
 
 from ..._base.files import replace_text
 from ..._base.json import dumps
+from ..._base.throughput import Names
 from ..io.reactor import Owner, Reactor
-from ..protocol.accounts.seats import Program, Seat, Seats
+from ..protocol.accounts.seats import Difference, Program, Seat, Seats
 from ..protocol.tensors.description import ModelDescription
 from ..protocol.wire import frames as f
 from ..protocol.wire.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
@@ -131,13 +132,16 @@ class Reception:
     def _seat(self, link: Link, guest: f.Guest) -> Seat | None:
         """Give a seat to a guest that has just connected, or refuse it."""
         status = self.status()
-        if found := self._differences(guest, bool(status["gradients"])):
-            what = "; ".join(each.rpartition(": ")[0].replace(" here ", " there ") for each in found)
+        has_begun = bool(status["gradients"])
+        if found := self._differences(guest, has_begun, "here"):
+            what = "; ".join(each.what for each in self._differences(guest, has_begun, "there"))
             text = f"{guest.name} is refused: {what}"
             self.log.warning(text)
             self.refusals = [*self.refusals[-9:], text]
-            self._close(link, "\n".join(found), "refused")
+            self._close(link, "\n".join(map(str, found)), "refused")
             return None
+        if self._is_vacant(has_begun):
+            self._first = guest
         for other, seat in list(self._guests.items()):
             if guest.first is not None and (seat.name, seat.workers.start) == (guest.name, guest.first):
                 self._close(other)  # it is back before its connection has timed out
@@ -151,15 +155,22 @@ class Reception:
                 replace_text(self.folder / PROGRAM, msgspec.json.encode(guest.program).decode())
         return seat
 
-    def _differences(self, guest: f.Guest, has_begun: bool) -> list[str]:
-        """`Program.differences` between a guest and the run. The first guest without any stands for the run."""
+    def _is_vacant(self, has_begun: bool) -> bool:
+        """Whether the next guest's program becomes the run's. One that has come and gone without a step may have been a
+        mistake."""
+        return self._first is None or not (self.resident or self._guests or has_begun)
+
+    def _differences(self, guest: f.Guest, has_begun: bool, here: str) -> list[Difference]:
+        """`Program.differences` between a guest and the run."""
         if self._first is None and self._stored is not None and has_begun:
             stored = self._stored._replace(version=guest.program.version)  # all machines may have been upgraded since
-            if found := guest.program.differences(stored, "the run's start", guest.own):
-                return [f"{each}, or delete {PROGRAM} in the host's folder before it starts" for each in found]
-        if self._first is None or not (self.resident or self._guests or has_begun):
-            self._first = guest  # a program that has come and gone without a step may have been a mistake
-        return guest.program.differences(self._first.program, self._first.name, guest.own)
+            return [
+                Difference(what, f"{cure}, or delete {PROGRAM} in the host's folder before it starts")
+                for what, cure in guest.program.differences(stored, "the run's start", guest.own, here)
+            ]
+        if self._first is None or self._is_vacant(has_begun):
+            return []
+        return guest.program.differences(self._first.program, self._first.name, guest.own, here)
 
     def _close(self, link: Link, why: str = "", code: str = "lost") -> None:
         if why:
@@ -170,6 +181,13 @@ class Reception:
     def _forget(self, link: Link) -> None:
         for known in (self._heard, self._opened, self._guests):
             known.pop(link, None)
+
+    def names(self) -> Names:
+        """What users call the workers of the machines that have a seat."""
+        return Names.of(
+            {"name": name, "first": first, "workers": workers}
+            for name, (first, workers) in self._seats.content().items()
+        )
 
     def present(self) -> list[str]:
         """The names of the guests that have not left, and are not silent for too long."""

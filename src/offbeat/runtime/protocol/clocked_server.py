@@ -90,9 +90,9 @@ class ClockedServerMachine(ServerMachine):
         holds_back = self.method.applied(self.started.own[session.worker]) == "part"
         if holds_back and self.change is None and not session.is_refused:
             text = (
-                f"worker {session.worker} is gone before it has sent what compression had held back: the model has only "
-                f"a part of its last updates, of about {session.last_steps:,} minibatches. That is harmless in a run "
-                "that trains on"
+                f"{self.dispatcher.name_of(session.worker)} is gone before it has sent what compression had held back: "
+                f"the model has only a part of its last updates, of about {session.last_steps:,} minibatches. That is "
+                "harmless in a run that trains on"
             )
             self.records.announce(Notice(self.seconds, self.gradients, "incomplete", text))
         self._queued.pop(session, None)
@@ -128,7 +128,7 @@ class ClockedServerMachine(ServerMachine):
         if reason is None or needs_model or not self.leases.is_left_to(others, worker):
             return False
         session.last_active = self.seconds
-        text = f"worker {worker} stands by: {why_standing_by(reason)}. {FORCING}"
+        text = f"{self.dispatcher.name_of(worker)} stands by: {why_standing_by(reason)}. {FORCING}"
         if worker not in self._benched and reason.exchange and reason.fastest:
             self._benched.add(worker)
             self.records.announce(Notice(self.seconds, self.gradients, "choice", text))

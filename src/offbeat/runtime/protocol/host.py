@@ -329,13 +329,15 @@ class HostMachine(ABC, Generic[S]):
         waited = self.now - min(course.waiting.values(), default=self.now)
         if course.waiting and waited >= course.patience:
             self.records.announce_once(
-                f"worker 0 has not begun within {course.patience:g} s, so the other workers go on without it. If its "
-                "script continues from a checkpoint that they lack, stop the run and start it again"
+                f"{self.dispatcher.name_of(0)} has not begun within {course.patience:g} s, so the other workers go on "
+                "without it. If its script continues from a checkpoint that they lack, stop the run and start it again"
             )
             course.begin()
             self._admit_queued()
         elif waited >= NOTICEABLE:
-            self.records.announce_once("the other workers wait for worker 0, whose script says where the run begins")
+            self.records.announce_once(
+                f"the other workers wait for {self.dispatcher.name_of(0)}, whose script says where the run begins"
+            )
 
     def _guarded(self, session: S, act: Callable[[], None]) -> None:
         """Call ``act``. If it finds a fault of the worker, only this session ends.
@@ -604,8 +606,8 @@ class HostMachine(ABC, Generic[S]):
             self._values = None
             if values.is_load:
                 text = (
-                    f"the weights that worker {values.worker} has set after its last step are not in the result, because "
-                    "other workers have trained on: call replica.stop() to end the run for all"
+                    f"the weights that {self.dispatcher.name_of(values.worker)} has set after its last step are not in "
+                    "the result, because other workers have trained on: call replica.stop() to end the run for all"
                 )
                 self.records.announce(Notice(self.seconds, self.gradients, "warning", text))
 

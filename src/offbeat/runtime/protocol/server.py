@@ -491,7 +491,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         If all workers do the same, a finite update is not refused, and any other one lets the run roll back. Nothing is
         raised if it cannot.
         """
-        worker, text = session.worker, f"worker {session.worker} {deed}"
+        worker, text = session.worker, f"{self.dispatcher.name_of(session.worker)} {deed}"
         verdict = self.screen.strike(worker, self.sessions, self.seconds)
         reason = f"training has diverged at all workers: {text}"
         if verdict is Verdict.SHARED and (is_finite or not self._retreat(reason)):

@@ -7,6 +7,6 @@ RIGHT, OTHER = ([INDICES, Column(1, 0.0, numbers)] for numbers in ([3.0, 4.0], [
 
 
 def test_a_guest_with_other_data_that_is_first_in_a_later_pass_gets_nobody_else_blamed():
-    samples = Samples(kept=4)
+    samples = Samples(4, "worker {}".format)
     turns = (0, 0, RIGHT), (1, 0, OTHER), (1, 1, OTHER), (0, 1, RIGHT), (2, 1, RIGHT)
     assert [worker for worker, number, sample in turns if samples.compare(worker, 0, number, 10, sample)] == [1]

@@ -27,7 +27,7 @@ RUN = Program("1.0", "train.py", "digest", options_of(["data", "--lr", "0.1", "-
 )
 def test_arguments_are_compared_flag_by_flag(arguments: str, own: tuple[str, ...], said: str) -> None:
     found = RUN._replace(options=options_of(arguments.split())).differences(RUN, "pc", own)
-    assert [said in text for text in found] == [True] * bool(said)
+    assert [said in str(each) for each in found] == [True] * bool(said)
 
 
 @pytest.mark.parametrize("arguments", ["SECRET", "--key SECRET", "--key=SECRET", "-kSECRET", "-k SECRET", "key=SECRET"])
@@ -41,8 +41,13 @@ def test_no_value_of_an_argument_leaves_its_machine(arguments: str) -> None:
 def test_version_and_text_count_and_the_name_of_the_script_does_not() -> None:
     assert not RUN._replace(script="copy.py").differences(RUN, "pc")
     version, text = RUN._replace(version="1.1", digest="other").differences(RUN, "pc")
-    assert version.startswith("offbeat is 1.1 here and 1.0 at pc")
-    assert text.startswith("train.py has different content")
+    assert version.what.startswith("offbeat is 1.1 here and 1.0 at pc")
+    assert text.what.startswith("train.py has different content")
+
+
+def test_the_host_reads_of_a_guests_script_under_its_own_name() -> None:
+    (found,) = RUN._replace(script="start here first.py", digest="other").differences(RUN, "pc", here="there")
+    assert found.what == "start here first.py has different content there than train.py at pc"
 
 
 def test_a_machine_gets_its_seat_back_and_a_namesake_another_one() -> None:

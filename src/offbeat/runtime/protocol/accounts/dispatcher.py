@@ -21,7 +21,8 @@ class Dispatcher:
     def __init__(self, leases: Leases) -> None:
         self.leases = leases
         self.notes = Notes()
-        self.samples = Samples(KEPT)
+        self.name_of: Callable[[int], str] = "worker {}".format  # in notices; a host adds the worker's machine
+        self.samples = Samples(KEPT, lambda worker: self.name_of(worker))
         self.sums = EpochSums()
         self.tallies = Tallies()
         self.shared_rates: SharedRates | None = None  # the newest that a script has set

@@ -10,7 +10,7 @@ for a sample of their present data. The newcomer is refused if theirs have not c
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 
@@ -36,9 +36,10 @@ class Seen(NamedTuple):
 
 
 class Samples:
-    """The samples that a host has seen, of the last ``kept`` passes that had one."""
+    """The samples that a host has seen, of the last ``kept`` passes that had one. ``name_of`` names a worker."""
 
-    def __init__(self, kept: int) -> None:
+    def __init__(self, kept: int, name_of: Callable[[int], str]) -> None:
+        self._name_of = name_of
         self._seen: deque[Seen] = deque(maxlen=kept)
         self._senders: set[tuple[int, int]] = set()  # workers, each with a series of which it has sent a sample
         self._doubted: dict[int, tuple[Seen, Seen]] = {}  # by newcomer: its sample, and the earlier one that differs
@@ -70,9 +71,9 @@ class Samples:
             self._odd.add(worker)
         if all(differing) and first.worker != worker:
             if first.number == number:
-                raise ValueError(_text(new, first))
+                raise ValueError(self._text(new, first))
             self._doubted[worker] = new, first
-        return _text(new, first)
+        return self._text(new, first)
 
     def wants(self, worker: int) -> bool:
         """Whether a sample of this worker's present data could decide about a newcomer."""
@@ -91,7 +92,7 @@ class Samples:
             is_constant = witness.number >= new.number and not any(differences(witness.sample, first.sample))
             differing = differences(new.sample, witness.sample)
             if (is_constant or witness.number == new.number) and differing and all(differing):
-                self._refusals[new.worker] = _text(new, witness)
+                self._refusals[new.worker] = self._text(new, witness)
                 self._refused[new.worker] = new.sample, self._refusals[new.worker]
             elif witness.number < new.number:  # it has yet to come to that pass
                 self._doubted[new.worker] = new, first
@@ -119,15 +120,14 @@ class Samples:
         for worker, series, number, length, sample in state:
             self._seen.append(Seen(worker, series, number, length, [Column(*column) for column in sample]))
 
-
-def _text(new: Seen, first: Seen) -> str:
-    where = "before it restarted" if first.worker == new.worker else f"at worker {first.worker}"
-    return (
-        f"shard: the data of pass {new.number} differ: the same indices give other examples at this worker than "
-        f"{where}, so some are used twice and others never. All workers need the same data in the same order: sort "
-        "the names of files, and set a seed before data are drawn or split. If each worker has its own data, iterate "
-        "over them without shard"
-    )
+    def _text(self, new: Seen, first: Seen) -> str:
+        where = "before it restarted" if first.worker == new.worker else f"at {self._name_of(first.worker)}"
+        return (
+            f"shard: the data of pass {new.number} differ: the same indices give other examples at this worker than "
+            f"{where}, so some are used twice and others never. All workers need the same data in the same order: sort "
+            "the names of files, and set a seed before data are drawn or split. If each worker has its own data, iterate "
+            "over them without shard"
+        )
 
 
 def differences(ours: Sample, theirs: Sample) -> list[bool]:

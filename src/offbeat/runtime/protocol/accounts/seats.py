@@ -25,6 +25,16 @@ class Option(NamedTuple):
     words: Short  # the digest of the flag and its values
 
 
+class Difference(NamedTuple):
+    """One way in which a guest's program differs from the run's."""
+
+    what: str
+    cure: str
+
+    def __str__(self) -> str:
+        return f"{self.what}: {self.cure}"
+
+
 class Program(NamedTuple):
     """What a machine starts."""
 
@@ -33,30 +43,30 @@ class Program(NamedTuple):
     digest: Short  # of its text
     options: Sequence[Option]
 
-    def differences(self, run: Program, where: str, own: Collection[str] = ()) -> list[str]:
-        """How this differs from the program of the ``run``, which the machine ``where`` has, each with its cure.
+    def differences(self, run: Program, where: str, own: Collection[str] = (), here: str = "here") -> list[Difference]:
+        """How this differs from the program of the ``run``, which the machine ``where`` has.
 
-        The flags ``own`` may differ. They are named without their dashes.
+        The flags ``own`` may differ. They are named without their dashes. ``here`` is the reader's word for this machine.
         """
         found = []
         if self.version != run.version:
-            found.append(f"offbeat is {self.version} here and {run.version} at {where}: install the same version")
+            what = f"offbeat is {self.version} {here} and {run.version} at {where}"
+            found.append(Difference(what, "install the same version"))
         if self.digest != run.digest:
-            found.append(
-                f"{self.script} has different content here than {run.script} at {where}: copy the script from there"
-            )
+            what = f"{self.script} has different content {here} than {run.script} at {where}"
+            found.append(Difference(what, "copy the script from there"))
         ours, theirs = ({option.name: option for option in each.options} for each in (self, run))
         allowed = {_digest([flag]) for flag in own if flag}
         for name, (flag, _, _) in {**theirs, **ours}.items():
             if ours.get(name) != theirs.get(name) and name not in allowed:
                 if not flag:
-                    what = "other first arguments here than"
+                    what = f"other first arguments {here} than"
                 elif name in ours and name in theirs:
-                    what = f"another value of {flag} here than"
+                    what = f"another value of {flag} {here} than"
                 else:
-                    what = f"{flag} here and not" if name in ours else f"no {flag} here, but"
+                    what = f"{flag} {here} and not" if name in ours else f"no {flag} {here}, but"
                 cure = f", or join with --may-differ {flag.lstrip('-')} if it is meant to differ" if flag else ""
-                found.append(f"the script gets {what} at {where}: pass the same{cure}")
+                found.append(Difference(f"the script gets {what} at {where}", f"pass the same{cure}"))
         return found
 
 

@@ -195,7 +195,7 @@ class Records:
 
     def tell(self, session: Session, text: str) -> None:
         """`announce` a warning about a worker, once, because its own log may be on another machine."""
-        self.announce_once(f"worker {session.worker}: {text}")
+        self.announce_once(f"{self.dispatcher.name_of(session.worker)}: {text}")
 
     def announce_once(self, text: str) -> None:
         if text not in self.told and len(self.told) < MAX_NOTICES:
