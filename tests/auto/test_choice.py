@@ -11,6 +11,7 @@ import torch
 import offbeat as ob
 from offbeat.auto.outlook import Outlook
 from offbeat.core.rates import rate_of
+from offbeat.methods.added_moves.times import Bottleneck
 
 MOMENTUM, ADAM = ob.SGD(0.05, momentum=0.9), ob.Adam(0.01)
 PROBLEM = ob.tasks.Quadratic(d=50, noise=0.1)
@@ -128,6 +129,16 @@ def test_a_run_says_if_its_workers_share_cores(crowding):
     )
     assert "times the throughput" in text
     assert ("they share cores" in text) == (crowding > 0.5)
+
+
+@pytest.mark.parametrize(
+    ("crowding", "cure"), [(0.1, "use machines that are closer"), (0.75, "give each worker a core")]
+)
+def test_waits_for_a_core_are_not_taken_for_distance(crowding, cure):
+    figures = {"planned": 2, "size": 2.0, "exchange": 0.1, "round": 0.2, "bits": 32, "throughput": 1.0, "worth": 0.8}
+    figures |= {"bottleneck": Bottleneck.LATENCY, "cost_crowding": crowding}
+    outlook, event = Outlook(2), SimpleNamespace(worker=0, seconds=0, compute=0.01, extra=figures)
+    assert f"To fix it, {cure}" in "".join(outlook.observe(event, None, None) for _ in range(20))
 
 
 def test_a_worker_that_joins_late_is_not_judged_by_its_first_step():

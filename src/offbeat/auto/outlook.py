@@ -31,6 +31,7 @@ SLOW_STEPS = 2.0
 THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
 SHARED = ", but they share cores, so one alone would be faster than it is here"
 FEWER, LARGER = "train fewer parameters (as with LoRA)", "use larger minibatches"
+OWN_CORES = "give each worker a core of its own"
 ADVICE = {
     Bottleneck.UNKNOWN: ("", ["use a faster link", FEWER, LARGER]),
     Bottleneck.BANDWIDTH: ("the link's bandwidth", ["use a faster link", FEWER, LARGER]),
@@ -95,6 +96,8 @@ class Outlook:
         slowest = max(planned, key=lambda costs: costs.wire, default=None)
         if bottleneck == Bottleneck.BANDWIDTH and slowest and slowest.wire:
             name += f" ({float(f'{8e-6 * slowest.bytes / slowest.wire:.2g}'):g} Mbit/s for a worker)"
+        elif bottleneck == Bottleneck.LATENCY and self._crowding > CROWDED:  # that includes every unexplained wait
+            name, cures = f"waits for a free core, or {name}", [OWN_CORES, LARGER]
         return name and f", mostly because of {name}", cures
 
 
@@ -138,7 +141,7 @@ def _verdict(
     if overall >= NO_GAIN:
         gain = f"the {workers} have {figures['throughput']:.1f} times the throughput of the fastest one"
         if figures["crowding"] > CROWDED:
-            return f"{gain}{SHARED}. To gain more, give each worker a core of its own. {THE_REST}"
+            return f"{gain}{SHARED}. To gain more, {OWN_CORES}. {THE_REST}"
         gain = f"{gain}. {THE_REST}"
         if why and figures["worth"] < HELD_BACK * figures["size"] and figures["exchange"] > step:
             return f"{gain}. Exchanges hold them back{why}. To gain more, {_one_of(*cures)}"
