@@ -4,6 +4,7 @@ docs_dir: docs
 hooks: [docs/site.py]
 exclude_docs: |
   *.py
+  __pycache__/
 strict: true
 use_directory_urls: false # so that the built folder can be read from the disk too
 theme:
