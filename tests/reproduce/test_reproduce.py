@@ -84,7 +84,8 @@ def test_the_command_shows_our_results_beside_the_published_ones(
     assert main(["reproduce"]) == 0
     assert "dana" in capsys.readouterr().out
     assert main(["reproduce", "tiny", "--seeds", "2", "--jobs", "1", "--out", str(tmp_path)]) == 0
-    output = capsys.readouterr().out
+    output, progress = capsys.readouterr()
+    assert "tiny: 8 runs" in progress
     for text in ("more is less", "table 1", "50.0 %", "2 of 2 failed"):
         assert text in output
     assert (tmp_path / "tiny-laptop.png").read_bytes().startswith(b"\x89PNG")

@@ -94,6 +94,10 @@ class Reproduce(Command):
             where = executor(num_gpus=int(on_gpu)) if self.on == "ray" else None
         lengths = {key: grid.gradients for grid in grids for key in set(grid.keys) - set(results.of(grid))}
         done: list[Key] = []
+        if lengths:  # the first may take many minutes
+            err.print(
+                f"{study.name}: {len(lengths)} runs to do, the longest first; progress is counted as each one ends"
+            )
         with progress(sum(lengths.values())) as show_progress, usage_errors():
 
             def watch(key: Key, result: Outcome) -> None:
