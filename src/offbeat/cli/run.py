@@ -243,11 +243,12 @@ class Serve(Command):
         if address_file is not None:
             address_file.write(address, token)
         with (
-            contextlib.nullcontext(_print_status) if self.status else board() as show_status,
+            contextlib.ExitStack() as live,
             watcher(folder) as forward_log,
             kept_awake() if invited is not None and not self.status else contextlib.nullcontext(),
             Whereabouts(server, invited, self.advertise is None) as whereabouts,
         ):
+            show_status = _print_status if self.status else live.enter_context(board())
             if self.status:
                 # with the counts of a resumed run, so that a launcher can tell which workers join from now on
                 _print_status(server.status() | {"address": address, "over": server.over()})
@@ -263,6 +264,7 @@ class Serve(Command):
             complete = server.run(_reporter(server, show_status, (forward_log, whereabouts.check)), self.evaluations)
             is_over = not server.stop_requested or server.is_final
             _reporter(server, show_status, over=True)()  # tells a launcher which workers have left
+            live.close()  # the table erases the last lines of the terminal, so nothing may be printed below it
             if not self.status:
                 show_outcome(status.RunStatus(server.status()))
             if self.stay and complete and not server.stop_requested:
