@@ -171,7 +171,9 @@ FIELDS["offbeat snapshot 6"] = FIELDS["offbeat snapshot 5"] | {
     "a server's copy": "x numbers",
     "leases": FIELDS["offbeat snapshot 5"]["leases"] + " tallies",
 }
-FIELDS["offbeat snapshot 7"] = FIELDS["offbeat snapshot 6"]
+FIELDS["offbeat snapshot 7"] = FIELDS["offbeat snapshot 6"] | {
+    "": FIELDS["offbeat snapshot 6"][""] + " inherited optimizer_name"
+}
 """What each format has. An entry never changes after a release: a change needs a new number, and a migration."""
 
 

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import logging
+import sys
 
 import pytest
 from rich.console import Group
@@ -12,6 +13,7 @@ from offbeat._base.log import WORKER, lines_to
 from offbeat._base.throughput import Throughput
 from offbeat.cli import board, display, ending
 from offbeat.watch.status import RunStatus
+from tests.support.terminals import Terminal
 
 
 def test_a_console_prints_no_control_characters_of_its_text() -> None:
@@ -66,6 +68,11 @@ def test_a_run_that_ends_does_not_count_its_workers() -> None:
     assert board.headline(status(ending="writing the model")) == "10 gradients, writing the model"
     assert board.headline(status(is_done=True)) == "10 gradients, ending"
     assert board.headline(status()) == "10 gradients, 0/s, 0 of 2 workers"
+
+
+def test_a_new_host_gets_no_share_for_the_steps_of_the_old_one(capsys) -> None:
+    ending.show_outcome(RunStatus(status(steps={"0": 7, "1": 3}, inherited={"0": 3, "1": 1}, seconds=3.0)))
+    assert "worker 0 (40 %), worker 1 (20 %), before the takeover (40 %)" in capsys.readouterr().out
 
 
 def test_the_last_lines_have_the_outcome_the_time_and_the_shares(capsys) -> None:
@@ -162,3 +169,13 @@ def test_a_long_status_is_wrapped_and_not_cut(screen: io.StringIO) -> None:
     with board.board() as show_status:
         show_status(status("cpu", refused=7, seconds=1.0, work={"relative_work": 1.5}))
     assert "refused" in screen.getvalue()
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")
+def test_a_server_does_not_draw_its_table_over_its_outcome(tmp_path) -> None:
+    with Terminal([sys.executable, "-m", "offbeat", "server"], tmp_path, TERM="xterm", CI="") as terminal:
+        terminal.wait_for("so far")
+        terminal.press_ctrl_c()
+        terminal.wait_for("the run has ended")
+        terminal.process.wait(120)
+    assert "so far" not in terminal.output.partition("the run has ended")[2]

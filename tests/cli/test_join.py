@@ -318,7 +318,11 @@ def test_a_guest_carries_on_when_the_host_is_gone_and_the_old_host_stays_apart(
 
     done = snapshot.read(snapshot.list_snapshots(folder / "snapshots")[0])["leases"]["done"]
     home.gate.open()
-    home.ends(home.processes.offbeat(*takeover), 0, "that is a guest's copy of the run")
+    home.ends(heir := home.processes.offbeat(*takeover), 0, "that is a guest's copy of the run")
+    status = json.loads((folder / "status.json").read_text())
+    assert status["machines"][0]["share"] == (120 - done) / status["gradients"]
+    assert ("before the takeover" in home.processes.output(heir)) == (status["gradients"] > 120 - done)
+    assert ob.Trace.read(folder / "trace.jsonl").header["optimizer"] == "SGD(lr=0.001)"
     assert sum(gradient_counts(folder / "trace.jsonl").values()) == 120 - done
     assert Invitation.stored(folder).token != old.token
     home.ends(home.processes.offbeat("join", "--out", folder.name, old.word, *script), 2, "holds a run already")

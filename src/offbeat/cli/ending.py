@@ -34,6 +34,8 @@ def show_outcome(status: RunStatus) -> None:
     if not shares and 1 < len(status.shares) <= LISTED:
         shares = [(status.names[worker], share) for worker, share in status.shares.items()]
     if any(share for _, share in shares):
+        if inherited := sum(content.get("inherited", {}).values()):
+            shares.append(("before the takeover", inherited / content["gradients"]))
         text = ", ".join(f"{name} ({percent(share)})" for name, share in shares)
         out.print(f"shares of the work: {shown(text)}", soft_wrap=True)
 

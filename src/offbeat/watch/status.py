@@ -81,10 +81,10 @@ class RunStatus:
 
     @property
     def shares(self) -> dict[int, float]:
-        """Each worker's share of all steps so far."""
-        steps = {int(worker): count for worker, count in self.content.get("steps", {}).items()}
+        """Each worker's share of all steps so far. Those before a takeover are nobody's."""
+        steps, inherited = self.content.get("steps", {}), self.content.get("inherited", {})
         total = max(1, sum(steps.values()))
-        return {worker: steps[worker] / total for worker in sorted(steps)}
+        return {int(worker): (steps[worker] - inherited.get(worker, 0)) / total for worker in sorted(steps, key=int)}
 
     @property
     def total(self) -> int | None:

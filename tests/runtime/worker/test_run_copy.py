@@ -117,7 +117,7 @@ def test_a_run_continues_from_a_copy_with_its_data_its_schedule_and_its_values(
             break
     first.replica.leave(done=False)
     content = newest()  # only now, because the first copy of all may have been that of a recent round
-    known = fields("offbeat snapshot 6")
+    known = fields("offbeat snapshot 7")
     assert set(content) == known[""] | known["a server's copy"]
 
     resumed = serve(RunConfig(beat=0.05), folder="guest", resume=True, restarted=True)
@@ -128,3 +128,5 @@ def test_a_run_continues_from_a_copy_with_its_data_its_schedule_and_its_values(
     second.replica.leave()
     resumed.join()
     assert torch.load(folder / "model.pt")["ledger"].tolist() == [1 + 1 / 2 + 1 / 4 + 1 / 8] * LENGTH
+    assert snapshot.read(snapshot.list_snapshots(folder / "snapshots")[0])["inherited"] == content["steps"]
+    assert ob.Trace.read(folder / "trace.jsonl").header["optimizer"].startswith("SGD(")

@@ -779,6 +779,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "work": self.throughput.figures(),
                 "joins": dict(machine.joins),
                 "steps": dict(machine.records.steps),
+                "inherited": dict(machine.records.inherited),
                 "devices": {str(worker): device for worker, device in machine.records.devices.items()},
                 "finished": sorted(machine.finished),
                 "stopped": sorted(machine.records.stopped),

@@ -200,6 +200,7 @@ class Reception:
         for name, seat in self._seats.seats.items():
             is_here = self.resident is not None and name == self.resident.name
             known = [rates[n] for n in seat.workers if math.isfinite(rates.get(n, math.nan))]
+            steps = sum(status["steps"].get(n, 0) - status["inherited"].get(n, 0) for n in seat.workers)
             machines.append(
                 {
                     "name": name,
@@ -209,7 +210,7 @@ class Reception:
                     "joined": sum(n in rates for n in seat.workers),
                     "has_ended": seat.has_ended,
                     "rate": sum(known),
-                    "share": sum(status["steps"].get(n, 0) for n in seat.workers) / max(1, status["gradients"]),
+                    "share": steps / max(1, status["gradients"]),
                     "round_trip": None if is_here else seat.round_trip,
                     "bytes": sum(self.carried[n] for n in seat.workers),
                 }

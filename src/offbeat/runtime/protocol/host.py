@@ -788,6 +788,7 @@ class HostMachine(ABC, Generic[S]):
             "seconds": self.seconds,
             "incarnation": self.incarnation,
             "steps": dict(self.records.steps),
+            "inherited": dict(self.records.inherited),
             "joins": dict(self.joins),
             "finished": sorted(self.finished),
             "leases": self.dispatcher.state(),
@@ -798,7 +799,8 @@ class HostMachine(ABC, Generic[S]):
 
     def outline(self) -> dict[str, Any]:
         """What a worker needs beside the model and its buffers to make a snapshot. It refers to no file of this host."""
-        return self.snapshot() | {"changed": [], "values": {}, "kept": asdict(BestModel(0)), "trace": 0}
+        without_files = {"changed": [], "values": {}, "kept": asdict(BestModel(0)), "trace": 0}
+        return self.snapshot() | without_files | {"inherited": dict(self.records.steps)}
 
     def _send_outline(self, session: S, entries: Entries, version: int | None = None) -> None:
         self._send(session, f.Outline(encode_changes(session.outline, entries), version))
@@ -848,6 +850,7 @@ class HostMachine(ABC, Generic[S]):
         self.config = replace(self.config, seed=content["seed"])  # the order of the data follows from it
         self.incarnation, self.records.steps = max(self.incarnation, content["incarnation"]), dict(content["steps"])
         self.joins, self.records.kept = dict(content["joins"]), BestModel(**content.get("kept", {"best": 0}))
+        self.records.inherited = dict(content.get("inherited", {}))
         self.dispatcher.load(content["leases"])
         self.course.has_main = not self.admission.problem
         self.began = self.now - content["seconds"]

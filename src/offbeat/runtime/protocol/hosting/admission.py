@@ -246,6 +246,7 @@ class Admission:
         return {
             "method": repr(self.method),
             "optimizer": "" if self.optimizer is None else repr(self.optimizer),
+            "optimizer_name": self.optimizer_name,  # for the new trace after a takeover
             "automatic": self.automatic and {"method": repr(self.automatic), "code": False},
             "default": self.default,
             "problem": self.problem,
@@ -281,6 +282,7 @@ class Admission:
             raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
         self.method, self.problem, self.default, self.resumed = method, content["problem"], content["default"], True
         self.optimizer = self.parse(rule) if (rule := content.get("optimizer")) else None
+        self.optimizer_name = content.get("optimizer_name", "")
         if automatic := content.get("automatic"):
             self.automatic = self.parse(automatic["method"])
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]

@@ -50,6 +50,7 @@ class Records:
         self.course, self.config, self._emit, self._clock = course, course.config, emit, clock
         self.dispatcher, self.leases = dispatcher, dispatcher.leases
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
+        self.inherited: dict[int, int] = {}  # those before a takeover, when other machines had these numbers
         self.devices: dict[int, str] = {}  # the last `Hello.device` of each worker that has joined this process
         self._warnings: set[str] = set()  # each `Hello.warning` that was announced
         self.refused = 0  # frames and workers
