@@ -21,7 +21,7 @@ from ..._base.files import replace_text
 from ..._base.json import dumps
 from ..._base.throughput import Names
 from ..io.reactor import Owner, Reactor
-from ..protocol.accounts.seats import Difference, Program, Seat, Seats
+from ..protocol.accounts.seats import Program, ProgramDifference, Seat, Seats
 from ..protocol.tensors.description import ModelDescription
 from ..protocol.wire import frames as f
 from ..protocol.wire.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
@@ -160,12 +160,12 @@ class Reception:
         mistake."""
         return self._first is None or not (self.resident or self._guests or has_begun)
 
-    def _differences(self, guest: f.Guest, has_begun: bool, here: str) -> list[Difference]:
+    def _differences(self, guest: f.Guest, has_begun: bool, here: str) -> list[ProgramDifference]:
         """`Program.differences` between a guest and the run."""
         if self._first is None and self._stored is not None and has_begun:
             stored = self._stored._replace(version=guest.program.version)  # all machines may have been upgraded since
             return [
-                Difference(what, f"{cure}, or delete {PROGRAM} in the host's folder before it starts")
+                ProgramDifference(what, f"{cure}, or delete {PROGRAM} in the host's folder before it starts")
                 for what, cure in guest.program.differences(stored, "the run's start", guest.own, here)
             ]
         if self._first is None or self._is_vacant(has_begun):

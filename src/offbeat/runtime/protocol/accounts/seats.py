@@ -25,7 +25,7 @@ class Option(NamedTuple):
     words: Short  # the digest of the flag and its values
 
 
-class Difference(NamedTuple):
+class ProgramDifference(NamedTuple):
     """One way in which a guest's program differs from the run's."""
 
     what: str
@@ -43,7 +43,9 @@ class Program(NamedTuple):
     digest: Short  # of its text
     options: Sequence[Option]
 
-    def differences(self, run: Program, where: str, own: Collection[str] = (), here: str = "here") -> list[Difference]:
+    def differences(
+        self, run: Program, where: str, own: Collection[str] = (), here: str = "here"
+    ) -> list[ProgramDifference]:
         """How this differs from the program of the ``run``, which the machine ``where`` has.
 
         The flags ``own`` may differ. They are named without their dashes. ``here`` is the reader's word for this machine.
@@ -51,10 +53,10 @@ class Program(NamedTuple):
         found = []
         if self.version != run.version:
             what = f"offbeat is {self.version} {here} and {run.version} at {where}"
-            found.append(Difference(what, "install the same version"))
+            found.append(ProgramDifference(what, "install the same version"))
         if self.digest != run.digest:
             what = f"{self.script} has different content {here} than {run.script} at {where}"
-            found.append(Difference(what, "copy the script from there"))
+            found.append(ProgramDifference(what, "copy the script from there"))
         ours, theirs = ({option.name: option for option in each.options} for each in (self, run))
         allowed = {_digest([flag]) for flag in own if flag}
         for name, (flag, _, _) in {**theirs, **ours}.items():
@@ -66,7 +68,7 @@ class Program(NamedTuple):
                 else:
                     what = f"{flag} {here} and not" if name in ours else f"no {flag} {here}, but"
                 cure = f", or join with --may-differ {flag.lstrip('-')} if it is meant to differ" if flag else ""
-                found.append(Difference(f"the script gets {what} at {where}", f"pass the same{cure}"))
+                found.append(ProgramDifference(f"the script gets {what} at {where}", f"pass the same{cure}"))
         return found
 
 
