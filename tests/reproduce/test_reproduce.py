@@ -286,3 +286,14 @@ def test_a_study_runs_on_the_device_that_is_named(
     assert len(list((tmp_path / "results").iterdir())) == 2 * 8
     assert main([*command, "cuda:99"]) == 2
     assert "choose one that this machine has" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("paper", ["dana", "gap-aware", "gem", "slowmo", "jin"])
+def test_the_page_of_a_paper_names_the_commits_of_its_results(paper: str) -> None:
+    from docs import evidence
+
+    page = (evidence.DOCS / "papers" / f"{paper}.md").read_text("utf-8")
+    results = [evidence.RESULTS / f"{name}.json" for name in re.findall(r"\(\.\./evidence/([\w-]+)\.md\)", page)]
+    commits = {json.loads(path.read_text("utf-8"))["versions"]["commit"] for path in results}
+    assert commits
+    assert set(re.findall(r"commit (\w+)", page)) == commits
