@@ -128,9 +128,9 @@ class ClockedServerMachine(ServerMachine):
         if reason is None or needs_model or not self.leases.is_left_to(others, worker):
             return False
         session.last_active = self.seconds
-        text = f"{self.dispatcher.name_of(worker)} stands by: {why_standing_by(reason)}. {FORCING}"
         if worker not in self._benched and reason.exchange and reason.fastest:
             self._benched.add(worker)
+            text = f"{self.dispatcher.name_of(worker)} stands by: {why_standing_by(reason)}. {FORCING}"
             self.records.announce(Notice(self.seconds, self.gradients, "choice", text))
         return True
 
