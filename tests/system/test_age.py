@@ -18,6 +18,8 @@ from tests.system.disaster.schedule import Run, Slope
 CONTAINERS = list, dict, set, frozenset, tuple, deque
 LENGTH, YOUNG, OLD = 6, 30, 90
 """Minibatches in a pass, and the passes after which a run is measured."""
+WATCHED = 10
+"""Passes that a measurement lasts."""
 
 
 def sizes(root: Any) -> Counter[str]:
@@ -58,13 +60,18 @@ class AgingRun(Run):
         driver.step(*Slope().grad(driver.x, driver.terms.worker, driver.node.gradient))
         if not driver.terms.worker and lease.number > self._pass:
             self._pass = lease.number
-            for age in YOUNG, OLD:
-                if age - 10 < self._pass <= age:  # the most in these passes, because some sizes come and go
-                    self.measured[age] |= sizes((self.host.machine, driver, self.copies[0]))
+            if (age := self._pass + WATCHED) in self.measured:
+                self._watch(driver, age)
             self.world.at(self.world.now, self._cut)
             if not self._pass % 4:
                 self.world.at(self.world.now, self.scripts[1].kill)
                 self.world.at(self.world.now + 1.0, self._start_worker, 1)
+
+    def _watch(self, driver: Driver, age: int) -> None:
+        """Keep the largest sizes until pass ``age``. Each event counts, as some items stay briefly, like a held reply."""
+        self.measured[age] |= sizes((self.host.machine, driver, self.copies[0]))
+        if self._pass < age:
+            self.world.after(self.world.events + 1, lambda: self._watch(driver, age))
 
 
 @pytest.mark.parametrize("kind", ["automatic", "averages"])
@@ -76,5 +83,5 @@ def test_nothing_grows_with_the_age_of_a_run(kind: str, monkeypatch: pytest.Monk
     run = AgingRun(1, kinds=[kind])
     run.age()
     young, old = run.measured[YOUNG], run.measured[OLD]
-    assert sum(young.values()) > 100
+    assert min(young.total(), old.total()) > 100
     assert not {name: (young[name], size) for name, size in old.items() if size > 1.2 * young[name] + (OLD - YOUNG) / 8}
