@@ -17,6 +17,7 @@ from tests.support.runs import Processes
 
 SECRET = "a secret of sixteen bytes or more"
 TORCHRUN = {"RANK": "2", "WORLD_SIZE": "4", "MASTER_ADDR": "10.0.0.1", "MASTER_PORT": "5000"}
+STANDALONE = TORCHRUN | {"LOCAL_WORLD_SIZE": "4", "TORCHELASTIC_RUN_ID": "6f1c", "MASTER_PORT": "42771"}
 SLURM = {
     "SLURM_PROCID": "1",
     "SLURM_NTASKS": "3",
@@ -43,6 +44,9 @@ SLURM_PORT = PORT + (70_001 + 1009) % PORTS
     [
         (TORCHRUN, "10.0.0.1:5001", 2),
         (TORCHRUN | {"LOCAL_WORLD_SIZE": "4"}, "127.0.0.1:5001", 2),
+        (STANDALONE | {"MASTER_PORT": "5000"}, "127.0.0.1:5001", 2),
+        (STANDALONE | {"TORCHELASTIC_RUN_ID": "none"}, "127.0.0.1:42772", 2),
+        (STANDALONE | {"LOCAL_WORLD_SIZE": "2"}, "10.0.0.1:42772", 2),
         (SLURM, f"gpu03:{SLURM_PORT}", 1),
         (SLURM | {"SLURM_STEP_NODELIST": "gpu03"}, f"127.0.0.1:{SLURM_PORT}", 1),
         (OPEN_MPI | SLURM, f"127.0.0.1:{PORT + 95_944_705 % PORTS}", 1),
@@ -58,6 +62,15 @@ def test_all_processes_of_a_job_join_one_run(environment: dict[str, str], server
     rendezvous = Rendezvous.read({**environment, "OFFBEAT_TOKEN": SECRET})
     assert (rendezvous.servers, rendezvous.worker) == ((servers,), worker)
     assert Rendezvous.read(environment, launchers=False) == Rendezvous()
+
+
+def test_a_standalone_job_has_its_own_port_that_no_outgoing_connection_takes() -> None:
+    """Linux gives odd ports from 32,768 on to listeners such as torchrun's store, and the even ones to connections."""
+    assigned = range(32_769, 65_536, 2)
+    ports = {find_job(STANDALONE | {"MASTER_PORT": str(port)}).port for port in assigned}
+    assert len(ports) == len(assigned)
+    assert min(ports) >= 1024
+    assert max(ports) < 32_768
 
 
 @pytest.mark.parametrize(

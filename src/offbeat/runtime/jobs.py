@@ -22,6 +22,8 @@ from .._base.token import is_loopback
 PORT, PORTS = 29_400, 3_000
 """The ports for jobs whose launcher sets none: `PORTS` ports from `PORT` on. The ID of a job decides which one it
 gets."""
+EPHEMERAL = 32_768
+"""The system assigns the ports from this one on, to outgoing connections and to listeners that ask for any port."""
 RESERVED_STEPS = 0xFFFF_FFF0
 """SLURM's step IDs from this one on are not those of ``srun``, but of a batch script, or of the shell of ``salloc``."""
 JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
@@ -62,16 +64,22 @@ def find_job(environment: Mapping[str, str]) -> Job | None:
 
 
 def torchrun(environment: Mapping[str, str]) -> Job | None:
-    """torchrun, and services that set the same variables. Its own store uses ``MASTER_PORT``, so the run gets the next
-    port."""
+    """torchrun, and services that set the same variables.
+
+    Its own store uses ``MASTER_PORT``, so the run gets the next port, which a user can open in a firewall. A standalone
+    job has an ID and an ephemeral port, and any connection may hold the next one. Its run gets half of that number,
+    which is below `EPHEMERAL` and differs between jobs.
+    """
     if "RANK" not in environment or "MASTER_ADDR" not in environment:
         return None
     size, name = number(environment, "WORLD_SIZE", 1), environment.get("TORCHELASTIC_RUN_ID", "none")
+    port, is_local = number(environment, "MASTER_PORT", PORT - 1), number(environment, "LOCAL_WORLD_SIZE") == size
+    is_standalone = is_local and name != "none" and port >= EPHEMERAL
     return Job(
         number(environment, "RANK"),
         size,
-        "" if number(environment, "LOCAL_WORLD_SIZE") == size else environment["MASTER_ADDR"],
-        number(environment, "MASTER_PORT", PORT - 1) + 1,
+        "" if is_local else environment["MASTER_ADDR"],
+        port // 2 if is_standalone else port + 1,
         "" if name == "none" else f"torchrun-{name}",
         number(environment, "TORCHELASTIC_RESTART_COUNT") > 0,
         reusable=True,
