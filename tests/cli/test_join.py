@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -20,6 +19,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.cli.invitation import Invitation
 from offbeat.launcher import copies
+from offbeat.launcher.local_run import free_port
 from offbeat.runtime.host import snapshot
 from tests.support.gate import Gate
 from tests.support.runs import Processes, gradient_counts, wait_until
@@ -142,7 +142,7 @@ def test_a_machine_that_differs_is_told_how_and_starts_no_worker(home: Home) -> 
 
 
 def test_a_guest_leaves_and_comes_back_and_outlasts_a_crash_of_the_server(home: Home) -> None:
-    host = home.host("launch", "--port", str(_free_port()), "train.py")
+    host = home.host("launch", "--port", str(free_port()), "train.py")
     guest = home.guest("laptop", "train.py")
     home.shows(guest, "this is worker 1")
     guest.send_signal(signal.SIGINT)
@@ -161,7 +161,7 @@ def test_a_guest_leaves_and_comes_back_and_outlasts_a_crash_of_the_server(home: 
 
 
 def test_a_guest_takes_no_step_in_a_run_that_is_resumed_with_other_arguments(home: Home) -> None:
-    host = home.host("launch", "--port", str(_free_port()), "train.py")
+    host = home.host("launch", "--port", str(free_port()), "train.py")
     guest, impatient = home.guest("laptop", "train.py"), home.guest("attic", "--patience", "0.1", "train.py")
     home.shows(guest, "this is worker")
     home.shows(impatient, "this machine is attic")
@@ -185,7 +185,7 @@ def test_a_guest_takes_no_step_in_a_run_that_is_resumed_with_other_arguments(hom
 
 
 def test_a_guest_whose_host_is_gone_leaves_without_a_traceback(home: Home) -> None:
-    host = home.host("launch", "--port", str(_free_port()), "train.py")
+    host = home.host("launch", "--port", str(free_port()), "train.py")
     guest = home.guest("laptop", "train.py")
     home.shows(guest, "this is worker 1")
     host.send_signal(signal.SIGINT)
@@ -240,13 +240,8 @@ def test_guests_get_the_model_of_scripts_that_end_in_the_middle_of_a_pass(home: 
     assert home.has_result(guest)
 
 
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as sock:
-        return int(sock.getsockname()[1])
-
-
 def test_a_guest_without_a_host_says_what_it_has_tried(home: Home) -> None:
-    home.invitation = Invitation(("127.0.0.1", "localhost"), port := _free_port(), "0" * 32)
+    home.invitation = Invitation(("127.0.0.1", "localhost"), port := free_port(), "0" * 32)
     guest = home.guest("laptop", "train.py")
     for text in f"tls://127.0.0.1:{port}", f"tls://localhost:{port}", "firewall", "router", "WSL", "Tailscale":
         home.ends(guest, 3, text)
@@ -292,7 +287,7 @@ def test_a_guest_carries_on_when_the_host_is_gone_and_the_old_host_stays_apart(
 ) -> None:
     script = words[words.index("train.py") :]
     (home.folder / "train.py").write_text(SCRIPT.replace("epochs(10)", "epochs(30)"))
-    host = home.host("launch", "--port", str(_free_port()), *words)
+    host = home.host("launch", "--port", str(free_port()), *words)
     guest, without = home.guest("laptop", *script), home.guest("attic", "--no-copy", *script)
     folder, old = home.folder / guest.args[guest.args.index("--out") + 1], home.invitation
     home.shows(guest, "this machine is laptop")

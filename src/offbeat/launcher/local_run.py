@@ -238,7 +238,7 @@ class LocalRun:
         """The command of a worker, or of torchrun that starts its ranks."""
         if self.ranks == 1:
             return self.worker
-        master = ["--master-addr", "127.0.0.1", "--master-port", str(_free_port())]
+        master = ["--master-addr", "127.0.0.1", "--master-port", str(free_port())]
         python, *script = self.worker
         return [python, "-m", "torch.distributed.run", "--nproc-per-node", str(self.ranks), *master, *script]
 
@@ -254,7 +254,7 @@ def _as_displayed(line: bytes) -> str:
     return line.decode(errors="replace").rstrip("\r").rpartition("\r")[2]
 
 
-def _free_port() -> int:
+def free_port() -> int:
     """A free port, outside the range from which the system assigns ports, because it is used later and at restarts."""
     while True:
         port = 10_000 + secrets.randbelow(20_000)
