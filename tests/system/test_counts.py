@@ -6,6 +6,7 @@ Workers and host are threads. The model is small, and so are its blocks: `BLOCKS
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -17,8 +18,10 @@ from torch import nn
 import offbeat as ob
 from offbeat.core import compression
 from offbeat.names import read
+from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host, machine_kind
 from offbeat.runtime.io.connection import Connection
+from offbeat.runtime.io.staging import Gate
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.needs import Needs, worker_copies
 from offbeat.runtime.protocol.wire import frames as f
@@ -78,6 +81,14 @@ def cases(*names: str) -> list[Any]:
 def _small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     use_small_blocks(monkeypatch, D // BLOCKS)
     count_new_threads(monkeypatch)
+
+
+@pytest.fixture(autouse=True)
+def _no_disk_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The formulas exclude a slow disk, for which messages do not wait. With so small a model, a snapshot would count as
+    slow after a millisecond."""
+    close = Gate.close
+    monkeypatch.setattr(Gate, "close", lambda gate, seconds: close(gate, 120.0))
 
 
 def train(census: Census, device: torch.device, has_optimizer: bool, join: Callable[..., Any] | None = None) -> Any:
@@ -227,6 +238,30 @@ def test_a_host_takes_one_last_model_at_a_time_although_the_frames_after_them_ar
     monkeypatch.setattr(Connection, "send", late)
     host = count(start_run, CASES["local-sgd"].method, workers=3).host
     assert host.peak["cpu"] / M <= sum(CASES["local-sgd"].host) + SLACK
+
+
+@pytest.mark.parametrize("case", cases("streaming-diloco", "dana-zero"))
+def test_messages_that_arrive_during_a_snapshot_take_no_further_copy(
+    case: Case, start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write, step = snapshot.write, ob.Replica.step
+    stepped, begun = threading.Event(), threading.Event()
+
+    def late(*args: Any, **options: Any) -> Any:
+        begun.set()
+        time.sleep(1.5)
+        return write(*args, **options)
+
+    def step_and_wait(replica: ob.Replica) -> None:
+        step(replica)
+        stepped.set()
+        assert begun.wait(120), "the host has not begun its first snapshot"
+
+    monkeypatch.setattr(Host, "_is_time_to_save", lambda *_: stepped.is_set() and not begun.is_set())
+    monkeypatch.setattr(snapshot, "write", late)
+    monkeypatch.setattr(ob.Replica, "step", step_and_wait)
+    state, per_worker, messages = case.host
+    assert count(start_run, case.method).host.peak["cpu"] / M <= state + 2 * per_worker + messages + SLACK
 
 
 @pytest.mark.parametrize("case", cases("local-sgd", "dana-zero"))
