@@ -272,7 +272,7 @@ def test_silent_connections_need_no_threads_and_few_sockets(make_endpoint: Calla
     """They send nothing, or a part of a greeting. The oldest are closed, so that an end with the token can connect."""
     host, good = make_endpoint(), make_endpoint()
     listener = host.network.listen("127.0.0.1", 0, host)
-    threads, before, strangers = threading.active_count(), open_files(), list[socket.socket]()
+    threads, before, strangers = set(threading.enumerate()), open_files(), list[socket.socket]()
     for k in range(2000):
         strangers.append(socket.create_connection(("127.0.0.1", listener.port), timeout=20))
         strangers[-1].send(GREETING[: k % len(GREETING)])
@@ -285,7 +285,7 @@ def test_silent_connections_need_no_threads_and_few_sockets(make_endpoint: Calla
             serve_until(host, good, condition=lambda k=k: len(good.links) > k // 500)
     assert len(listener.strangers.links) <= MAX_STRANGERS
     assert open_files() - before <= len(strangers) + MAX_STRANGERS + 2 * len(good.links)
-    assert threading.active_count() == threads
+    assert not set(threading.enumerate()) - threads  # those of earlier tests may have ended
     assert len(host.links) == len(good.links) == 4
     assert not host.closed + good.closed
     listener.close()
