@@ -82,6 +82,36 @@ def test_before_the_step_an_interval_begins_at_0_and_two_places_get_the_same(clo
     assert launch(clock, name, work)[1][0] == [0, 10, 20, 30, 40]
 
 
+@pytest.mark.parametrize("method", [METHODS["automatic"], METHODS["server"]], ids=["automatic", "server"])
+@pytest.mark.parametrize(("is_early", "expected"), [(True, [0, 20, 39]), (False, [20, 40])], ids=["before", "after"])
+def test_a_minibatch_that_comes_back_after_the_last_one_adds_no_step(clock, method, is_early, expected):
+    run, joined = clock.serve(RunConfig(method, workers=2, beat=0.05)), clock.barrier(2)
+    taken, seen = [], []
+
+    def script(worker):
+        replica = join(run, worker, method)
+        joined()
+        with contextlib.closing(iter(replica.steps(40))) as steps:
+            for number in steps:
+                if worker:
+                    clock.wait_until(lambda: 39 in taken, "the last minibatch")
+                    break
+                seen.extend(replica.every(20) if is_early else [])
+                step(replica)
+                seen.extend([] if is_early else replica.every(20))
+                taken.append(number)
+                if number == 39:
+                    run.wait_until(lambda: 1 not in run.machine.sessions, "the other worker to leave")
+        replica.leave(done=not worker)
+
+    clock.map(script, range(2))
+    run.join()
+    assert sorted(taken) == list(range(40))
+    assert taken[-1] != 39
+    assert seen == expected
+    assert not [text for text in run.notices() if "missed" in text]
+
+
 def test_a_script_that_continues_from_its_checkpoint_gets_no_earlier_interval():
     replica, seen = join(), []
     for _ in replica.epochs(2, 3):

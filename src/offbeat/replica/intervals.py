@@ -38,6 +38,8 @@ class Intervals:
         passes.keep_last(passes.worker.book.current_pass)
         if passes.worker.terms.worker or passes.steps_to_repeat() > NEAR:
             return []
+        if passes.is_at_end and passes.is_before_step:  # a minibatch that was handed back may follow the last one
+            step = max(passes.position - 1, passes.reached)
         self._is_early = step < passes.position
         now = step, passes.guard.steps  # the run's step stands still at a minibatch that is out of order
         if self._answers.get(interval, (None,))[0] != now:  # else two places in the script ask at the same step

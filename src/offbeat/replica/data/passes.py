@@ -80,6 +80,8 @@ class Passes:
         """Whether a pass has ended since the last step."""
         self.has_stepped = False
         """Whether this process has taken a step."""
+        self.is_before_step = False
+        """Whether it has begun a minibatch since its last step."""
         self.completed = 0
         """Number of epochs that have ended, or of passes outside of epochs."""
         self.minibatches = 0
@@ -301,6 +303,7 @@ class Passes:
         for prepare in self.before_minibatch:
             prepare(lease.number, position - 1)
         self.minibatches += 1
+        self.is_before_step = True
         self.position, self._latest = max(self.position, position), position
         self._lead = 0 if committed is None else max(0, self.position - committed - self.worker.book.uncommitted)
 
@@ -324,7 +327,7 @@ class Passes:
     def note_step(self) -> None:
         """Record that the worker has taken a step."""
         self.guard.stepped()
-        self.has_stepped, self.stepped = True, self.position
+        self.has_stepped, self.is_before_step, self.stepped = True, False, self.position
 
     def note(self, name: str, text: str | None = None) -> str:
         """The run's note of this ``name``, after it was set to ``text`` if there is one: see `protocol.accounts.notes`."""
