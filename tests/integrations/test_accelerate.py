@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, IterableDataset
 import offbeat as ob
 from offbeat.integrations.trainers import DATA_STATE, IDENTITY, Steps
 from offbeat.replica.data.passes import PassPlan
+from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.config import RunConfig
 from tests.integrations.main_worker import begin_and_go
 from tests.support.loaders import Serve
@@ -179,7 +180,7 @@ def other_worker(run, worker, stop):
         if len(seen.steps) == 2:
             other = ob.Replica(model := net(), rendezvous=run.rendezvous(worker))
             for epoch in range(math.ceil(stop / 4)):
-                for step in Steps(other, DataLoader(X, 2), epoch, 3, PassPlan(stop=stop)):
+                for step in Steps(Harness(other), DataLoader(X, 2), epoch, 3, PassPlan(stop=stop)):
                     loss_of(model, step[0]).backward()
                     other.step()
             other.leave()
@@ -240,7 +241,7 @@ def main_worker(run, loader, first=0, stop=None):
                 main.passes.note(PLACE, json.dumps(state := state | {"first": first * 11}))
                 main.load_data_state(state)
             for epoch in range(first, 4):
-                for (x,) in Steps(main, loader, epoch, 1, PassPlan(stop=stop)):
+                for (x,) in Steps(Harness(main), loader, epoch, 1, PassPlan(stop=stop)):
                     loss_of(model, x).backward()
                     place.system.sleep(1.0)
                     main.step()
@@ -303,7 +304,7 @@ def test_a_restarted_script_saves_no_epoch_that_it_has_missed(clock: Clock, tmp_
     main(last=0)
     other = ob.Replica(model := net(), rendezvous=run.rendezvous(1))
     for epoch in 1, 2, 3:
-        for (x,) in Steps(other, DataLoader(X, 2), epoch, 1, PassPlan(stop=44)):
+        for (x,) in Steps(Harness(other), DataLoader(X, 2), epoch, 1, PassPlan(stop=44)):
             loss_of(model, x).backward()
             other.step()
     other.leave()
@@ -412,7 +413,7 @@ def test_a_sum_over_an_epoch_covers_the_run_or_is_named(clock: Clock, reduces, k
         with ob.Replica(model := net(), rendezvous=(place := run.rendezvous(1))) as replica:
             for epoch in range(2):
                 total = 0
-                for (x,) in Steps(replica, DataLoader(X, 2), epoch, 1, PassPlan(stop=22)):
+                for (x,) in Steps(Harness(replica), DataLoader(X, 2), epoch, 1, PassPlan(stop=22)):
                     loss_of(model, x).backward()
                     place.system.sleep(1.0)
                     replica.step()

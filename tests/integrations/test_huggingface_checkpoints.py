@@ -16,6 +16,7 @@ import torch
 import offbeat as ob
 from offbeat.integrations.trainers import IDENTITY, Steps
 from offbeat.replica.data.passes import PassPlan
+from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import Clock, VirtualRun
 
@@ -185,7 +186,7 @@ def test_missed_checkpoints_are_named_and_not_written(clock: Clock, tmp_path: Pa
 
     def overtake() -> None:
         other = ob.Replica(model := Net(), rendezvous=run.rendezvous(1))
-        steps = Steps(other, trainer(out, **USUAL | args).get_train_dataloader(), 0, 1, PassPlan(stop=100))
+        steps = Steps(Harness(other), trainer(out, **USUAL | args).get_train_dataloader(), 0, 1, PassPlan(stop=100))
         for step in islice(steps, 72):
             model(**step[0])["loss"].backward()
             other.step()

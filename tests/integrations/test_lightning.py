@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 import offbeat as ob
 from offbeat.integrations.trainers import Steps
 from offbeat.replica.data.passes import PassPlan
+from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.integrations.main_worker import begin_and_go
@@ -434,7 +435,7 @@ class Overtake(Callback):  # type: ignore[misc]
         if trainer.global_step == 3:
             self.other = ob.Replica(Module(), rendezvous=self.run.rendezvous(1))
             for epoch in range(self.epochs):
-                for ((x,),) in Steps(self.other, self.data, epoch, 1, PassPlan(stop=self.stop)):
+                for ((x,),) in Steps(Harness(self.other), self.data, epoch, 1, PassPlan(stop=self.stop)):
                     self.other.model.net(x).square().mean().backward()
                     self.other.step()
             self.other.leave()
@@ -477,7 +478,7 @@ def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
         assert begun.wait(60), "worker 0 has not begun"
         other = ob.Replica(helper, optimizer=torch.optim.SGD(helper.parameters(), 0.01), rendezvous=run.rendezvous(1))
         for epoch in range(4):
-            for ((x,),) in Steps(other, loader(), epoch, 1, PassPlan()):
+            for ((x,),) in Steps(Harness(other), loader(), epoch, 1, PassPlan()):
                 helper.net(x).square().mean().backward()
                 time.sleep(0.02)
                 other.step()

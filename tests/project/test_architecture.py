@@ -173,3 +173,31 @@ def test_every_form_of_import_is_found() -> None:
         ("offbeat", "z"),
         ("offbeat", "cli", "w"),
     }
+
+
+def attributes(path: Path) -> Iterator[tuple[str, ast.Attribute]]:
+    """Each use of an attribute in a file, after the last name of its owner: "passes" for ``self._passes.position``."""
+    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        if isinstance(node, ast.Attribute):
+            yield getattr(node.value, "attr", getattr(node.value, "id", "")).lstrip("_"), node
+
+
+@pytest.mark.parametrize("path", sorted(ROOT.glob("integrations/*.py")), ids=lambda p: p.name)
+def test_an_integration_reaches_into_a_replica_only_through_its_harness(path: Path) -> None:
+    for owner, node in attributes(path):
+        if owner in ("replica", "harness"):
+            place = f"{path.name}:{node.lineno}"
+            is_inner = node.attr.startswith("_") or node.attr in ("passes", "worker", "flat", "ranks")
+            assert not is_inner, f"{place} uses {owner}.{node.attr}: give Harness a method"
+            assert isinstance(node.ctx, ast.Load), f"{place} sets {owner}.{node.attr}: give Harness a method"
+
+
+def test_only_the_passes_and_their_cursor_set_their_own_fields() -> None:
+    uses = [
+        (f"{path.name}:{node.lineno}", node)
+        for path in ROOT.glob("replica/**/*.py")
+        for owner, node in attributes(path)
+        if owner in ("passes", "cursor")
+    ]
+    assert len(uses) > 100
+    assert [place for place, node in uses if not isinstance(node.ctx, ast.Load)] == []

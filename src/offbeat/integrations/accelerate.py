@@ -20,7 +20,7 @@ import re
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -34,14 +34,14 @@ from .accelerate_training import AccelerateTraining, SharedLoader
 from .trainers import DATA_STATE, extend
 
 try:
-    import accelerate  # type: ignore[import-untyped]
-    from accelerate.state import PartialState  # type: ignore[import-untyped]
-    from accelerate.utils import recursively_apply  # type: ignore[import-untyped]
+    import accelerate
+    from accelerate.state import PartialState
+    from accelerate.utils import recursively_apply
 except ImportError as error:
     raise ImportError(f"{error}: this Accelerator needs pip install accelerate") from error
 
 
-class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
+class Accelerator(accelerate.Accelerator):
     """accelerate's ``Accelerator``, whose process is a worker if ``offbeat launch`` or ``offbeat join`` has started it.
 
     Without a launcher it trains exactly as accelerate's class does, and only counts the steps. With one:
@@ -167,31 +167,40 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         count.continue_at(json.loads(path.read_bytes()) if path.exists() else {"step": count.step_of_optimizers()})
 
 
-class _Optimizer:
+if TYPE_CHECKING:
+    from accelerate.optimizer import AcceleratedOptimizer as OptimizerBase
+
+    AcceleratorBase = Accelerator
+else:
+    OptimizerBase = AcceleratorBase = object  # see `extend`
+
+
+class _Optimizer(OptimizerBase):
     """A mixin for prepared optimizers, which hands their steps to the `Accelerator`."""
 
     __added__ = ("_offbeat",)
     _offbeat: StepCount
-    gradient_state: Any
 
-    def step(self, closure: Any = None) -> None:
-        this: Any = super()
+    def step(self, closure: Any = None) -> None:  # type: ignore[override]
         if self.gradient_state.sync_gradients:
-            self._offbeat.step(self, this.step, closure)
+            self._offbeat.step(self, super().step, closure)
         else:
-            this.step(closure)
+            super().step(closure)
 
     def train(self) -> None:
-        this: Any = super()
-        (self._offbeat.accelerator.replica or this).train()
+        if (replica := self._offbeat.accelerator.replica) is None:
+            super().train()
+        else:
+            replica.train()
 
     def eval(self) -> None:
-        this: Any = super()
-        (self._offbeat.accelerator.replica or this).eval()
+        if (replica := self._offbeat.accelerator.replica) is None:
+            super().eval()
+        else:
+            replica.eval()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        this: Any = super()
-        state = {name: value for name, value in this.__getstate__().items() if name != "_offbeat"}
+        state = {name: value for name, value in super().__getstate__().items() if name != "_offbeat"}
         return object.__new__, (type(self).__bases__[1],), state  # pickle could not find the extended class
 
 
@@ -206,36 +215,28 @@ def _ending_first(name: str) -> Callable[..., Any]:
     return method
 
 
-class _Worker:
+class _Worker(AcceleratorBase):
     """The mixin that an `Accelerator` has in a run."""
 
-    project_configuration: Any
-    project_dir: str
-    is_main_process: bool
-    is_local_main_process: bool
-    sync_gradients: bool
     _offbeat: AccelerateTraining
 
     @property
     def is_last_process(self) -> bool:
-        return self.is_main_process
+        return bool(self.is_main_process)
 
     # the steps
 
     @contextlib.contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
-        this: Any = super()
-        with self._offbeat.accumulating(), this.accumulate(*models):
+        with self._offbeat.accumulating(), super().accumulate(*models):
             yield
 
     def backward(self, loss: Any, **kwargs: Any) -> None:
-        this: Any = super()
         self._offbeat.add_loss(loss)
-        this.backward(loss, **kwargs)
+        super().backward(loss, **kwargs)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
-        this: Any = super()
-        prepared = this.prepare_scheduler(scheduler)
+        prepared = super().prepare_scheduler(scheduler)
         if self._offbeat.replica is not None:
             self._offbeat.replica.schedule(prepared.scheduler)
         return prepared
@@ -243,64 +244,57 @@ class _Worker:
     # the data
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         if isinstance(data_loader, SharedLoader):
             return data_loader
         config = vars(self)["dataloader_config"]
         dispatches, config.dispatch_batches = config.dispatch_batches, False  # only process 0 would read the data
         try:
-            return self._offbeat.share(this.prepare_data_loader(data_loader, *args, **kwargs))
+            return self._offbeat.share(super().prepare_data_loader(data_loader, *args, **kwargs))
         finally:
             config.dispatch_batches = dispatches
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
-        this: Any = super()
         if not isinstance(dataloader, SharedLoader):
-            return this.skip_first_batches(dataloader, num_batches)
-        return dataloader.skipping(num_batches, this.skip_first_batches(dataloader.prepared, num_batches))
+            return super().skip_first_batches(dataloader, num_batches)
+        return dataloader.skipping(num_batches, super().skip_first_batches(dataloader.prepared, num_batches))
 
-    def main_process_first(self) -> contextlib.AbstractContextManager[bool]:
+    def main_process_first(self) -> Any:
         return main_process_first()
 
     local_main_process_first = main_process_first
 
     # tasks of worker 0
 
-    def on_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def on_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:  # type: ignore[override]
         return _only_if(lambda: self.is_main_process, function)
 
-    def on_local_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def on_local_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:  # type: ignore[override]
         return _only_if(lambda: self.is_local_main_process, function)
 
     def init_trackers(self, *args: Any, **kwargs: Any) -> None:
-        this: Any = super()
         if self.is_main_process:
-            this.init_trackers(*args, **kwargs)
+            super().init_trackers(*args, **kwargs)
 
     def log(self, values: Any, step: int | None = None, *args: Any, **kwargs: Any) -> None:
-        this: Any = super()
         if step is not None:
             self._offbeat.expect_count()
         self._offbeat.note_log()
         if self.is_main_process:
-            this.log(values, step, *args, **kwargs)
+            super().log(values, step, *args, **kwargs)
 
     # values of one worker
 
     def gather(self, tensor: Any) -> Any:
-        this: Any = super()
         self._offbeat.note_gather()
-        return this.gather(tensor)
+        return super().gather(tensor)
 
     def gather_for_metrics(self, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         self._offbeat.note_gather()
-        return this.gather_for_metrics(*args, **kwargs)
+        return super().gather_for_metrics(*args, **kwargs)
 
     # checkpoints
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         self._offbeat.end_if_due(ends_step=self.sync_gradients)
         self._offbeat.expect_count(at_interval=True)
         self._offbeat.note_effect()
@@ -310,27 +304,25 @@ class _Worker:
         if self.project_configuration.automatic_checkpoint_naming and self._offbeat.has_resumed:
             _count_on(self.project_configuration, Path(self.project_dir))
         with self._offbeat.saving():
-            return this.save_state(output_dir, *args, **kwargs)
+            return super().save_state(output_dir, *args, **kwargs)
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
-        this: Any = super()
         self._offbeat.end_if_due()
         folder = Path(self.project_dir or "", "checkpoints") if input_dir is None else Path(input_dir).expanduser()
         if not self._offbeat.worker or folder.is_dir():
             self._offbeat.before_loading()
-            this.load_state(input_dir, *args, **kwargs)
+            super().load_state(input_dir, *args, **kwargs)
         else:
             self._offbeat.go_without(folder)
 
     # the end
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        this: Any = super()
         self._offbeat.end_if_due()
         self._offbeat.note_effect()
         if self.is_main_process:
             with self._offbeat.shipped():
-                this.save_model(*args, **kwargs)
+                super().save_model(*args, **kwargs)
 
     unwrap_model, get_state_dict, save = (
         _ending_first("unwrap_model"),
@@ -343,9 +335,8 @@ class _Worker:
         self._offbeat.show_after_break()
 
     def end_training(self) -> None:
-        this: Any = super()
         self._offbeat.end()
-        this.end_training()
+        super().end_training()
 
 
 def _make_worker(accelerator: Accelerator, options: dict[str, Any]) -> None:
@@ -359,7 +350,7 @@ def _make_worker(accelerator: Accelerator, options: dict[str, Any]) -> None:
     training = AccelerateTraining(accelerator, options)
     extend(accelerator, _Worker)._offbeat = training
     _let_workers_decide_who_is_main()
-    PartialState()._offbeat = weakref.ref(training)
+    vars(PartialState())["_offbeat"] = weakref.ref(training)
     if accelerator.project_dir is not None and training.worker:  # scripts expect that the main process has made it
         os.makedirs(accelerator.project_dir, exist_ok=True)
 

@@ -25,10 +25,11 @@ from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampl
 from .._base.json import dumps_note
 from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
+from ..replica.harness import Harness
 from ..replica.replica import Replica
 from ..runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from .accelerate_count import StepCount
-from .trainers import DATA_STATE, Steps, exchange, noted, replica_of, run_identity
+from .trainers import DATA_STATE, Steps, harness_of, noted, run_identity
 
 PLACE = "place of the loaded checkpoint"
 """The note with the place at which the script of worker 0 has begun."""
@@ -135,7 +136,7 @@ class AccelerateTraining(StepCount):
         """``options`` are arguments of `Replica`."""
         super().__init__(accelerator)
         self.options = options
-        self.replica: Replica | None = None
+        self._harness: Harness | None = None
         self.is_counted = False
         """Whether the script takes its step count from the run."""
         self.is_behind = False
@@ -169,6 +170,16 @@ class AccelerateTraining(StepCount):
         self._fillers = 0  # minibatches after the end of the training: see `CYCLING`
         self._is_last = self._is_broken = self._is_over = False
 
+    @property
+    def replica(self) -> Replica | None:
+        """None until the worker has joined."""
+        return None if self._harness is None else self._harness.replica
+
+    @property
+    def harness(self) -> Harness:
+        assert self._harness is not None, "the worker has not joined"
+        return self._harness
+
     # who is main
 
     @property
@@ -190,7 +201,7 @@ class AccelerateTraining(StepCount):
     @property
     def has_resumed(self) -> bool:
         """Whether the run has had steps of this worker before this process."""
-        return self.replica is not None and bool(self.replica.worker.terms.step)
+        return self.replica is not None and bool(self.harness.earlier_steps)
 
     # the beginning
 
@@ -218,24 +229,24 @@ class AccelerateTraining(StepCount):
         """Begin where worker 0 has, although this machine lacks its checkpoint in ``folder``."""
         WORKER.warning(f"{folder} is only on worker 0's machine: this worker continues with the run's model")
         may_join = self.accelerator._optimizers and not (self._taken or self._is_over)
-        if may_join and (place := noted(self._join().passes.first_note(PLACE, None), dict)):
+        if may_join and (place := noted(self._join().first_note(PLACE, None), dict)):
             self.continue_at(place)
 
-    def _join(self) -> Replica:
-        if self.replica is not None:
-            return self.replica
+    def _join(self) -> Harness:
+        if self._harness is not None:
+            return self._harness
         accelerator, models = self.accelerator, self._models()
         optimizers = [one.optimizer for one in accelerator._optimizers]
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
-        replica = replica_of(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
-        self.replica = accelerator.replica = replica
-        self._identity = run_identity(replica.passes)
-        replica._rates.reports = True  # of a scheduler that was not prepared
+        self._harness = harness_of(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
+        accelerator.replica = replica = self.harness.replica
+        self._identity = run_identity(self.harness)
+        self.harness.report_unknown_schedulers()
         for prepared in accelerator._schedulers:
             replica.schedule(prepared.scheduler)
-        if accelerator.max_steps is None and replica.main and replica.worker.terms.has_several:
-            replica.passes.warn_host("end", NO_END)
-        return replica
+        if accelerator.max_steps is None and replica.main and self.harness.has_several:
+            self.harness.warn_host("end", NO_END)
+        return self.harness
 
     def _models(self) -> list[nn.Module]:
         """The prepared models that an optimizer trains."""
@@ -250,7 +261,7 @@ class AccelerateTraining(StepCount):
 
         Only that of worker 0 starts a new run. No other one takes the worker beyond the run, or changes its schedule.
         """
-        place, self._loaded, passes = self._loaded, None, replica.passes
+        place, self._loaded, harness = self._loaded, None, self.harness
         assert place is not None
         step, self._may_skip = super().global_step, True
         self._number, self._first = place.get("pass", 0), place.get("first", 0)
@@ -259,22 +270,23 @@ class AccelerateTraining(StepCount):
         whole = {"series": 0, "passes": self._number, "start": step}  # without a run, steps are taken in order
         own = {"step": step, "pass": self._number, "first": self._first}
         text = dumps_note(state := (place if "series" in place else whole) | own)
-        is_start = passes.first_note(PLACE, text if replica.main else None) == text
+        is_start = harness.first_note(PLACE, text if replica.main else None) == text
         if is_own := is_start or place.get("run") == self._identity:
             replica.load_data_state(state)
-            if passes.ahead_at is None:
-                passes.note(PLACE, text if replica.main else None)
+            if not harness.is_checkpoint_ahead:
+                harness.note(PLACE, text if replica.main else None)
                 return
         else:
-            passes.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
-        if self._number > (epoch := passes.run_epoch()):
+            harness.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
+        if self._number > (epoch := harness.run_epoch()):
             self._number, self._first = epoch, epoch * (length or 0)
-        self.steps = self._listed = passes.origin = self._first
+        self.steps = self._listed = self._first
+        harness.count_from(self._first)
         for part, before in self._unloaded:
             if is_own and isinstance(part, torch.optim.Optimizer):  # its state is as good as any, unlike its rates
                 before = before | {"state": part.state_dict()["state"]}
             part.load_state_dict(before)
-        replica._share_groups()
+        harness.share_groups()
 
     # loops
 
@@ -290,16 +302,16 @@ class AccelerateTraining(StepCount):
                 return
             if not is_noted and self._number > number and self.replica is not None:
                 rhythm, is_noted = Rhythm(epoch, number, steps, self._number - number, self._first - steps), True
-                self.replica.passes.first_note(RHYTHM, dumps_note(asdict(rhythm)))
+                self.harness.first_note(RHYTHM, dumps_note(asdict(rhythm)))
 
     def _go_to_run(self, epochs: range) -> int:
         """Go to the epoch in which the run is, or to the last one of the training. Returns that epoch."""
-        replica = self._join()
+        replica = self._join().replica
         if self._loaded is not None:
             self._resume(replica, self._steps_in(self._usual_loader()))
         elif replica.main:
-            replica.passes.first_note(PLACE, "{}")
-        number, rhythm = replica.passes.run_epoch(), noted(replica.passes.note(RHYTHM), Rhythm)
+            self.harness.first_note(PLACE, "{}")
+        number, rhythm = self.harness.run_epoch(), noted(self.harness.note(RHYTHM), Rhythm)
         if rhythm.passes < 1:
             return epochs.start
         later = min((number - rhythm.number) // rhythm.passes, epochs.stop - 1 - rhythm.epoch)
@@ -349,29 +361,30 @@ class AccelerateTraining(StepCount):
 
     def _shared(self, loader: SharedLoader) -> Iterator[Any]:
         """This worker's minibatches of one pass."""
-        from accelerate.utils import send_to_device  # type: ignore[import-untyped]
+        from accelerate.utils import send_to_device
 
         if self._is_over:
             yield from self._after_end(loader)
             return
-        accelerator, prepared, replica = self.accelerator, loader.prepared, self._join()
-        size, passes, length = accelerator.gradient_accumulation_steps, replica.passes, self._steps_in(prepared)
+        accelerator, prepared, replica = self.accelerator, loader.prepared, self._join().replica
+        size, harness, length = accelerator.gradient_accumulation_steps, self.harness, self._steps_in(prepared)
         if self._loaded is not None:
             self._resume(replica, length)
         elif self._joined_in is None and replica.main:
-            passes.first_note(PLACE, "{}")
+            harness.first_note(PLACE, "{}")
         start, skipped = (0, _length(prepared) or 0) if self._may_skip else (self._first + loader.skip // size, 0)
         self._may_skip = False
         self._unloaded = []
-        passes.max_steps = stop = accelerator.max_steps
+        stop = accelerator.max_steps
+        harness.stop_at(stop)
         if self._joined_in is None:
-            self._joined_in = passes.run_epoch(math.ceil(stop / length) if stop and length else 0)
+            self._joined_in = harness.run_epoch(math.ceil(stop / length) if stop and length else 0)
         if not self._has_epochs and self._number < self._joined_in:
-            passes.warn_host("repeats", REPEATS.format(self._joined_in))
+            harness.warn_host("repeats", REPEATS.format(self._joined_in))
         elif not self._has_epochs and self._has_effects and replica.main:
-            passes.warn_host("repeats", WILL_REPEAT)
+            harness.warn_host("repeats", WILL_REPEAT)
         plan = PassPlan(None if length is None else self._first, start, stop, set_epoch=prepared.set_epoch)
-        steps = self._steps = Steps(replica, prepared.base_dataloader, self._number, size, plan)
+        steps = self._steps = Steps(harness, prepared.base_dataloader, self._number, size, plan)
         self._loader, self.is_behind, self._is_broken = prepared, self._number < self._joined_in, True
         gradients, count = self._gradients, 0
         self._own, self._whole, self._is_summed, self._has_evaluated = 0, 0, False, False
@@ -380,7 +393,7 @@ class AccelerateTraining(StepCount):
                 accelerator.step = size - len(step)  # so that `accumulate` also ends a short step
                 for k, minibatch in enumerate(step, 1):
                     if prepared.device is not None:
-                        minibatch = send_to_device(minibatch, prepared.device, accelerator.non_blocking)
+                        minibatch = send_to_device(minibatch, prepared.device, accelerator.non_blocking)  # type: ignore[no-untyped-call]
                     self._is_new, self._ends_step, self._has_stepped, count = True, k == len(step), False, count + 1
                     self.has_read_length = False
                     yield minibatch
@@ -394,24 +407,22 @@ class AccelerateTraining(StepCount):
             raise ValueError(NO_STEP)
         if not self._is_over:
             self._reach_end(steps)
-            if self.is_behind and not count and passes.run_epoch() <= self._number:  # the model is still that epoch's
+            if self.is_behind and not count and harness.run_epoch() <= self._number:  # the model is still that epoch's
                 self.is_behind = False
             # after a long absence
-            self.is_behind |= not passes.is_near(steps.end, steps.end - steps.first, passes.global_step)
+            self.is_behind |= not harness.is_near(steps.end, steps.end - steps.first, harness.replica.global_step)
             self.end_if_due()
 
     def _close(self, steps: Steps, length: int | None, is_used: bool) -> None:
         """End a pass. The garbage collector may call this, also after an error, so nothing is sent."""
-        assert self.replica is not None
-        passes, self._steps = self.replica.passes, None
+        self._steps = None
         steps.close()
-        passes.guard.unfinished = False  # a script may end by `break`; an error is noticed anyway
-        passes.guard.epochs_left = int(not self._is_over and passes.global_step < (passes.max_steps or 0))
+        self.harness.leave_loop(self._is_over)
         if is_used:
             self._number, self._first = self._number + 1, self._first + (length or 0)
         else:  # the script has only looked at a minibatch
             self._is_broken = False
-            passes.repeat_epoch()
+            self.harness.repeat_epoch()
 
     def _after_end(self, loader: SharedLoader) -> Iterator[Any]:
         """The minibatches of a loop that begins after the training. They change no weight."""
@@ -457,7 +468,7 @@ class AccelerateTraining(StepCount):
         if self._fillers:
             return
         self._check_step()
-        replica, optimizers = self._join(), self.accelerator._optimizers
+        replica, optimizers = self._join().replica, self.accelerator._optimizers
         self._gradients += 1  # a script may call `backward` itself
         if len(optimizers) > 1:
             own_step(closure)
@@ -487,16 +498,15 @@ class AccelerateTraining(StepCount):
         if self._irregular >= HABIT or not self._ends_step:
             raise ValueError(ACCUMULATES.format(count, size))
         if self.replica is not None and not all(map(_shuffles, beside)):
-            self.replica.passes.warn_host(
+            self.harness.warn_host(
                 "beside",
                 "its steps also use a second loader that does not shuffle. Each worker reads that one from its beginning, "
                 "so its minibatches do not match those of the first: combine the data sets (torch.utils.data.StackDataset)",
             )
 
     def _exchange(self) -> None:
-        assert self.replica is not None
         self._stepped.clear()
-        exchange(self.replica, self._losses if self.accelerator.scaler is not None else ())
+        self.harness.exchange(self._losses if self.accelerator.scaler is not None else ())
         self._after_step()
 
     def _after_step(self) -> None:
@@ -511,13 +521,11 @@ class AccelerateTraining(StepCount):
 
     def _reach_end(self, steps: Steps) -> None:
         """Count the last steps of the others in a pass that has none left for this worker."""
-        assert self.replica is not None
-        passes = self.replica.passes
-        if not (is_stopped := passes.stopped()):
-            passes.position = passes.stepped = max(passes.position, steps.end)
-            passes.reached = steps.end
+        harness = self.harness
+        if not (is_stopped := harness.stopped()):
+            harness.reach_end(steps.end)
         self._whole = steps.end - steps.first
-        self.steps, self._is_last = passes.global_step, is_stopped or steps.end == passes.max_steps
+        self.steps, self._is_last = harness.replica.global_step, is_stopped or steps.end == harness.max_steps
 
     def every(self, interval: int) -> list[int]:
         self.is_counted = self._has_intervals = True
@@ -535,11 +543,11 @@ class AccelerateTraining(StepCount):
         replica = self.replica
         if replica is None or self._steps is None or self._taken < 2:
             return
-        if replica.main and replica.worker.terms.has_several:
+        if replica.main and self.harness.has_several:
             if not self.is_counted:
-                replica.passes.warn_host("counter", OWN_COUNT)
+                self.harness.warn_host("counter", OWN_COUNT)
             elif at_interval and not self._has_intervals:
-                replica.passes.warn_host("interval", OWN_INTERVAL)
+                self.harness.warn_host("interval", OWN_INTERVAL)
 
     # between two passes
 
@@ -563,12 +571,7 @@ class AccelerateTraining(StepCount):
     def reduced(self, value: Tensor, reduction: str) -> Tensor:
         """The sum of all workers' ``value``, if that is asked for right after a pass. Otherwise ``value`` itself."""
         replica = self.replica
-        if (
-            replica is None
-            or not self._is_between_passes
-            or self._has_evaluated
-            or not replica.worker.terms.has_several
-        ):
+        if replica is None or not self._is_between_passes or self._has_evaluated or not self.harness.has_several:
             return value
         if reduction != "sum" or value.numel() > MAX_NUMBERS:
             self._warn_of_own_share(f"reduces {value.numel():,} numbers by {reduction!r}")
@@ -579,13 +582,13 @@ class AccelerateTraining(StepCount):
         if not 0 < self._own < self._whole:
             return value
         text = f"the result of reduce after the last epoch is an estimate from its {self._own} of {self._whole} steps"
-        replica.passes.warn_host("estimate", f"{text}, because the run is over")
+        self.harness.warn_host("estimate", f"{text}, because the run is over")
         estimate = value * (self._whole / self._own)
         return estimate if value.is_floating_point() else estimate.round().to(value.dtype)
 
     def _warn_of_own_share(self, what: str) -> None:
         if self.replica is not None and self.is_main_process and self._is_between_passes and self._own < self._whole:
-            self.replica.passes.warn_host("own share", OWN_SHARE.format(what))
+            self.harness.warn_host("own share", OWN_SHARE.format(what))
 
     # the run's model, and the end
 
@@ -604,7 +607,7 @@ class AccelerateTraining(StepCount):
         if self._missed <= MAX_NAMED:
             text = f"it does not save {folder}, because the run's model has moved on from that epoch"
             last = ", nor any further such checkpoint" if self._missed == MAX_NAMED else ""
-            self.replica.passes.warn_host(str(folder), text + last)
+            self.harness.warn_host(str(folder), text + last)
 
     def place(self) -> dict[str, Any] | None:
         return self._saved_place or super().place()
@@ -624,8 +627,7 @@ class AccelerateTraining(StepCount):
     def show_after_break(self) -> None:
         """After a loop that the script has left, load the run's current model, as the end of a pass does."""
         if self.replica is not None and self._is_broken and self._steps is None and not self._is_over:
-            with self.replica.passes.guard.driving():
-                self.replica.passes.model.show_shipped(ends_pass=True)
+            self.harness.show_shipped()
 
     def end_if_due(self, ends_step: bool = False) -> None:
         """Finish, if this worker has taken its last step. ``ends_step``: no other optimizer steps for this minibatch."""
@@ -641,10 +643,10 @@ class AccelerateTraining(StepCount):
         """Wait for the other workers, and put the result of the run into the models."""
         if self._is_over or (self.replica is None and self._loaded is None):
             return
-        replica = self._join()
+        replica = self._join().replica
         if self._stepped:
             self._exchange()
-        if self._is_catching_up and replica.passes.run_epoch() > self._number:
+        if self._is_catching_up and self.harness.run_epoch() > self._number:
             raise ValueError(ENDS_BEHIND.format(self._number - 1))
         if replica.main and not self._is_last and (self._is_broken or self.accelerator.max_steps is not None):
             replica.stop()  # the script has ended the training early

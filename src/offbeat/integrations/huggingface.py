@@ -21,7 +21,7 @@ import sys
 from collections.abc import Iterator
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
@@ -40,7 +40,6 @@ from .huggingface_checkpoints import (
     saved_step,
 )
 from .huggingface_flow import RunHandler
-from .huggingface_logs import RunLogs
 from .trainers import DATA_STATE, Steps, extend
 
 try:
@@ -50,6 +49,11 @@ try:
     from .huggingface_run import TrainerRun
 except ImportError as error:
     raise ImportError(f"{error}: the integration of Trainer needs pip install transformers accelerate") from error
+
+if TYPE_CHECKING:
+    from transformers import Trainer as TrainerBase
+else:
+    TrainerBase = object  # see `extend`
 
 T = TypeVar("T", bound=transformers.Trainer)
 OLDEST = (5, 8)
@@ -132,7 +136,7 @@ _among_ranks = transformers.TrainingArguments.main_process_first
 transformers.TrainingArguments.main_process_first = _main_process_first  # type: ignore[method-assign, assignment]
 
 
-class _Distributed:
+class _Distributed(TrainerBase):
     """The mixin that `distribute` adds to a trainer."""
 
     __added__ = "_offbeat", "replica"
@@ -151,7 +155,6 @@ class _Distributed:
         return self._offbeat.replica
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         run = self._offbeat
         run.result = None
         run.asked_for = args[0] if args else kwargs.get("resume_from_checkpoint")
@@ -161,13 +164,12 @@ class _Distributed:
             else:
                 kwargs["resume_from_checkpoint"] = run.resumable()
         with contextlib.ExitStack() as run.ending:
-            return this.train(*args, **kwargs)
+            return super().train(*args, **kwargs)
 
     def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         if self._offbeat.options["rendezvous"].servers:
             raise ValueError(f"hyperparameter_search trains several models, and {ONE_MODEL}")
-        return this.hyperparameter_search(*args, **kwargs)
+        return super().hyperparameter_search(*args, **kwargs)
 
     # the beginning
 
@@ -175,12 +177,11 @@ class _Distributed:
         self, max_steps: int, steps_per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
     ) -> tuple[int, int]:
         """Join the run. ``checkpoint`` says where a new run starts; a run in progress keeps its own position."""
-        this: Any = super()
         run = self._offbeat
         replica, run.checkpoints, run.copies = run.join(), None, None
         run.origin = run.resumed = checkpoint
-        if not replica.passes.alone:
-            run.checkpoints = RunCheckpoints(replica.passes, Path(this._get_output_dir(trial)))
+        if not run.harness.is_alone:
+            run.checkpoints = RunCheckpoints(run.harness, Path(super()._get_output_dir(trial)))
             run.begin_in_run(run.checkpoints, steps_per_epoch)
         else:
             run.start = (
@@ -188,50 +189,45 @@ class _Distributed:
                 if checkpoint
                 else TrainerStart()
             )
-        this._init_training_state(max_steps, steps_per_epoch, epochs, run.resumed, trial)
+        super()._init_training_state(max_steps, steps_per_epoch, epochs, run.resumed, trial)
         if run.start.data is not None:
             replica.load_data_state(run.start.data)
         run.plan = PassPlan(start=run.start.skipped, stop=max_steps, short_step=_version() >= SHORT_STEP)
         if run.checkpoints is not None:
             run.continue_progress(run.checkpoints)
-        run.logs = RunLogs(replica, self.state)
+        run.begin_logs()
         return run.start.epoch, 0
 
     def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
-        is_joined = self.replica is not None and not self.replica.worker.left
-        return self.optimizer if is_joined else this.create_optimizer(*args, **kwargs)
+        return self.optimizer if self._offbeat.is_in_run else super().create_optimizer(*args, **kwargs)
 
     def _prepare_for_training(self, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
-        this: Any = super()
-        assert self.replica is not None
+        run = self._offbeat
         if name := inner_loader(loader):
             raise ValueError(
                 f"{type(self).__name__} trains on a {type(loader).__name__}, whose minibatches cannot be shared because it "
                 f"wraps a DataLoader (its {name}): let get_train_dataloader return a DataLoader, or train without offbeat"
             )
-        if self.replica.worker.terms.has_several:
+        if run.harness.has_several:
             _refuse_repeats(self.args)
-        prepared = this._prepare_for_training(max_steps, loader, self._offbeat.resumed)
-        resumed, restored = self._offbeat.resumed, self.replica._restored
-        if restored is not None and restored >= ((resumed and saved_step(Path(resumed))) or 0):
-            self.replica._restore_optimizers()  # the trainer has moved their states, or loaded older ones
+        prepared = super()._prepare_for_training(max_steps, loader, run.resumed)
+        # the trainer has moved their states, or loaded older ones
+        run.harness.restore_optimizers(since=(run.resumed and saved_step(Path(run.resumed))) or 0)
         name = type(self.lr_scheduler).__name__
         # these two step after the evaluations of worker 0, whose new learning rate becomes that of all workers
         if not (isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR"):
-            passes = self.replica.passes
-            self.replica._schedulers.follow(self.lr_scheduler, lambda: passes.position)
+            run.harness.follow(self.lr_scheduler, lambda: run.harness.position)
         return prepared
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         """In a run the program's settings win over the checkpoint's, because the other workers have only those."""
-        this: Any = super()
-        if checkpoint is None or self.replica is None or self.replica.passes.alone:
-            this._load_optimizer_and_scheduler(checkpoint)
+        run = self._offbeat
+        if checkpoint is None or self.replica is None or run.harness.is_alone:
+            super()._load_optimizer_and_scheduler(checkpoint)
             return
         scheduler, program = self.lr_scheduler, [_settings(group) for group in self.optimizer.param_groups]
         fresh = copy.deepcopy(scheduler.state_dict())
-        this._load_optimizer_and_scheduler(checkpoint)
+        super()._load_optimizer_and_scheduler(checkpoint)
         groups, changes = self.optimizer.param_groups, dict[str, None]()
         for group, own in zip(groups, program, strict=True):
             for key in (key for key in own if key in group and key not in set(RATES) - {"initial_lr"}):
@@ -247,85 +243,77 @@ class _Distributed:
             advance(scheduler, steps)
         if changes:
             text = f"it takes its program's settings, and not those of {checkpoint}: {', '.join(list(changes)[:6])}"
-            self.replica.passes.warn_host("program", text)
+            run.harness.warn_host("program", text)
 
     # one epoch
 
-    def _run_epoch(self, *, epoch: int, train_dataloader: Any, **kwargs: Any) -> None:
+    def _run_epoch(self, *, epoch: int, train_dataloader: Any, **kwargs: Any) -> None:  # type: ignore[override]
         """Let the trainer run the steps that this worker gets. The last epoch always ends, also without a step."""
-        this: Any = super()
         run = self._offbeat
-        replica, loader, plan, epochs = self.replica, train_dataloader, run.plan, self.state.num_train_epochs
-        assert replica is not None
+        loader, plan, epochs = train_dataloader, run.plan, self.state.num_train_epochs
         is_sized, is_first = has_length(loader), epoch == kwargs["epochs_trained"]
-        if epoch < min(replica.passes.run_epoch(epochs if is_sized else 0), epochs - 1):
+        if epoch < min(run.harness.run_epoch(epochs if is_sized else 0), epochs - 1):
             return
         plan = plan._replace(set_epoch=lambda number: _set_epoch(loader, number))
         if is_first and self.args.ignore_data_skip and not is_sized:
             plan = plan._replace(first=plan.start)
         run.flow.epoch_length, run.flow.lacking = kwargs["steps_in_epoch"], 0
-        run.flow.steps = Steps(replica, loader, epoch, self.args.gradient_accumulation_steps, plan)
+        run.flow.steps = Steps(run.harness, loader, epoch, self.args.gradient_accumulation_steps, plan)
         with contextlib.closing(run.flow.steps) as steps:
             # as in the trainer, random states are loaded before the epoch, or after the minibatches that are skipped
             resumed = run.origin if is_first else None
             is_within = plan.start % kwargs["num_update_steps_per_epoch"] > 0
-            this._load_rng_state(None if is_within else resumed)
+            super()._load_rng_state(None if is_within else resumed)
             head = list(islice(steps, 1))
-            this._load_rng_state(resumed if is_within else None)
+            super()._load_rng_state(resumed if is_within else None)
             if head:
                 unbounded = {"steps_in_epoch": sys.maxsize, "num_update_steps_per_epoch": sys.maxsize}
                 kwargs |= unbounded | {"resume_from_checkpoint": None}
-                this._run_epoch(epoch=epoch, train_dataloader=chain(head, steps), **kwargs)
+                super()._run_epoch(epoch=epoch, train_dataloader=chain(head, steps), **kwargs)
             else:  # the trainer would take it for the end of the data
                 self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
                 rest = kwargs["trial"], epoch, kwargs["ignore_keys_for_eval"], kwargs["start_time"]
                 self._maybe_log_save_evaluate(vars(self)["_tr_loss"], None, kwargs["model"], *rest)
 
     def get_batch_samples(self, epoch_iterator: Iterator[list[Any]], num_batches: int, device: Any) -> Any:
-        this: Any = super()
         run = self._offbeat
-        assert self.replica is not None
         step = next(epoch_iterator, None)
         if step is None:
             self.control.should_epoch_stop = True
             return [], None
-        steps, position = run.flow.steps, self.replica.passes.position
+        steps, position = run.flow.steps, run.harness.position
         if follows(self.lr_scheduler):
             advance(self.lr_scheduler, position - 1)  # by the steps of the other workers
-        minibatches, items = this.get_batch_samples(iter(step), len(step), device)
+        minibatches, items = super().get_batch_samples(iter(step), len(step), device)
         run.step_length = len(minibatches)
         run.flow.is_rest_of_stream = is_rest = position < steps.first + steps.done  # see `SHORT_STEP`
         run.flow.fillers = run.flow.lacking = 0 if is_rest else num_batches - len(minibatches)
         return [FILLER] * run.flow.lacking + minibatches, items
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         run = self._offbeat
         if inputs is FILLER:
             return torch.zeros((), device=self.args.device)
-        if self.replica is None or self.replica.worker.left:
-            return this.training_step(model, inputs, *args, **kwargs)
+        if not run.is_in_run:
+            return super().training_step(model, inputs, *args, **kwargs)
         self.current_gradient_accumulation_steps = run.step_length
-        loss = this.training_step(model, inputs, *args, **kwargs)
+        loss = super().training_step(model, inputs, *args, **kwargs)
         run.losses.append(loss.detach())
         return loss
 
     def floating_point_ops(self, inputs: Any) -> Any:
-        this: Any = super()
-        operations = 0 if inputs is FILLER else this.floating_point_ops(inputs)
+        operations = 0 if inputs is FILLER else super().floating_point_ops(inputs)
         if self.replica is not None:
-            self._offbeat.logs.add_work(operations=operations)
+            self._offbeat.harness.add_work(operations=operations)
         return operations
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
-        this: Any = super()
         if inputs is not FILLER:
             before = self.state.num_input_tokens_seen
-            this._track_num_input_tokens(inputs)
-            self._offbeat.logs.add_work(tokens=self.state.num_input_tokens_seen - before)
+            super()._track_num_input_tokens(inputs)
+            self._offbeat.harness.add_work(tokens=self.state.num_input_tokens_seen - before)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
-        this: Any = super()
         run = self._offbeat
         control, replica = self.control, self.replica
         assert replica is not None
@@ -342,8 +330,8 @@ class _Distributed:
         # once for both, so that a checkpoint has the parameters that were evaluated
         with run.saving() if is_due else contextlib.nullcontext():
             step = self.state.global_step
-            if is_due and replica.worker.terms.has_several and not replica.worker.left:  # this one may have been away
-                step = max(step, min(run.start.step + run.logs.run_steps(replica), self.state.max_steps - 1))
+            if is_due and run.harness.has_several and not run.harness.has_left:  # this one may have been away
+                step = max(step, min(run.start.step + run.logs.run_steps(), self.state.max_steps - 1))
             *earlier, last = run.flow.take_due(step)
             for number in earlier:
                 with run.flow.at(number):
@@ -352,29 +340,27 @@ class _Distributed:
                 control.should_save = True
             with run.flow.at(last):
                 if control.should_log and (loss := run.logs.loss_without_own_step()) is not None:
-                    self.log({"loss": loss, "learning_rate": this._get_learning_rate()})
-                this._maybe_log_save_evaluate(*args, **kwargs)
+                    self.log({"loss": loss, "learning_rate": super()._get_learning_rate()})
+                super()._maybe_log_save_evaluate(*args, **kwargs)
             if is_due:
                 run.record(last)
 
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
-        this: Any = super()
         run = self._offbeat
         checkpoints, state = run.checkpoints, self.state
         if checkpoints is None:
-            this._save_checkpoint(model, trial, *args, **kwargs)
+            super()._save_checkpoint(model, trial, *args, **kwargs)
             return
         # these files come first, because a checkpoint counts as complete with the trainer's state
         folder = checkpoints.begin(state.global_step, state.best_global_step)
         if run.data_state is not None:
             (folder / DATA_STATE).write_text(dumps(run.data_state), encoding="utf-8")
         with run.own_rotation():
-            this._save_checkpoint(model, trial, *args, **kwargs)
+            super()._save_checkpoint(model, trial, *args, **kwargs)
         checkpoints.rotate(self.args.save_total_limit, state.global_step, state.best_model_checkpoint)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """A loss is logged for each step that has asked for that since the last one: see `RunFlow.take_logged`."""
-        this: Any = super()
         run = self._offbeat
         if run.replica is not None:
             run.logs.complete(logs)
@@ -383,12 +369,11 @@ class _Distributed:
             with run.flow.at(number):  # a subclass adds its own metrics, which it has only once
                 transformers.Trainer.log(run.trainer, dict(logs), *args, **kwargs)
         with run.flow.at(last) if run.replica is not None else contextlib.nullcontext():
-            this.log(logs, *args, **kwargs)
+            super().log(logs, *args, **kwargs)
 
     # the end
 
     def _finalize_training(self, *args: Any) -> Any:
-        this: Any = super()
         run = self._offbeat
         result, checkpoints, state = run.finish(), run.checkpoints, self.state
         is_main = checkpoints is not None and self.is_world_process_zero()
@@ -399,7 +384,7 @@ class _Distributed:
         own_loss = vars(self)["_total_loss_scalar"] + vars(self)["_tr_loss"].item()
         run.logs.before_end(result.ending.others if result.ending else None, own_loss, examples=args[1])
         with run.own_rotation() if is_main else contextlib.nullcontext():
-            output = this._finalize_training(*args)
+            output = super()._finalize_training(*args)
         if checkpoints and is_main and self.args.save_total_limit == 1 and state.best_model_checkpoint is not None:
             checkpoints.rotate(1, 0, state.best_model_checkpoint)
         if run.copies is not None and not is_main and result.ending is not None:  # else the host is lost
@@ -408,11 +393,10 @@ class _Distributed:
 
     def _load_best_model(self) -> None:
         """The checkpoint may be only on the disk of worker 0, so its parameters travel through the run."""
-        this: Any = super()
         run = self._offbeat
         is_here = run.checkpoints is not None and run.checkpoints.is_own(Path(self.state.best_model_checkpoint))
         if run.result is None or self.is_world_process_zero() or is_here:
-            this._load_best_model()
+            super()._load_best_model()
         if run.result is not None:
             run.result.share_model()
 
@@ -427,24 +411,21 @@ class _Distributed:
         return self.is_world_process_zero()
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         with self._offbeat.shipped():
-            return this.evaluate(*args, **kwargs)
+            return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         with self._offbeat.shipped():
-            return this.predict(*args, **kwargs)
+            return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        this: Any = super()
         run = self._offbeat
         if self.is_world_process_zero():
             hidden = self.args.save_total_limit
             self.args.save_total_limit = run.limit or hidden  # the arguments are saved too
             try:
                 with run.shipped():
-                    this.save_model(*args, **kwargs)
+                    super().save_model(*args, **kwargs)
             finally:
                 self.args.save_total_limit = hidden
 

@@ -25,7 +25,7 @@ from .._base import formats
 from .._base.files import remove, replace_text, whole_file
 from .._base.json import dumps, dumps_note
 from .._base.log import printable
-from ..replica.data.passes import Passes
+from ..replica.harness import Harness
 from ..runtime.protocol.accounts.notes import OUTPUT
 from .trainers import DATA_STATE, IDENTITY, noted, run_identity
 
@@ -92,19 +92,19 @@ class TrainerProgress:
 class RunCheckpoints:
     """The checkpoints in the output ``folder`` of a worker that has joined a launched run."""
 
-    def __init__(self, passes: Passes, folder: Path) -> None:
-        self.passes, self.folder = passes, folder
-        is_main = not passes.worker.terms.worker
-        known = (name for name in noted(passes.note(FOLDERS), list) if isinstance(name, str)) if is_main else ()
+    def __init__(self, harness: Harness, folder: Path) -> None:
+        self.harness, self.folder = harness, folder
+        is_main = harness.replica.main
+        known = (name for name in noted(harness.note(FOLDERS), list) if isinstance(name, str)) if is_main else ()
         self._earlier = [Path(name) for name in known if not _is_same(folder, name)][-MAX_FOLDERS:]
         if is_main:
-            passes.note(FOLDERS, dumps_note([str(path) for path in (*self._earlier, folder)]))
-            passes.note(OUTPUT, printable(str(folder)))
-        is_earlier = is_main and not passes.note(IDENTITY)
-        self.identity = run_identity(passes)
-        if is_earlier and ((before := passes.note(EARLIER)) or passes.worker.terms.step):
+            harness.note(FOLDERS, dumps_note([str(path) for path in (*self._earlier, folder)]))
+            harness.note(OUTPUT, printable(str(folder)))
+        is_earlier = is_main and not harness.note(IDENTITY)
+        self.identity = run_identity(harness)
+        if is_earlier and ((before := harness.note(EARLIER)) or harness.earlier_steps):
             self._adopt(int(before or 0))
-        self.has_begun = not is_main or bool(passes.note(START) or passes.worker.terms.step)
+        self.has_begun = not is_main or bool(harness.note(START) or harness.earlier_steps)
         """Whether it is too late to choose the run's `TrainerStart`."""
         self.progress = self.read_progress()
         self.done = self.progress.step
@@ -119,14 +119,14 @@ class RunCheckpoints:
         if newest := max(own, key=lambda path: (path / STATE).stat().st_mtime_ns, default=None):
             state = json.loads((newest / STATE).read_bytes())
             best = _best(state["best_metric"], state.get("best_global_step"), state["best_model_checkpoint"])
-            self.passes.note(PROGRESS, _text(TrainerProgress(own[newest], best, state["stateful_callbacks"])))
+            self.harness.note(PROGRESS, _text(TrainerProgress(own[newest], best, state["stateful_callbacks"])))
 
     def read_progress(self) -> TrainerProgress:
-        return noted(self.passes.note(PROGRESS), TrainerProgress)
+        return noted(self.harness.note(PROGRESS), TrainerProgress)
 
     def agree_on_start(self, own: TrainerStart | None) -> TrainerStart:
         """The run's start. Worker 0 passes its ``own``, which counts only in a new run."""
-        return noted(self.passes.first_note(START, None if own is None else _text(own)), TrainerStart)
+        return noted(self.harness.first_note(START, None if own is None else _text(own)), TrainerStart)
 
     def is_own(self, checkpoint: Path) -> bool:
         return _identity_of(checkpoint) == self.identity
@@ -163,7 +163,7 @@ class RunCheckpoints:
             names = (self.folder / ASIDE / (f"{path.name}-{k}" if k > 1 else path.name) for k in count(1))
             path.rename(next(name for name in names if not name.exists()))
             text = f"{path} is not of this run. Such checkpoints move to {self.folder / ASIDE} if it needs their names"
-            self.passes.warn_host("aside", text)
+            self.harness.warn_host("aside", text)
 
     def rotate(self, limit: int | None, newest: int, best: str | None) -> None:
         """Delete this run's checkpoints beyond ``limit``, but neither the ``newest`` nor the ``best``. Those of steps that
@@ -189,8 +189,8 @@ class EvaluatedCopies:
     They cost no traffic, but each is only about the model that was evaluated. So none has a metric.
     """
 
-    def __init__(self, folder: Path, identity: str, passes: Passes) -> None:
-        self.folder, self.prefix, self.passes = folder, f"evaluated-{identity}-", passes
+    def __init__(self, folder: Path, identity: str, harness: Harness) -> None:
+        self.folder, self.prefix, self.harness = folder, f"evaluated-{identity}-", harness
 
     def _files(self) -> dict[int, Path]:
         numbers = {path.stem.removeprefix(self.prefix): path for path in self.folder.glob(f"{self.prefix}*.pt")}
@@ -213,7 +213,7 @@ class EvaluatedCopies:
                 torch.save({"format": formats.WORKER, "step": step, "state": state}, file)
         except (OSError, RuntimeError) as error:
             text = f"the model cannot be written to {self.folder} ({error}): a takeover may lack the best one"
-            self.passes.warn_once("evaluated", text)
+            self.harness.warn_once("evaluated", text)
 
     def read(self, step: int) -> dict[str, Any] | None:
         """What `add` has kept; None if the file is damaged."""
@@ -222,7 +222,7 @@ class EvaluatedCopies:
             content = torch.load(path, "cpu", weights_only=True)
             return dict(content["state"]) if formats.check(content["format"], formats.WORKER, path.name) else None
         except Exception as error:  # a damaged file may raise anything
-            self.passes.warn_once("evaluated", f"{path} cannot be read ({str(error)[:200]})")
+            self.harness.warn_once("evaluated", f"{path} cannot be read ({str(error)[:200]})")
             return None
 
     def prune(self, progress: TrainerProgress | None) -> None:

@@ -7,43 +7,45 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..replica.data.following import advance, follows
-from ..replica.data.passes import Passes
-from .trainers import Steps, report_skipped_step
+from ..replica.harness import Harness
+from .trainers import Steps
+
+if TYPE_CHECKING:
+    from transformers.trainer_callback import CallbackHandler as HandlerBase
+else:
+    HandlerBase = object  # see `extend`
 
 ACTIONS = "should_save", "should_evaluate", "should_log"
 Tell = Callable[[str, Any], Any]
 """Passes the event of this name to all callbacks. It gets the trainer's ``control``, and returns it."""
 
 
-class RunHandler:
+class RunHandler(HandlerBase):
     """A mixin for the trainer's callback handler, which passes the events of steps through a `RunFlow`."""
 
     __added__ = ("_offbeat",)
     _offbeat: RunFlow
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         self._offbeat.begin(state.global_step)
-        return this.on_train_begin(args, state, control, **kwargs)
+        return super().on_train_begin(args, state, control, **kwargs)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         return self._offbeat.begin_step(control, _telling(super(), args, state, kwargs))
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        this: Any = super()
         if not self._offbeat.fillers:
-            return this.on_substep_end(args, state, control, **kwargs)
+            return super().on_substep_end(args, state, control, **kwargs)
         self._offbeat.fillers -= 1
         return control
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        this: Any = super()
-        if (trainer := self._offbeat.trainer).accelerator.optimizer_step_was_skipped:
-            report_skipped_step(trainer.replica)
-        return this.on_optimizer_step(args, state, control, **kwargs)
+        if self._offbeat.trainer.accelerator.optimizer_step_was_skipped:
+            self._offbeat.harness.report_skipped_step()
+        return super().on_optimizer_step(args, state, control, **kwargs)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         return self._offbeat.end_step(control, _telling(super(), args, state, kwargs))
@@ -63,8 +65,9 @@ class RunFlow:
     epoch_length: int  # its minibatches, as the trainer counts them
     lacking: int  # how many more minibatches than the present step a full one has
 
-    def __init__(self, trainer: Any, after_step: Callable[[], None]) -> None:
+    def __init__(self, trainer: Any, harness: Callable[[], Harness], after_step: Callable[[], None]) -> None:
         self.trainer, self.after_step = trainer, after_step
+        self._harness = harness  # which exists only once the trainer has joined
         self.fillers = 0
         """How many minibatches of the present step only fill it up, and are still to be hidden from the callbacks."""
         self.is_rest_of_stream = False
@@ -74,9 +77,8 @@ class RunFlow:
         self._logged: list[int] = []  # see `take_logged`
 
     @property
-    def _passes(self) -> Passes:
-        passes: Passes = self.trainer.replica.passes
-        return passes
+    def harness(self) -> Harness:
+        return self._harness()
 
     # events
 
@@ -86,13 +88,13 @@ class RunFlow:
 
     def begin_step(self, control: Any, tell: Tell) -> Any:
         """Go through the others' steps, and begin this worker's. One for a minibatch that is late has no number."""
-        step = min(self._passes.position, self.trainer.state.max_steps)
+        step = min(self.harness.position, self.trainer.state.max_steps)
         if step - 1 > self._ended:
             control = self._go_to(step - 1, control, tell)
         return tell("on_step_begin", control) if self.is_rest_of_stream else self._tell_begin(step, control, tell)
 
     def end_step(self, control: Any, tell: Tell) -> Any:
-        step, last = self._passes.position, self.trainer.state.max_steps
+        step, last = self.harness.position, self.trainer.state.max_steps
         self.after_step()
         if step >= last and self.steps.has_more():  # one that another worker has returned
             step = last - 1
@@ -100,7 +102,7 @@ class RunFlow:
 
     def end_epoch(self, control: Any, tell: Tell) -> Any:
         steps = self.steps
-        if self._passes.stopped():
+        if self.harness.stopped():
             control.should_training_stop = True
         elif steps.exhausted:
             control.should_epoch_stop = False  # checkpoints have it
@@ -108,7 +110,7 @@ class RunFlow:
             if steps.end == steps.first < self.trainer.state.max_steps:
                 control.should_training_stop = True
                 text = f"epoch {steps.epoch} has too few minibatches for a step: the training ends at step {steps.end}"
-                self._passes.warn_once("empty", text)
+                self.harness.warn_once("empty", text)
         return tell("on_epoch_end", control)
 
     def _go_to(self, step: int, control: Any, tell: Tell, lacking: int = 0) -> Any:
@@ -149,7 +151,7 @@ class RunFlow:
         write no file about them with the model of ``step``."""
         state = self.trainer.state
         was = state.is_world_process_zero, state.is_local_process_zero
-        if not self._passes.is_near(number, 0, step):
+        if not self.harness.is_near(number, 0, step):
             state.is_world_process_zero = state.is_local_process_zero = False
         try:
             yield
@@ -181,19 +183,19 @@ class RunFlow:
         trainer, due, self._due = self.trainer, self._due, {name: [] for name in ACTIONS}
         state, name = trainer.state, next((name for name in ACTIONS if getattr(trainer.control, name)), "should_log")
         logged = due["should_log"] if trainer.control.should_log else []
-        self._logged = [number for number in logged if self._passes.is_near(number, state.logging_steps, step)]
+        self._logged = [number for number in logged if self.harness.is_near(number, state.logging_steps, step)]
         steps = due[name] if getattr(trainer.control, name) and due[name] else [state.global_step]
         if name == "should_log":
             return steps[-1:]
         interval = state.save_steps if name == "should_save" else state.eval_steps
         if not due[name]:  # the end of an epoch
             interval = self.steps.end - self.steps.first if self.steps.exhausted else 0
-        near = [number for number in steps if self._passes.is_near(number, interval, step)]
+        near = [number for number in steps if self.harness.is_near(number, interval, step)]
         if name == "should_evaluate":
             return near[-1:] or [step]
         if missed := steps[: len(steps) - len(near)]:
             named = f"step {missed[0]}" if len(missed) == 1 else f"the steps {missed[0]} to {missed[-1]}"
-            self._passes.warn_host(named, f"it has missed the checkpoints of {named}: the run is at step {step}")
+            self.harness.warn_host(named, f"it has missed the checkpoints of {named}: the run is at step {step}")
         return near[-(trainer.args.save_total_limit or 0) :] or [step]
 
     def take_logged(self) -> list[int]:

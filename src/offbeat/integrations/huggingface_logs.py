@@ -10,9 +10,8 @@ import json
 from typing import Any
 
 from .._base.json import dumps_note
-from ..replica.replica import Replica
+from ..replica.harness import Harness
 from ..runtime.protocol.accounts.done import Tally
-from ..runtime.protocol.accounts.requests import AskTally
 
 TOTALS = "tokens and operations before the run"
 
@@ -20,38 +19,32 @@ TOTALS = "tokens and operations before the run"
 class RunLogs:
     """The logs of one call of ``train``. ``state`` is the trainer's."""
 
-    def __init__(self, replica: Replica, state: Any) -> None:
-        self.worker, self.state = replica.worker, state
-        answer = replica.passes.request(AskTally())
-        self._known, earlier = answer.bulletin.others, answer.tally
+    def __init__(self, harness: Harness, state: Any) -> None:
+        self.harness = harness
+        self.state = state
+        earlier, self._known = harness.tallies()
         self._whole = self._before = Tally.total((earlier, self._known))  # all steps but this process's own
         self._unlogged = Tally() if earlier.steps else self._known  # the others' steps since the last logged loss
         self._steps = self._unlogged_steps = 0  # of this process
-        if replica.main and self.worker.terms.has_several:  # a restarted trainer has the totals of its last checkpoint
+        if harness.replica.main and harness.has_several:  # a restarted trainer has the totals of its last checkpoint
             start = dumps_note([state.num_input_tokens_seen, state.total_flos])
-            state.num_input_tokens_seen, state.total_flos = json.loads(replica.passes.first_note(TOTALS, start))
+            state.num_input_tokens_seen, state.total_flos = json.loads(harness.first_note(TOTALS, start))
             self._add_totals(self._before)
         self._end: dict[str, float] = {}
-
-    def add_work(self, tokens: float = 0.0, operations: float = 0.0) -> None:
-        """Count a minibatch of this worker, before its step."""
-        if (tokens or operations) and self.worker.terms.has_several:
-            self.worker.report.work.append((float(tokens), float(operations)))
 
     def add_step(self) -> None:
         """Count a step of this worker."""
         self._steps += 1
 
-    @staticmethod
-    def run_steps(replica: Replica) -> int:
+    def run_steps(self) -> int:
         """The steps of all workers that the run has now."""
-        answer = replica.passes.request(AskTally())
-        return round(answer.tally.steps + answer.bulletin.others.steps)
+        own, others = self.harness.tallies()
+        return round(own.steps + others.steps)
 
     def before_log(self, steps: int) -> None:
         """Prepare to log the mean loss of this worker's last ``steps`` steps."""
         self._unlogged_steps = steps
-        self._learn(self.worker.others)
+        self._learn(self.harness.others)
 
     def loss_without_own_step(self) -> float | None:
         """The others' mean loss since the last log, if this worker has taken no step. The trainer then logs none."""
@@ -62,7 +55,7 @@ class RunLogs:
 
     def before_end(self, others: Tally | None, loss: float, examples: float) -> None:
         """Prepare for the last log. ``loss`` is the sum of this worker's, and ``examples`` are those of all steps."""
-        self._learn(others or self.worker.others)
+        self._learn(others or self.harness.others)
         whole, steps = self._whole, self._steps + self._whole.steps - self._before.steps  # within the trainer's time
         if whole.steps > 0:
             mean = (loss + whole.loss) / max(1, self._steps + whole.losses)

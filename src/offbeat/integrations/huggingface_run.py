@@ -16,6 +16,7 @@ from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
 from ..replica.data.passes import PassPlan
+from ..replica.harness import Harness
 from ..replica.replica import Replica
 from ..replica.result import Result
 from .huggingface_checkpoints import (
@@ -35,27 +36,50 @@ from .trainers import extend, join
 class TrainerRun:
     """The run of a ``trainer``. ``options`` are arguments of `Replica`."""
 
-    own_optimizer: Any
-    asked_for: Any  # the script's ``resume_from_checkpoint``
-    origin: str | None  # that checkpoint, if the run has begun at it and this is worker 0
-    resumed: str | None  # the checkpoint whose state this process continues: the run's newest one, or the origin
-    start: TrainerStart
-    checkpoints: RunCheckpoints | None  # None if the script runs alone
-    copies: EvaluatedCopies | None  # None unless the best model is needed, and the worker has a folder
-    logs: RunLogs
-    plan: PassPlan
-    step_length: int  # the minibatches of the present step
-    losses: list[Tensor]  # its parts of that step's loss
-    ending: contextlib.ExitStack
-    result: Result | None
-
     def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
-        self.trainer, self.options = trainer, options
-        self.flow = RunFlow(trainer, self._after_step)
-        self.replica: Replica | None = None
+        self.trainer = trainer
+        self.options = options
+        self.flow = RunFlow(trainer, lambda: self.harness, self._after_step)
+        self.own_optimizer: Any = None
+        self.asked_for: Any = None  # the script's ``resume_from_checkpoint``
+        self.origin: str | None = None  # that checkpoint, if the run has begun at it and this is worker 0
+        self.resumed: str | None = None  # the checkpoint that this process continues: the run's newest, or the origin
+        self.start = TrainerStart()
+        self.checkpoints: RunCheckpoints | None = None  # None if the script runs alone
+        self.copies: EvaluatedCopies | None = None  # None unless the best model is needed, and the worker has a folder
+        self.plan = PassPlan()
+        self.step_length = 0  # the minibatches of the present step
+        self.losses: list[Tensor] = []  # its parts of that step's loss
+        self.ending = contextlib.ExitStack()
+        self.result: Result | None = None
         self.is_by_default = False  # see `distribute_by_default`
         self.limit: int | None = None  # inside of `own_rotation`, the script's ``save_total_limit``
         self.data_state: dict[str, Any] | None = None  # inside of `saving`, if the run has several workers
+        self._harness: Harness | None = None
+        self._logs: RunLogs | None = None
+
+    @property
+    def replica(self) -> Replica | None:
+        """None until the worker has joined."""
+        return None if self._harness is None else self._harness.replica
+
+    @property
+    def harness(self) -> Harness:
+        assert self._harness is not None, "the worker has not joined"
+        return self._harness
+
+    @property
+    def is_in_run(self) -> bool:
+        """Whether the worker has joined, and has not left."""
+        return self._harness is not None and not self._harness.has_left
+
+    @property
+    def logs(self) -> RunLogs:
+        assert self._logs is not None, "the training has not begun"
+        return self._logs
+
+    def begin_logs(self) -> None:
+        self._logs = RunLogs(self.harness, self.trainer.state)
 
     def asked_checkpoint(self) -> str | None:
         """The path that the script's ``resume_from_checkpoint`` stands for."""
@@ -93,11 +117,11 @@ class TrainerRun:
         self.origin = given if own is not None and own.digest and own.digest == self.start.digest else None
         self.resumed = next(map(str, reversed(checkpoints.complete().values())), self.origin) if replica.main else None
         if replica.main and self.asked_for and not (self.origin or (given and checkpoints.is_own(Path(given)))):
-            replica.passes.warn_host("resume", "it ignores resume_from_checkpoint, and continues where the run is")
+            self.harness.warn_host("resume", "it ignores resume_from_checkpoint, and continues where the run is")
         if folder := self.options["rendezvous"].worker_folder:
             remember_run(Path(folder), checkpoints.identity, self.start)
             if self.trainer.args.load_best_model_at_end:
-                self.copies = EvaluatedCopies(Path(folder), checkpoints.identity, replica.passes)
+                self.copies = EvaluatedCopies(Path(folder), checkpoints.identity, self.harness)
 
     def continue_progress(self, checkpoints: RunCheckpoints) -> None:
         """Give the trainer's state what the run knows, whichever checkpoints this machine has."""
@@ -118,22 +142,24 @@ class TrainerRun:
             text += ", and is not on this machine"
             if self.copies is not None and (step := self.copies.nearest(best.step)) is not None:
                 text += f". Unless a better one follows, this machine's copy of step {step} is evaluated in its place"
-            self.replica.passes.warn_host("best", text)
+            self.harness.warn_host("best", text)
 
     def join(self) -> Replica:
-        if self.replica is not None and self.replica.worker.left:
-            if not self.replica.passes.alone:
+        if self.replica is not None and self.harness.has_left:
+            if not self.harness.is_alone:
                 raise RuntimeError("train() was called again after this worker had left its run: start another run")
-            self.replica, self.trainer.optimizer = None, self.trainer.optimizer and self.own_optimizer
+            self._harness = None
+            self.trainer.optimizer = self.trainer.optimizer and self.own_optimizer
         if self.replica is None:
             self.trainer.create_optimizer()
             self.own_optimizer = self.trainer.optimizer
-            self.trainer.optimizer = self.replica = join(self.trainer.model, [self.trainer.optimizer], self.options)
+            self._harness = join(self.trainer.model, [self.trainer.optimizer], self.options)
+            self.trainer.optimizer = replica = self._harness.replica
             self.losses = []
-            self.replica.register_step_pre_hook(partial(_add_loss, self.losses))
-            if not self.replica.main:
+            replica.register_step_pre_hook(partial(_add_loss, self.losses))
+            if not replica.main:
                 extend(self.trainer.args, _NotSaving)
-        return self.replica
+        return self.harness.replica
 
     def _after_step(self) -> None:
         self.losses.clear()
@@ -146,7 +172,7 @@ class TrainerRun:
         callbacks = dict[str, list[Any]]()
         for callback in (one for one in self.trainer.callback_handler.callbacks if isinstance(one, ExportableState)):
             callbacks.setdefault(type(callback).__name__, []).append(callback.state())
-        note = self.replica.passes.note if self.result is None else self.result.share
+        note = self.harness.note if self.result is None else self.result.share
         self.checkpoints.record(step, self.trainer.state, callbacks, note)
 
     def keep_copy(self) -> None:
@@ -159,7 +185,7 @@ class TrainerRun:
     def saving(self) -> Iterator[None]:
         """`shipped`, with the `data_state` of that model."""
         assert self.replica is not None
-        if self.replica.worker.terms.has_several and self.trainer.args.save_strategy != "no":
+        if self.harness.has_several and self.trainer.args.save_strategy != "no":
             self.data_state = self.replica.data_state()
         try:
             with self.shipped():
@@ -183,7 +209,7 @@ class TrainerRun:
         if self.result is None:
             if (
                 replica.main
-                and not replica.worker.left
+                and not self.harness.has_left
                 and self.trainer.state.global_step < self.trainer.state.max_steps
             ):
                 replica.stop()  # a callback has ended the training early
@@ -192,7 +218,6 @@ class TrainerRun:
 
     def replace_lost_best(self, checkpoints: RunCheckpoints) -> None:
         """If the run's best checkpoint is not here, name the best model that is, with its own metric and step."""
-        assert self.replica is not None
         args, state, best, copies = self.trainer.args, self.trainer.state, checkpoints.progress.best, self.copies
         if not best.place:
             return
@@ -219,7 +244,7 @@ class TrainerRun:
             path = (max if args.greater_is_better else min)(found, key=found.__getitem__)
             state.best_model_checkpoint, (state.best_metric, state.best_global_step) = str(path), found[path]
             text += f"{path}, of step {state.best_global_step}, with the metric {state.best_metric:.6g}"
-        self.replica.worker.log.warning(f"worker 0: {text}{'' if found else 'the last model'}")
+        self.harness.warn_once("lost best", f"worker 0: {text}{'' if found else 'the last model'}")
 
     def shipped(self) -> contextlib.AbstractContextManager[None]:
         """A context in which the model has the parameters of the run's current model."""

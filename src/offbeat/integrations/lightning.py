@@ -19,18 +19,21 @@ import torch
 from ..core.method import Method
 from ..replica.data.following import can_advance
 from ..replica.first import main_process_first
+from ..replica.harness import Harness
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .lightning_callbacks import KEY, CallbackStates
 from .lightning_loops import LightningFit, attach, stand_in
-from .trainers import exchange, extend, join, report_skipped_step
+from .trainers import extend, join
 
 if TYPE_CHECKING:
     from lightning.fabric.plugins.environments.lightning import LightningEnvironment
     from lightning.pytorch.strategies import SingleDeviceStrategy
+    from lightning.pytorch.trainer.connectors.data_connector import _DataConnector as ConnectorBase
 
     rank_zero_only: Any
 else:
+    ConnectorBase = object  # see `extend`
     # both packages have the same classes, but each accepts only its own
     separate = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
     package = "pytorch_lightning" if separate else "lightning.pytorch"
@@ -91,6 +94,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
             "watchdog": watchdog,
         }
         self._is_searching = False
+        self._harness: Harness | None = None
         self._states: CallbackStates | None = None  # of the last call of ``fit``
         self.fit: LightningFit | None = None
         """This worker's part in the present call of ``fit``."""
@@ -148,16 +152,17 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def _join(self, trainer: Any) -> None:
         assert self.lightning_module is not None
-        self.replica = replica = join(self.lightning_module, self.optimizers, self._replica_options)
+        self._harness = harness = join(self.lightning_module, self.optimizers, self._replica_options)
+        self.replica = replica = harness.replica
         self.global_rank = rank_zero_only.rank = replica.id
-        self.fit = fit = LightningFit(trainer, replica)
+        self.fit = fit = LightningFit(trainer, harness)
         self._states = fit.states
         for config in self.lr_scheduler_configs:
             if config.reduce_on_plateau:  # worker 0 steps it, and its new learning rate becomes that of all workers
                 replica.register_for_checkpointing(config.scheduler)
             elif can_advance(config.scheduler):
                 fit.follow(config)
-            elif replica.worker.terms.has_several and config.interval == "step":
+            elif harness.has_several and config.interval == "step":
                 raise ValueError(
                     f"{type(config.scheduler).__name__} has no last_epoch by which it could follow the run: use another "
                     "scheduler"
@@ -172,7 +177,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         output = super().training_step(*args, **kwargs)
         if (fit := self.fit) is not None and fit.is_training and len(self.optimizers) > 1:
             losses, fit.losses = fit.losses, []
-            exchange(fit.replica, losses)
+            fit.harness.exchange(losses)
         return output
 
     def backward(self, closure_loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
@@ -188,7 +193,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
             output = super().optimizer_step(optimizer, *args, **kwargs)
         losses, fit.losses = fit.losses, []
         if losses and not steps:
-            report_skipped_step(fit.replica, torch.stack(losses).sum())
+            fit.harness.report_skipped_step(torch.stack(losses).sum())
         return output
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
@@ -197,7 +202,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         fit = self.fit
-        if fit is None or not (fit.is_training and self.is_global_zero) or fit.replica.passes.model.shipped:
+        if fit is None or not (fit.is_training and self.is_global_zero) or fit.harness.is_shipped:
             return super().lightning_module_state_dict()
         with fit.replica.shipped():
             state = super().lightning_module_state_dict()
@@ -211,11 +216,11 @@ class OffbeatStrategy(SingleDeviceStrategy):
         names = "best_model_path", "last_model_path"
         is_named = any(getattr(one, name, None) == path for one in trainer.checkpoint_callbacks for name in names)
         is_missing = is_named and "://" not in path and self._states is not None and not self._states.has(path)
-        if not is_missing or self.replica is None or self.replica.main or trainer.state.fn == "fit":
+        if not is_missing or self._harness is None or self.is_global_zero or trainer.state.fn == "fit":
             return super().load_checkpoint(checkpoint_path, *args, **kwargs)
-        self.replica.passes.warn_once(
+        self._harness.warn_once(
             path,
-            f"{path} is only on worker 0's machine, so worker {self.replica.id} uses the run's final model instead: the "
+            f"{path} is only on worker 0's machine, so worker {self.global_rank} uses the run's final model instead: the "
             "figures of that checkpoint are in worker 0's output",
         )
         checkpoint: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=True)
@@ -234,12 +239,11 @@ class OffbeatStrategy(SingleDeviceStrategy):
             fit.close(done)
 
 
-class _DataConnector:
+class _DataConnector(ConnectorBase):
     """A mixin for the part of a Trainer that prepares the data."""
 
     def prepare_data(self) -> None:
         """One worker of each machine prepares, while the others there wait. Machines share no disk."""
-        this: Any = super()
         with main_process_first() as is_first:
             if is_first:
-                this.prepare_data()
+                super().prepare_data()

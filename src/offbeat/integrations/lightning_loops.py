@@ -10,16 +10,22 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
 from ..replica.data.following import advance
 from ..replica.data.passes import PassPlan
-from ..replica.replica import Replica
+from ..replica.harness import Harness
 from ..replica.result import Result
 from .lightning_callbacks import CallbackStates
 from .trainers import Steps, extend, run_identity
+
+if TYPE_CHECKING:
+    from lightning.pytorch.loops.fit_loop import _FitLoop as FitLoopBase
+    from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop as EpochLoopBase
+else:
+    FitLoopBase = EpochLoopBase = object  # see `extend`
 
 NOTE = "callbacks"
 
@@ -47,12 +53,14 @@ class FitPlace(NamedTuple):
 class LightningFit:
     """One worker's part in a call of ``Trainer.fit``."""
 
-    def __init__(self, trainer: Any, replica: Replica) -> None:
-        self.trainer, self.replica = trainer, replica
+    def __init__(self, trainer: Any, harness: Harness) -> None:
+        self.trainer = trainer
+        self.harness = harness
+        self.replica = replica = harness.replica
         self.place = FitPlace(0, 0, 0)
         self.is_over = False
         """Whether the run has taken its ``max_steps``, or was stopped."""
-        self.states = CallbackStates(trainer, "" if replica.passes.alone else run_identity(replica.passes))
+        self.states = CallbackStates(trainer, "" if harness.is_alone else run_identity(harness))
         self.losses: list[Tensor] = []
         """With a scaler, those of the calls of ``backward`` since the last step."""
         self._result: Result | None = None
@@ -87,20 +95,20 @@ class LightningFit:
 
     def follow(self, config: Any) -> None:
         """Let the scheduler of ``config`` count the steps or epochs of the run."""
-        trainer, passes, scheduler = self.trainer, self.replica.passes, config.scheduler
+        trainer, harness, scheduler = self.trainer, self.harness, config.scheduler
         is_automatic = trainer.lightning_module.automatic_optimization
-        by_hand = self.replica._schedulers.steps_due(scheduler, f"scheduler {len(self._schedulers)} of the module")
+        by_hand = self.harness.steps_due(scheduler, f"scheduler {len(self._schedulers)} of the module")
 
         def due(is_after_step: bool = True) -> int:
             if is_automatic:
-                count = passes.position - 1 if config.interval == "step" else trainer.current_epoch
+                count = harness.position - 1 if config.interval == "step" else trainer.current_epoch
                 return int((count + is_after_step) // config.frequency)
             # only the module's calls show whether it counts steps
-            if by_hand.unit or by_hand.per_step or (is_after_step and passes.running and not trainer.is_last_batch):
+            if by_hand.unit or by_hand.per_step or (is_after_step and harness.is_in_pass and not trainer.is_last_batch):
                 return by_hand() if is_after_step else 0
             return int(trainer.current_epoch + is_after_step)
 
-        self.replica._schedulers.follow(scheduler, due)
+        self.harness.follow(scheduler, due)
         self._schedulers.append((config, due))
 
     def advance_schedulers(self) -> None:
@@ -111,17 +119,16 @@ class LightningFit:
 
     def restore_callbacks(self) -> None:
         """Let a restarted worker 0 know its best checkpoints, and its patience."""
-        if self.replica.main and not self.replica.passes.alone:
-            for text in self.states.load(self.replica.passes.note(NOTE), saves=True):
-                self.replica.passes.warn_host(text, text)
+        if self.replica.main and not self.harness.is_alone:
+            for text in self.states.load(self.harness.note(NOTE), saves=True):
+                self.harness.warn_host(text, text)
 
     def note_callbacks(self) -> None:
         """Keep the states of worker 0's callbacks in the run, if they have changed."""
-        passes = self.replica.passes
-        if self.replica.main and self.is_training and not passes.alone:
+        if self.replica.main and self.is_training and not self.harness.is_alone:
             noted, self._noted = self._noted, self.states.dump()
             if noted != self._noted:
-                passes.note(NOTE, self._noted)
+                self.harness.note(NOTE, self._noted)
 
     def finish(self) -> Result:
         """Wait for the other workers, and put the result of the run into the model, unless that is done."""
@@ -163,20 +170,18 @@ def stand_in(trainer: Any, loader: Any) -> Any:
     return _Unread(loader) if trainer.fit_loop._offbeat.is_running else loader
 
 
-class _FitLoop:
+class _FitLoop(FitLoopBase):
     """A mixin for the loop over the epochs."""
 
     trainer: Any
-    epoch_loop: Any
     epoch_progress: Any
     _combined_loader: Any
     _offbeat: _Setup
 
     def setup_data(self) -> None:
-        this: Any = super()
         self._offbeat.is_running = True
         try:
-            this.setup_data()
+            super().setup_data()
         finally:
             self._offbeat.is_running = False
         if (combined := self._combined_loader) is not None:
@@ -193,8 +198,7 @@ class _FitLoop:
 
     def reset(self) -> None:
         """Begin where the checkpoint is, or where the run is if that is further."""
-        this: Any = super()
-        this.reset()
+        super().reset()
         trainer, fit, loaded, self._offbeat.loaded = self.trainer, self.trainer.strategy.fit, self._offbeat.loaded, None
         if fit is None:
             return
@@ -211,37 +215,34 @@ class _FitLoop:
             done = batches.current.ready // trainer.accumulate_grad_batches if is_within else 0
             fit.place = FitPlace(self.epoch_progress.current.processed, trainer.global_step - done, done)
         fit.restore_callbacks()
-        _count_earlier_steps(self.epoch_loop, fit.replica.worker.terms.step)
+        _count_earlier_steps(self.epoch_loop, fit.harness.earlier_steps)
         _follow_run(self, fit)
 
     @property
     def done(self) -> bool:
-        this: Any = super()
         fit = self.trainer.strategy.fit
-        return bool(this.done or (fit is not None and fit.is_over))
+        return bool(super().done or (fit is not None and fit.is_over))
 
     def on_advance_end(self) -> None:
-        this: Any = super()
-        this.on_advance_end()
+        super().on_advance_end()
         if (fit := self.trainer.strategy.fit) is not None and fit.is_training:
             fit.note_callbacks()
             _follow_run(self, fit)
 
     def on_run_end(self) -> None:
-        this: Any = super()
         trainer, fit = self.trainer, self.trainer.strategy.fit
         if fit is None:
-            this.on_run_end()
+            super().on_run_end()
             return
         if fit.is_training and fit.replica.main and trainer.should_stop:
             fit.replica.stop()
         result = fit.finish()
-        for callback in trainer.checkpoint_callbacks if fit.replica.worker.terms.has_several else ():
+        for callback in trainer.checkpoint_callbacks if fit.harness.has_several else ():
             # it counts this worker's steps, and would miss the run's last one
             if getattr(callback, "_every_n_train_steps", 0) and not callback._should_skip_saving_checkpoint(trainer):
                 callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
                 callback._save_last_checkpoint(trainer, metrics)
-        this.on_run_end()
+        super().on_run_end()
         states = result.share(NOTE, fit.states.dump())
         if not fit.replica.main:
             fit.states.load(states, saves=False)
@@ -253,8 +254,8 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
     last = fit.epochs - 1
     if length and trainer.max_steps >= 0:
         last = min(last, fit.place.epoch + (trainer.max_steps - fit.place.first - 1) // length)
-    fit.is_over = fit.replica.passes.stopped()
-    epoch = int(min(fit.replica.passes.run_epoch(max(trainer.max_epochs, 0)), last))
+    fit.is_over = fit.harness.stopped()
+    epoch = int(min(fit.harness.run_epoch(max(trainer.max_epochs, 0)), last))
     if epoch > current.processed:
         fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
         current.ready = current.started = current.processed = current.completed = epoch
@@ -286,7 +287,7 @@ class _Epoch:
             place.first, place.first + place.done, None if stop < 0 else stop, None if most == math.inf else most
         )
         self.plan = self.plan._replace(set_epoch=lambda epoch: _set_epoch(loader, epoch))
-        self.steps = Steps(fit.replica, loader, trainer.current_epoch, self.accumulate, self.plan)
+        self.steps = Steps(fit.harness, loader, trainer.current_epoch, self.accumulate, self.plan)
         self.ends_step: bool | None = None
         """Whether the present minibatch is the last one of its step; None before the first one."""
         self.is_ended = False
@@ -314,7 +315,7 @@ class _Epoch:
     def end(self) -> None:
         """Count the last steps of the others, after those of this worker. At the end of the run, wait for them."""
         fit, steps, self.is_ended = self.fit, self.steps, True
-        is_stopped = fit.replica.passes.stopped()
+        is_stopped = fit.harness.stopped()
         if not is_stopped:
             fit.place = FitPlace(steps.epoch, steps.first, steps.end - steps.first)
         if fit.place.done > steps.done:
@@ -323,35 +324,31 @@ class _Epoch:
         if fit.is_over or steps.epoch + 1 >= fit.epochs:
             steps.close()
             fit.finish()
-            for callback in fit.trainer.checkpoint_callbacks if fit.replica.worker.terms.has_several else ():
+            for callback in fit.trainer.checkpoint_callbacks if fit.harness.has_several else ():
                 callback._last_global_step_saved = -1  # the model has changed without a step of this worker
         else:
             next(steps, None)  # the pass ends, and the model gets the shipped parameters
 
 
-class _EpochLoop:
+class _EpochLoop(EpochLoopBase):
     """A mixin for the loop over the minibatches of an epoch."""
 
     __added__ = ("_offbeat",)
     trainer: Any
-    batch_progress: Any
-    automatic_optimization: Any
-    manual_optimization: Any
     _offbeat: _Epoch | None = None
 
     def run(self, data_fetcher: Any) -> None:
-        this: Any = super()
         fit = self.trainer.strategy.fit
         if fit is None or not fit.is_training:
             is_first = self.trainer.current_epoch == 0 or self.trainer.fit_loop.restarting
-            this.run(iter(data_fetcher) if is_first else data_fetcher)  # else it would keep reading an `_Unread`
+            super().run(iter(data_fetcher) if is_first else data_fetcher)  # else it would keep reading an `_Unread`
             return
         fetcher = type(data_fetcher)()
         fetcher.prefetch_batches = 0  # `_Epoch` knows the last minibatch without loading another one
         self._offbeat = epoch = _Epoch(fit, fetcher)
         try:
             fetcher.setup(epoch)
-            this.run(iter(fetcher))
+            super().run(iter(fetcher))
             if epoch.steps.exhausted and not epoch.is_ended:  # the others have taken the last steps
                 epoch.ends_step, self.batch_progress.is_last_batch = True, not epoch.steps.is_cut()
                 epoch.end()
@@ -361,47 +358,42 @@ class _EpochLoop:
             epoch.steps.close()
 
     def _accumulated_batches_reached(self) -> bool:
-        this: Any = super()
         epoch = self._offbeat
         return bool(
-            this._accumulated_batches_reached() if epoch is None or epoch.ends_step is None else epoch.ends_step
+            super()._accumulated_batches_reached() if epoch is None or epoch.ends_step is None else epoch.ends_step
         )
 
     def _num_ready_batches_reached(self) -> bool:
-        this: Any = super()
         is_dealt = self._offbeat is not None and self._offbeat.ends_step is not None
-        return bool(self.batch_progress.is_last_batch if is_dealt else this._num_ready_batches_reached())
+        return bool(self.batch_progress.is_last_batch if is_dealt else super()._num_ready_batches_reached())
 
     def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
         """The Trainer calls this first after a step, before callbacks that may save."""
-        this: Any = super()
         if self.trainer.is_global_zero or not update_plateau_schedulers:  # others have validated on one minibatch
-            this.update_lr_schedulers(interval, update_plateau_schedulers)
+            super().update_lr_schedulers(interval, update_plateau_schedulers)
         if (epoch := self._offbeat) is not None and epoch.steps.exhausted and not epoch.is_ended:
             epoch.end()
 
     def _should_check_val_fx(self, data_fetcher: Any) -> bool:
         """Whether the run has passed a multiple of ``val_check_interval`` since the last check."""
-        this: Any = super()
         trainer, epoch, interval = self.trainer, self._offbeat, self.trainer.val_check_batch
         if epoch is None or epoch.ends_step is None or interval in (None, math.inf) or trainer.should_stop:
-            return bool(this._should_check_val_fx(data_fetcher))
+            return bool(super()._should_check_val_fx(data_fetcher))
         before = 0
         if trainer.check_val_every_n_epoch is None:  # the interval runs across epochs
             steps = epoch.steps
             before = steps.epoch * epoch.length if epoch.length < math.inf else steps.first * epoch.accumulate
         is_due = (before + epoch.reached) // interval > (before + epoch.checked) // interval
-        return bool(is_due and this._should_check_val_epoch())
+        return bool(is_due and super()._should_check_val_epoch())
 
     def on_advance_end(self, data_fetcher: Any) -> None:
-        this: Any = super()
         if (epoch := self._offbeat) is None:
-            this.on_advance_end(data_fetcher)
+            super().on_advance_end(data_fetcher)
             return
         fit = epoch.fit
         validates = fit.replica.main and self._should_check_val_fx(data_fetcher)
         with fit.replica.shipped() if validates else contextlib.nullcontext():
-            this.on_advance_end(data_fetcher)
+            super().on_advance_end(data_fetcher)
         epoch.checked = epoch.reached
         saved = [getattr(callback, "_last_global_step_saved", -1) for callback in self.trainer.checkpoint_callbacks]
         if validates or self.trainer.global_step in saved:

@@ -11,12 +11,11 @@ from dataclasses import is_dataclass
 from types import UnionType
 from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
-from ..replica.data.passes import Passes, PassPlan
-from ..replica.data.shard import Shard
+from ..replica.data.passes import PassPlan
+from ..replica.harness import Harness
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
 
@@ -31,6 +30,8 @@ def extend(instance: T, mixin: type) -> T:
 
     Each name in the mixin must override one of that class, unless it is listed in the mixin's ``__added__``. Otherwise this
     raises ``ValueError``: a method that the library has renamed would never be called, and nothing would show it.
+
+    For the type checker, a mixin derives from the library's class, so that its calls of ``super()`` are checked.
     """
     kind = type(instance)
     if issubclass(kind, mixin):
@@ -48,16 +49,15 @@ def extend(instance: T, mixin: type) -> T:
     return instance
 
 
-def join(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any]) -> Replica:
-    """The replica that takes the place of a Trainer's optimizer: see `replica_of`."""
-    replica = replica_of(model, optimizers, options)
-    replica._step_supports_amp_scaling = False  # so that the Trainer unscales, clips and skips as for its own optimizer
-    replica._stepper.leaves_gradients = True
-    return replica
+def join(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any]) -> Harness:
+    """The harness of the replica that takes the place of a Trainer's optimizer: see `harness_of`."""
+    harness = harness_of(model, optimizers, options)
+    harness.act_as_plain_optimizer()
+    return harness
 
 
-def replica_of(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any]) -> Replica:
-    """The replica for a library's model and optimizers. ``options`` are arguments of `Replica`.
+def harness_of(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any]) -> Harness:
+    """The harness of the replica for a library's model and optimizers. ``options`` are arguments of `Replica`.
 
     Parameters that only the optimizers have, such as those of a loss, are trained with the model's. The run then
     names them ``outside.0``, ``outside.1``, ..., and those of the model ``model.NAME``.
@@ -70,22 +70,21 @@ def replica_of(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[
             f"the optimizer has tensors of shapes {loose} that are not in the model: make each an nn.Parameter"
         )
     whole = {"model": model, "outside": nn.ParameterList(outside)} if outside else model
-    replica = Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers))
-    replica.passes.has_plain_epochs = True
+    harness = Harness(Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers)))
     if left_out := [name for name, p in model.named_parameters() if p.requires_grad and p not in stepped]:
-        replica.passes.warn_once(
+        harness.warn_once(
             "left out",
-            f"{replica.worker.terms.method.name} also trains {len(left_out)} parameters that are in no optimizer, such "
+            f"{harness.method_name} also trains {len(left_out)} parameters that are in no optimizer, such "
             f"as {left_out[0]}: to keep them as they are, call their requires_grad_(False)",
         )
-    return replica
+    return harness
 
 
-def run_identity(passes: Passes) -> str:
+def run_identity(harness: Harness) -> str:
     """A random text that marks the checkpoints of a launched run. Worker 0 draws it, and resumes and takeovers keep it."""
-    if passes.worker.terms.worker:
-        passes.run_epoch()  # waits until worker 0 has begun, and so has written its notes
-    text = passes.first_note(IDENTITY, None if passes.worker.terms.worker else secrets.token_hex(16))
+    if harness.replica.id:
+        harness.run_epoch()  # waits until worker 0 has begun, and so has written its notes
+    text = harness.first_note(IDENTITY, None if harness.replica.id else secrets.token_hex(16))
     if not re.fullmatch(r"[0-9a-f]{0,32}", text):  # it becomes a part of file names
         raise ValueError(f"the run's identity is {text[:50]!r}, which offbeat has not drawn: start another run")
     return text or secrets.token_hex(16)  # worker 0 is no trainer, so no checkpoint is the run's
@@ -112,31 +111,12 @@ def _converted(value: Any, kind: Any) -> Any:
     return value
 
 
-def report_skipped_step(replica: Replica, loss: Tensor | None = None) -> None:
-    """Take the step that a library's scaler has skipped, with no update. The replica then judges whether that was an
-    ordinary overflow, or whether another worker must train the minibatch."""
-    if not replica.passes.alone:
-        replica.found_inf = torch.ones(())
-        try:
-            replica.step(loss)
-        finally:
-            del replica.found_inf
-
-
-def exchange(replica: Replica, scaled: Sequence[Tensor]) -> None:
-    """Pass on the steps of several optimizers. ``scaled`` are their losses if a scaler may have skipped them. These may be
-    the losses of rivals, so they are reported only if no optimizer has stepped."""
-    if scaled and replica._binding.monitor.seen is None and not replica.passes.alone:
-        report_skipped_step(replica, torch.stack(list(scaled)).sum())
-    else:
-        replica.exchange()
-
-
 class Steps:
     """This worker's steps of one epoch, each as a list of minibatches."""
 
-    def __init__(self, replica: Replica, loader: Any, epoch: int, accumulate: int, plan: PassPlan) -> None:
-        self.epoch, self._shard = epoch, Shard[list[Any]](replica.passes, replica, loader, epoch, accumulate, plan=plan)
+    def __init__(self, harness: Harness, loader: Any, epoch: int, accumulate: int, plan: PassPlan) -> None:
+        self.epoch = epoch
+        self._shard = harness.shard(loader, epoch, accumulate, plan)
         self._steps = cast(Generator[list[Any]], iter(self._shard))
         self.exhausted = False
         """Whether it is known that no step is left for this worker."""

@@ -2,7 +2,7 @@
 
 The script keeps its model, optimizer, loader and scheduler, so that the libraries around it continue to work.
 `replica.Replica` joins the run, and each call of its ``step`` advances the method's loop until that needs the next
-gradient. The Trainers in `integrations` use a replica too, and keep their own loops.
+gradient. The Trainers in `integrations` keep their own loops, and drive a replica through its `harness`.
 
 **The model.** Parameters stay the module's own tensors. Views of one vector would save a copy, but libraries that save
 models mistake them for tied weights. `model_sync` loads either the worker's own parameters or the run's current model

@@ -6,7 +6,8 @@ very last minibatch for that worker, whose loop therefore reaches the end, even 
 
 from __future__ import annotations
 
-from .data.passes import NEAR, Passes
+from .data.cursor import NEAR
+from .data.passes import Passes
 from .kept import KeptObjects
 
 
@@ -21,11 +22,12 @@ class Intervals:
         self._answers: dict[int, tuple[object, list[int]]] = {}  # by interval: when the last call was, and its result
         if not passes.worker.terms.worker:  # now, because the script may first ask when the worker has left
             kept.add("intervals", self._reached)
-            passes.keeps_last = bool(self._reached)  # after a restart, before the script's first step
+            if self._reached:  # after a restart, before the script's first step
+                passes.expect_intervals()
 
     def new_steps(self) -> range:
         """See `Replica.new_steps`."""
-        last = self.passes.origin if self._listed is None else self._listed
+        last = self.passes.cursor.origin if self._listed is None else self._listed
         self._listed = max(last, self.passes.global_step)
         return range(last + 1, self._listed + 1)
 
@@ -34,23 +36,25 @@ class Intervals:
         if type(interval) is not int or interval < 1:
             raise ValueError(f"every: steps = {interval!r}: it must be an integer of at least 1")
         passes, step = self.passes, self.passes.global_step
-        passes.keeps_last = True
+        passes.expect_intervals()
         passes.keep_last(passes.worker.book.current_pass)
         if passes.worker.terms.worker or passes.steps_to_repeat() > NEAR:
             return []
-        if passes.is_at_end and passes.is_before_step:  # a minibatch that was handed back may follow the last one
-            step = max(passes.position - 1, passes.reached)
+        if (
+            passes.is_at_end and passes.cursor.is_before_step
+        ):  # a minibatch that was handed back may follow the last one
+            step = max(passes.position - 1, passes.cursor.reached)
         self._is_early = step < passes.position
         now = step, passes.guard.steps  # the run's step stands still at a minibatch that is out of order
         if self._answers.get(interval, (None,))[0] != now:  # else two places in the script ask at the same step
-            last = self._reached.get(interval, passes.origin - self._is_early)
+            last = self._reached.get(interval, passes.cursor.origin - self._is_early)
             steps = list(range(last + interval - last % interval, step + 1, interval))
             if passes.is_at_end and last < step and step % interval:
                 steps.append(step)
             if steps:
                 self._reached[interval] = step
                 self.kept.hurry()
-            if missed := [due for due in steps if not (passes.alone or passes.is_near(due, interval, step))]:
+            if missed := [due for due in steps if not (passes.alone or passes.cursor.is_near(due, interval, step))]:
                 passes.report_missed(f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}")
             self._answers[interval] = now, steps[len(missed) :]
         return [] if passes.ranks.rank else list(self._answers[interval][1])

@@ -47,7 +47,7 @@ class KeptObjects:
         if self._registered == MOST:
             raise ValueError(f"register_for_checkpointing: a run keeps {MOST} objects: put values into one dictionary")
         self._registered += 1
-        self.passes.keeps_objects = True
+        self.passes.expect_objects()
         self.add(f"object {self._registered}", kept)
 
     def add(self, name: str, kept: Any) -> None:

@@ -510,7 +510,7 @@ class Replica(Optimizer):
         """Do what is due after a step, and leave the run if the process was asked to stop."""
         passes = self.passes
         with self._guard.driving():
-            ended, passes.ended = passes.ended, False
+            ended = passes.take_ended()
             with self.worker.waiting():
                 if ended and not passes.running:  # the pass ended before this step: its data were read ahead
                     self._sync.show_shipped(has_trained=True)

@@ -18,7 +18,7 @@ from .passes import Passes
 
 def data_state(passes: Passes) -> dict[str, Any]:
     """See `Replica.data_state`."""
-    worker, ((series, number), first) = passes.worker, passes.next_training
+    worker, ((series, number), first) = passes.worker, passes.cursor.next_training
     state = {"step": passes.global_step, "series": series, "pass": number, "first": first}
     if worker.left:  # the run has done all that this worker has come to
         return state | {"passes": number, "start": passes.global_step}
@@ -48,13 +48,6 @@ def load_data_state(passes: Passes, state: Mapping[str, Any]) -> None:
         positions = int(state["first"]), int(state["step"]), int(state.get("start", 0))
     except (AttributeError, KeyError, TypeError):
         raise ValueError(f"load_data_state: state = {excerpt(state)}: must be what data_state() has returned") from None
-    if passes.has_stepped:
+    if passes.cursor.has_stepped:
         raise ValueError("load_data_state: this worker has trained already: call it before the loop")
-    run = passes.request(ContinueFrom(done)).done
-    passes.ahead_at = positions[1] if done.extent > run.extent else None
-    if passes.ahead_at is not None:
-        passes.warn_host(
-            "ahead", f"its checkpoint, of step {positions[1]}, is ahead of the run, which keeps its own place"
-        )
-    else:
-        passes.resume(done, run, *positions)
+    passes.resume(done, passes.request(ContinueFrom(done)).done, *positions)

@@ -97,7 +97,7 @@ class LeasedPass:
     def items(self, skip: int, share: Share) -> Generator[Any]:
         """This worker's minibatches, but none of the first ``skip`` of the pass. They are counted in ``share``."""
         passes, worker, whole, self._share = self.passes, self.worker, False, share
-        passes.leased[self] = self.opening.number
+        passes.begin_leasing(self, self.opening.number)
         try:
             if passes.is_new(self.source.data):
                 self._send_sample()
@@ -117,7 +117,7 @@ class LeasedPass:
                     self._begin()
                 whole = not (self._has_run_out and self.has_more())
         finally:
-            del passes.leased[self]
+            passes.end_leasing(self)
             worker.book.close_pass(self.opening, whole)
             worker.book.move([ticket for one in self.loading for ticket in one.tickets], Stage.VOID)
 
@@ -164,7 +164,7 @@ class LeasedPass:
         passes, worker, (series, number) = self.passes, self.worker, self.opening.key
         if worker.terms.worker or worker.left or not worker.terms.has_several or series > 0 or passes.running > 1:
             return False
-        is_named = passes.end is not None and self.opening.length is not None and (series == 0 or number == 0)
+        is_named = passes.cursor.end is not None and self.opening.length is not None and (series == 0 or number == 0)
         commits = worker.is_clocked or only_sends_gradients(worker.terms.method)
         return commits and worker.may_pause and (is_named or self.end == self.plan.stop)
 
@@ -198,8 +198,7 @@ class LeasedPass:
             self.worker.book.begin(ticket, self._share, indices)
         if place.key == self.opening.key:
             self.done = max(self.done, place.minibatch + 1)
-        if self.passes.running == 1:  # a pass inside of another one is an evaluation
-            self.passes.weight = self.weight
+        self.passes.weigh(self.weight)
         self._count(place)
         return True
 

@@ -19,14 +19,13 @@ from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
+from .cursor import NEAR, Cursor
 from .script_epoch import ScriptEpochs, script_epoch
 from .skips import Skips
 from .sources import Clones
 
 MAIN_EPOCH = "epoch of worker 0"
 """The name of a note with the first epoch whose end the main worker has not come to."""
-NEAR = 16
-"""Steps of the run that may pass between two of the main worker's, in the ordinary course of a run."""
 
 
 class PassPlan(NamedTuple):
@@ -54,7 +53,7 @@ class PassPlan(NamedTuple):
 
 
 class Passes:
-    """The passes of one replica."""
+    """The passes of one replica. Only its methods change its fields."""
 
     def __init__(
         self,
@@ -69,6 +68,7 @@ class Passes:
         """``alone``: the run has no host, and ends with this process."""
         self.worker, self.ranks, self.guard, self.model, self.alone = worker, ranks, guard, model, alone
         self.skips = skips
+        self.cursor = Cursor(max_steps)
         self.clones: Clones = weakref.WeakKeyDictionary()
         self.leased: dict[object, int] = {}
         """Passes over leased data that have not ended, with their numbers; the innermost last."""
@@ -78,48 +78,26 @@ class Passes:
         """Whether the last pass was over a data set, and not over numbers or a stream that may depend on the model."""
         self.ended = False
         """Whether a pass has ended since the last step."""
-        self.has_stepped = False
-        """Whether this process has taken a step."""
-        self.is_before_step = False
-        """Whether it has begun a minibatch since its last step."""
         self.completed = 0
         """Number of epochs that have ended, or of passes outside of epochs."""
         self.minibatches = 0
         """Number of minibatches that this worker has begun."""
-        self.position = 0
-        """The position of the last one among all minibatches of all passes in the run, from 1 on."""
         self.weight = 1.0
         """How much a step with the last minibatch counts, at most 1: see `resized_pass`."""
-        self.reached = 0
-        """The position at which the last complete pass has ended."""
         self.number = 0
         """The number of the last pass that the script has begun: its epoch, if it has one."""
-        self.max_steps = max_steps
-        """The position at which the training ends, if the script has set one."""
-        self.stepped = 0
-        """The `position` at the last step."""
-        self.origin = 0
-        """The position at which the script would begin if it were alone."""
-        self.end: int | None = None
-        """The position of the run's last step, once the worker has begun the pass that has it."""
-        self.next_training: tuple[Key, int] = (0, 0), 0
-        """The pass for training that the script is in, or that it will begin next, and the position before it."""
-        self.start = 0
-        """The position up to which all steps were taken before the run, according to a checkpoint."""
         self.share: Share | None = None
         """Of the last pass that has ended."""
-        self.keeps_last = False
-        """Whether the script needs the run's last minibatch at the main worker: see `Replica.every`."""
         self.has_plain_epochs = False
         """Whether the script cannot loop over `epochs`, because an integration numbers its passes."""
-        self.keeps_objects = False
-        """Whether the script has registered objects, which the run restores."""
         self.ahead_at: int | None = None
         """The step of a checkpoint that the script has loaded, if the run has not come to it."""
         self.before_pass: list[Callable[[int], None]] = []
         """Called with the number of a pass that begins."""
         self.before_minibatch: list[Callable[[int, int], None]] = []
         """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
+        self._keeps_last = False  # see `expect_intervals`
+        self._keeps_objects = False  # see `expect_objects`
         self._resumed: Done | None = None  # see `resume`
         self._is_outrun = False  # whether the run has left the pass of that checkpoint far behind
         self._script_epochs = ScriptEpochs()
@@ -129,8 +107,6 @@ class Passes:
         self._announced: Opening | None = None  # see `keep_last`
         self._notes: dict[str, str] = {}  # that this process has written or read
         self._joins = worker.joins  # see `remind_host`
-        self._lost_at = self._latest = 0  # the `position` at the last rejoin, and that of the last minibatch itself
-        self._lead = 0  # steps before `position` that are with other workers, and so not in this one's model
         self._first_epoch: int | None = None  # that the script has named
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
         self._logged = set[str]()
@@ -148,7 +124,7 @@ class Passes:
             first = max(resumed.number, epochs.start)  # other workers may have been in the epoch before or after
         elif first > epochs.start:
             text = f"the run is at epoch {first}, and this worker begins there"
-            if not self.keeps_objects:
+            if not self._keeps_objects:
                 text += "; the script's variables begin anew, unless it calls replica.register_for_checkpointing"
             self.warn_once("epoch", text)
             if first >= epochs.stop:  # its work is done without a step, and the run need not wait for it
@@ -180,50 +156,101 @@ class Passes:
 
     def resume(self, done: Done, run: Done, first: int, step: int, start: int) -> None:
         """Continue at the ``step`` of a checkpoint, in a pass that follows the position ``first``. The checkpoint has
-        ``done`` these minibatches, and all up to the position ``start``. The ``run`` may have done more."""
+        ``done`` these minibatches, and all up to the position ``start``. The ``run`` may have done more. If it has
+        done less, it keeps its own place."""
+        self.ahead_at = step if done.extent > run.extent else None
+        if self.ahead_at is not None:
+            self.warn_host("ahead", f"its checkpoint, of step {step}, is ahead of the run, which keeps its own place")
+            return
         beyond = run.minibatches - max(done.minibatches, (done.number + 1) * run.length)
         self._is_outrun = run.oldest > max(done.oldest, done.number + 1) or beyond > max(run.length // 2, NEAR)
-        self._resumed, self.next_training = done, ((done.series, done.number), first)
-        self.origin = self.position = self.stepped = step
-        self.reached, self.start = first, start
+        self._resumed = done
+        self.cursor.resume((done.series, done.number), first, step, start)
         self._counted = done.number if done.series == COUNTED else self._counted
+
+    @property
+    def position(self) -> int:
+        """The position of this worker's last minibatch among those of all passes in the run, from 1 on."""
+        return self.cursor.position
 
     @property
     def global_step(self) -> int:
         """See `Replica.global_step`."""
         if self.guard.unfinished is None and self._resumed is None:  # the script has no passes
             return self.worker.node.gradient * self.worker.terms.workers
-        return max(self.stepped, self.position - 1, self.reached)
+        return self.cursor.steps
 
     @property
     def is_at_limit(self) -> bool:
-        """Whether the run has taken `max_steps`."""
-        return self.max_steps is not None and self.global_step >= self.max_steps
+        """Whether the run has taken `Cursor.max_steps`."""
+        return self.cursor.max_steps is not None and self.global_step >= self.cursor.max_steps
 
     @property
     def is_at_end(self) -> bool:
         """Whether this worker has come to the run's last step."""
-        return self.is_at_limit or (self.end is not None and max(self.position, self.reached) >= self.end)
+        return self.is_at_limit or self.cursor.is_at_end
+
+    def enter(self, key: Key, has_fixed_data: bool) -> None:
+        """Record that the loop over a pass begins."""
+        self.running += 1
+        self.number = key[1]
+        self.has_fixed_data = has_fixed_data
 
     def note_beginning(self, key: Key, first: int, length: int | None, skip: int, is_whole_run: bool) -> None:
         """Record that a pass for training begins, with ``length`` minibatches after the position ``first``, of which it
         will ``skip`` some. ``is_whole_run``: outside of epochs, no other pass is expected."""
-        self.next_training = key, first
         if self.share is None and not self.minibatches and self._resumed is None:
             epoch = 0
             if key[0] >= 0:
                 epoch = key[1] if self._first_epoch is None else self._first_epoch
-            self.origin = first + skip - (key[1] - epoch) * (length or 0)
+            self.cursor.count_from(first + skip - (key[1] - epoch) * (length or 0))
         is_last = self.guard.epochs_left == 0 if self._current is not None else is_whole_run
-        end = None if length is None else first + length
-        if self.max_steps is not None and (end is None or self.max_steps <= end):
-            self.end = self.max_steps
-        else:
-            self.end = end if is_last else None
+        self.cursor.begin_pass(key, first, length, is_last)
+
+    def leave(self, key: Key, share: Share) -> None:
+        """Record that the loop over a pass is left, at its end or before, and that this worker has had ``share`` of it."""
+        self.running -= 1
+        self.share = share
+        if key[0] <= 0:  # not the second or a later pass of an epoch
+            self.completed = max(self.completed, key[1] + 1)
+
+    def show_end(self, has_trained: bool) -> None:
+        """After a complete pass, load the run's current model."""
+        with self.guard.driving():
+            self.model.show_shipped(ends_pass=not self.running, has_trained=has_trained)
+            self.ended = True
+
+    def take_ended(self) -> bool:
+        """After a step, return `ended` and clear it."""
+        ended = self.ended
+        self.ended = False
+        return ended
+
+    def begin_leasing(self, current: object, number: int) -> None:
+        self.leased[current] = number
+
+    def end_leasing(self, current: object) -> None:
+        del self.leased[current]
+
+    def weigh(self, weight: float) -> None:
+        """Set the `weight` of the minibatch that begins."""
+        if self.running == 1:  # a pass inside of another one is an evaluation
+            self.weight = weight
+
+    def expect_plain_epochs(self) -> None:
+        self.has_plain_epochs = True
+
+    def expect_objects(self) -> None:
+        """Record that the script has registered objects, which the run restores."""
+        self._keeps_objects = True
+
+    def expect_intervals(self) -> None:
+        """Record that the script needs the run's last minibatch at the main worker: see `Replica.every`."""
+        self._keeps_last = True
 
     def keep_last(self, opening: Opening | None) -> None:
-        """If the script `keeps_last`, and ``opening`` is the run's last pass, tell the host so, once."""
-        if not self.keeps_last or self.alone or self.worker.left or self.running != 1 or self.end is None:
+        """If the script has intervals, and ``opening`` is the run's last pass, tell the host so, once."""
+        if not self._keeps_last or self.alone or self.worker.left or self.running != 1 or self.cursor.end is None:
             return
         if opening is not None and self._announced != opening:
             self._announced = opening
@@ -294,7 +321,7 @@ class Passes:
 
     def first(self, plan: PassPlan) -> int:
         """The position before a pass that begins now, as far as this worker knows."""
-        return self.reached if plan.first is None else plan.first
+        return self.cursor.reached if plan.first is None else plan.first
 
     def count(self, lease: Lease, position: int, committed: int | None = None) -> None:
         """Count a minibatch that this worker begins at ``position``. ``committed`` is the position of the run's model."""
@@ -303,31 +330,27 @@ class Passes:
         for prepare in self.before_minibatch:
             prepare(lease.number, position - 1)
         self.minibatches += 1
-        self.is_before_step = True
-        self.position, self._latest = max(self.position, position), position
-        self._lead = 0 if committed is None else max(0, self.position - committed - self.worker.book.uncommitted)
-
-    def is_near(self, due: int, interval: int, step: int) -> bool:
-        """Whether the model at ``step`` may stand for that of the step ``due``, which is a multiple of ``interval``."""
-        return step - self._lead - due <= max(interval // 2, NEAR)
+        self.cursor.begin(position, None if committed is None else committed + self.worker.book.uncommitted)
 
     def steps_to_repeat(self) -> float:
         """How far the run may be behind `position`, because it went back while this worker was cut off."""
         if not self.running or self.worker.left:
             return 0
-        return math.inf if self._joins != self.worker.joins else max(0, self._lost_at - self._latest)
+        return math.inf if self._joins != self.worker.joins else self.cursor.setback
 
     def remind_host(self) -> None:
         """After the worker has joined again, repeat what a host that has gone back to a snapshot may not know."""
         if self._joins != self.worker.joins:
-            self._joins, self._announced, self._lost_at = self.worker.joins, None, self.position
+            self._joins = self.worker.joins
+            self._announced = None
+            self.cursor.rejoin()
             for name, text in self._notes.items():
                 self.request(note_request(name, text, keeps_earlier=True))
 
     def note_step(self) -> None:
         """Record that the worker has taken a step."""
         self.guard.stepped()
-        self.has_stepped, self.is_before_step, self.stepped = True, False, self.position
+        self.cursor.step()
 
     def note(self, name: str, text: str | None = None) -> str:
         """The run's note of this ``name``, after it was set to ``text`` if there is one: see `protocol.accounts.notes`."""

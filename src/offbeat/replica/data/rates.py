@@ -129,7 +129,7 @@ class RunRates:
     def _watch_count(self, is_set: bool) -> None:
         """Warn if the rates that the script sets follow its own count. ``is_set``: it has set one since its last step."""
         # the position never goes back, so it says nothing about a minibatch that lies before one of an earlier step
-        is_in_order = self.passes.position > self.passes.stepped
+        is_in_order = self.passes.position > self.passes.cursor.stepped
         if not (is_set and is_in_order and self._seen and self.passes.running):
             self._own_count.forget()
         elif self._own_count.is_shown_by(self.passes.position, self._seen[0]):

@@ -161,7 +161,11 @@ class Schedulers:
         self._find_loaded()
         for due in self._dues:
             due.before_minibatch(passes, minibatches)
-            if due.is_past_end(minibatches) and self.passes.max_steps is None and self.passes.worker.terms.has_several:
+            if (
+                due.is_past_end(minibatches)
+                and self.passes.cursor.max_steps is None
+                and self.passes.worker.terms.has_several
+            ):
                 self.passes.warn_host("past its end", PAST_END.format(type(due.scheduler).__name__, minibatches))
         self.rates.before_minibatch(passes)
 
@@ -202,7 +206,7 @@ class StepsDue:
             unit, due = self.unit, 0
         elif passes.completed:
             unit, due = "pass", self._after_pass()
-        elif not passes.has_stepped:  # the script calls it at the beginning of each epoch
+        elif not passes.cursor.has_stepped:  # the script calls it at the beginning of each epoch
             unit, due = self.unit, steps_taken(self.scheduler) + 1
         else:
             unit, due = "call", steps_taken(self.scheduler) + passes.worker.terms.workers

@@ -80,8 +80,8 @@ class Shard(Generic[T]):
     def _training_plan(self) -> PassPlan:
         """The plan of a pass for training, within the steps that the script has set for the run."""
         passes, plan = self._passes, self._plan
-        stop = passes.max_steps if self._is_watched else plan.stop
-        return plan._replace(start=max(plan.start, passes.start), stop=stop)
+        stop = passes.cursor.max_steps if self._is_watched else plan.stop
+        return plan._replace(start=max(plan.start, passes.cursor.start), stop=stop)
 
     def _pass(self, key: Key, skip: int) -> Generator[T]:
         """This worker's items of one pass, of which the first ``skip`` are left out."""
@@ -101,9 +101,7 @@ class Shard(Generic[T]):
         is_training, share = key[0] <= 0 and not passes.running, Share(key)
         plan = self._training_plan() if is_training else self._plan._replace(is_whole_run=False)
         steps = guard.steps
-        passes.running += 1
-        passes.number = key[1]
-        passes.has_fixed_data = isinstance(source, DataSource) and not isinstance(self._data, range)
+        passes.enter(key, has_fixed_data=isinstance(source, DataSource) and not isinstance(self._data, range))
         try:
             current: LeasedPass | StreamedPass
             if isinstance(source, StreamSource) and passes.worker.terms.has_invitation and passes.ranks.size == 1:
@@ -127,22 +125,16 @@ class Shard(Generic[T]):
                         yield item
                     model.recover()  # first, so that the pass has the minibatches that are to be repeated
         finally:
-            passes.running -= 1
-            passes.share = share
+            passes.leave(key, share)
             if is_training and passes.is_at_limit:  # also if the script has left the loop itself
                 guard.unfinished, guard.epochs_left = False, 0
-            if key[0] <= 0:  # not the second or a later pass of an epoch
-                passes.completed = max(passes.completed, key[1] + 1)
         share.whole = current.end - current.first - skip
         if key[0] <= 0:
-            passes.reached = current.end
-        if is_training and not (plan.is_whole_run or current.end == plan.stop):
-            passes.next_training = (key[0], key[1] + 1), current.end
+            goes_on = is_training and not (plan.is_whole_run or current.end == plan.stop)
+            passes.cursor.end_pass(current.end, (key[0], key[1] + 1) if goes_on else None)
         if state is not None:
             state.end()
-        with guard.driving():
-            model.show_shipped(ends_pass=not passes.running, has_trained=guard.steps > steps)
-            passes.ended = True
+        passes.show_end(has_trained=guard.steps > steps)
         guard.unfinished = False
 
 

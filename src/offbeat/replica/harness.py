@@ -1,0 +1,207 @@
+"""`Harness`: all that an integration may do with a replica beyond what a script may.
+
+A library owns its loop, its schedulers and its checkpoints, so it needs more than the public methods. No other class
+reaches into a replica, and a test keeps the integrations away from its parts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..runtime.protocol.accounts.done import Tally
+from ..runtime.protocol.accounts.requests import AskTally
+from .data.passes import PassPlan
+from .data.schedulers import StepsDue
+from .data.shard import Shard
+from .replica import Replica
+
+
+class Harness:
+    """Lets the loop of a library drive a ``replica``."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self._worker = replica.worker
+        self._passes = replica.passes
+        self._cursor = replica.passes.cursor
+        self._passes.expect_plain_epochs()
+
+    # the run
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the script was started without a launcher."""
+        return self._passes.alone
+
+    @property
+    def has_several(self) -> bool:
+        """Whether the run has other workers, or may get some."""
+        return self._worker.terms.has_several
+
+    @property
+    def has_left(self) -> bool:
+        return self._worker.left
+
+    @property
+    def method_name(self) -> str:
+        return self._worker.terms.method.name
+
+    @property
+    def earlier_steps(self) -> int:
+        """The steps that this worker had taken when it joined: none, unless it was restarted."""
+        return self._worker.terms.step
+
+    def run_epoch(self, count: int = 0) -> int:
+        """Ask for the epoch that the run is in. ``count`` is how many there will be, 0 if unknown."""
+        return self._passes.run_epoch(count)
+
+    def stopped(self) -> bool:
+        """Ask whether a worker has ended the run for all workers."""
+        return self._passes.stopped()
+
+    def note(self, name: str, text: str | None = None) -> str:
+        """The run's note of this ``name``, after it was set to ``text`` if there is one."""
+        return self._passes.note(name, text)
+
+    def first_note(self, name: str, text: str | None) -> str:
+        """As `note`, but a text that the run has already stays."""
+        return self._passes.first_note(name, text)
+
+    def warn_once(self, kind: str, text: str) -> None:
+        """Log ``text``, unless a warning of this ``kind`` was logged before."""
+        self._passes.warn_once(kind, text)
+
+    def warn_host(self, kind: str, text: str) -> None:
+        """`warn_once` about this worker, which ``text`` calls "it", also on the host's terminal."""
+        self._passes.warn_host(kind, text)
+
+    # the position
+
+    @property
+    def position(self) -> int:
+        """The number of the present step in the run, from 1 on."""
+        return self._cursor.position
+
+    @property
+    def max_steps(self) -> int | None:
+        return self._cursor.max_steps
+
+    @property
+    def is_checkpoint_ahead(self) -> bool:
+        """Whether `Replica.load_data_state` has had no effect, because the run has not come that far."""
+        return self._passes.ahead_at is not None
+
+    def is_near(self, due: int, interval: int, step: int) -> bool:
+        """See `Cursor.is_near`."""
+        return self._cursor.is_near(due, interval, step)
+
+    def count_from(self, origin: int) -> None:
+        """Let `Replica.every` begin after the step ``origin``."""
+        self._cursor.count_from(origin)
+
+    def stop_at(self, max_steps: int | None) -> None:
+        self._cursor.stop_at(max_steps)
+
+    # passes
+
+    def shard(self, loader: Iterable[Any], epoch: int, accumulate: int, plan: PassPlan) -> Shard[list[Any]]:
+        """As `Replica.shard`, with the library's ``plan``."""
+        return Shard(self._passes, self.replica, loader, epoch, accumulate, plan=plan)
+
+    @property
+    def is_in_pass(self) -> bool:
+        return self._passes.running > 0
+
+    def reach_end(self, end: int) -> None:
+        """Count the others' last steps of a pass, up to the position ``end``, before the loop over it has ended."""
+        self._cursor.skip_to(end)
+        self._cursor.end_pass(end)
+
+    def leave_loop(self, is_over: bool) -> None:
+        """Record that the script has left its loop, perhaps by ``break``. If it ends now without an error, it is done,
+        provided that the training ``is_over`` or lacks no step to `max_steps`."""
+        guard = self._passes.guard
+        guard.unfinished = False
+        guard.epochs_left = int(not is_over and self.replica.global_step < (self.max_steps or 0))
+
+    def repeat_epoch(self) -> None:
+        """Let the next pass of the present epoch be its first one again."""
+        self._passes.repeat_epoch()
+
+    @property
+    def is_shipped(self) -> bool:
+        """Whether the model has the parameters of the run's current model."""
+        return self._passes.model.shipped
+
+    def show_shipped(self) -> None:
+        """Load the run's current model, as the end of a pass does."""
+        with self._passes.guard.driving():
+            self._passes.model.show_shipped(ends_pass=True)
+
+    # steps
+
+    def act_as_plain_optimizer(self) -> None:
+        """Let the library unscale, clip, skip and clear gradients as it does for its own optimizer."""
+        self.replica._step_supports_amp_scaling = False
+        self.replica._stepper.leaves_gradients = True
+
+    def report_skipped_step(self, loss: Tensor | None = None) -> None:
+        """Take the step that a library's scaler has skipped, with no update. The replica then judges whether that was an
+        ordinary overflow, or whether another worker must train the minibatch."""
+        if not self.is_alone:
+            self.replica.found_inf = torch.ones(())
+            try:
+                self.replica.step(loss)
+            finally:
+                del self.replica.found_inf
+
+    def exchange(self, scaled: Sequence[Tensor]) -> None:
+        """Pass on the steps of several optimizers. ``scaled`` are their losses if a scaler may have skipped them. These
+        may be the losses of rivals, so they are reported only if no optimizer has stepped."""
+        if scaled and self.replica._binding.monitor.seen is None and not self.is_alone:
+            self.report_skipped_step(torch.stack(list(scaled)).sum())
+        else:
+            self.replica.exchange()
+
+    def add_work(self, tokens: float = 0.0, operations: float = 0.0) -> None:
+        """Add a minibatch of this worker to the run's totals, before its step."""
+        if (tokens or operations) and self.has_several:
+            self._worker.report.work.append((float(tokens), float(operations)))
+
+    @property
+    def others(self) -> Tally:
+        """The totals of the other workers, as of the host's last reply."""
+        return self._worker.others
+
+    def tallies(self) -> tuple[Tally, Tally]:
+        """Ask for the totals of this worker, and those of the others."""
+        answer = self._passes.request(AskTally())
+        return answer.tally, answer.bulletin.others
+
+    # optimizers and schedulers
+
+    def restore_optimizers(self, since: int) -> None:
+        """Load the states that this worker has kept on its disk again, unless they are older than the step ``since``."""
+        restored = self.replica._restored
+        if restored is not None and restored >= since:
+            self.replica._restore_optimizers()
+
+    def share_groups(self) -> None:
+        """Follow an optimizer whose ``load_state_dict`` has replaced its groups."""
+        self.replica._share_groups()
+
+    def report_unknown_schedulers(self) -> None:
+        """Warn of a scheduler that steps within a pass, and that does not follow the run."""
+        self.replica._rates.reports = True
+
+    def follow(self, scheduler: Any, due: Callable[[], int]) -> None:
+        """Let ``scheduler.step()`` advance it to ``due()`` steps."""
+        self.replica._schedulers.follow(scheduler, due)
+
+    def steps_due(self, scheduler: Any, name: str) -> StepsDue:
+        """The count for `follow` if the script steps ``scheduler`` by hand. The run knows it by its ``name``."""
+        return self.replica._schedulers.steps_due(scheduler, name)
