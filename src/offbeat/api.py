@@ -2,6 +2,7 @@
 
 from . import methods, tasks
 from .auto.choice import Automatic
+from .core.accumulated import Accumulated
 from .core.descent import SGD, Adam, AdamW, Rule
 from .core.fragments import Contiguous, Fragmentation, Fragments
 from .core.gossip import AveragingGossipMethod, GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
@@ -31,6 +32,7 @@ from .errors import Deadlock, Diverged, Failure, LinkLost, WorkerLost
 from .experiment import Comparison, Grid, compare, rerun
 from .replica.first import main_process_first
 from .replica.replica import Replica
+from .replica.sharing.micro_batches import MicroBatches
 from .simulator import presets
 from .simulator.chips import Chips
 from .simulator.cluster import Cluster, Crash, Join, Leave
@@ -46,6 +48,7 @@ from .trace import Event, Incident, Trace
 
 __all__ = [
     "SGD",
+    "Accumulated",
     "Adam",
     "AdamW",
     "Alone",
@@ -88,6 +91,7 @@ __all__ = [
     "Machines",
     "Master",
     "Method",
+    "MicroBatches",
     "Mixing",
     "MultiStep",
     "Network",

@@ -22,8 +22,9 @@ LISTED = 8
 """Largest number of workers that a sentence lists."""
 FIGURES = ("relative_work", "mean_waiting", "max_waiting", "mean_gain", "last_gain")
 """The names that `Throughput.figures` may have."""
-MARKS = ("overdue", "gain")
-"""The figures of a step that show an exchange during the next one: a reply is overdue, or its round has ended."""
+MARKS = ("overdue", "gain", "spared")
+"""The figures of a step that show an exchange during the next one (a reply is overdue, or its round has ended), and the
+seconds that helpers have spared its worker."""
 
 
 @dataclass(slots=True)
@@ -61,6 +62,7 @@ class WorkerTimes:
     timed: Durations = field(default_factory=Durations)
     undisturbed: Durations = field(default_factory=Durations)  # those of them in which no reply was due
     awaits: bool = False  # whether one was due after the last step, and so in the next one
+    computed: float = 0.0  # seconds; less than those of `timed` if it had helpers
     waited: float = 0.0
     wall: float = 0.0  # seconds between readings of its load
     queued: float = 0.0  # those of them for which it had no core
@@ -70,11 +72,6 @@ class WorkerTimes:
     def steps(self) -> int:
         """The number of timed steps."""
         return self.timed.count
-
-    @property
-    def computed(self) -> float:
-        """Their seconds."""
-        return self.timed.seconds
 
     @property
     def waiting(self) -> float:
@@ -91,7 +88,7 @@ class WorkerTimes:
             return math.nan, math.nan
         step = self.timed.usual()
         alone = min(step, self.undisturbed.usual()) if self.undisturbed.count >= ENOUGH else step
-        return alone, max(0.0, self.computed - self.steps * step)
+        return alone, max(0.0, self.timed.seconds - self.steps * step)
 
 
 class Names(dict[int, str]):
@@ -127,6 +124,7 @@ class Throughput:
         self.round: dict[str, float] = {}
         """``gain``, ``size``, ``round``, ``bits`` and ``exchange`` of the last message that had them."""
         self._gains, self._messages = 0.0, 0
+        self._shared = 0  # timed steps with helpers
         self._elapsed: dict[int, float] = {}
         """For each worker that trains: the seconds from the end of its first step to that of its last one."""
         self._before = 0.0  # seconds of training before the last time without any worker
@@ -141,9 +139,14 @@ class Throughput:
         if worker not in self._elapsed:
             self._elapsed[worker] = 0.0
         elif 0 < compute < math.inf and 0 <= waited < math.inf:
-            pace.timed.add(compute)
+            alone = compute
+            if (spared := extra.get("spared")) is not None and -compute < spared < math.inf:
+                alone += spared
+                self._shared += 1
+            pace.timed.add(alone)
             if not (is_overdue or pace.awaits):
-                pace.undisturbed.add(compute)
+                pace.undisturbed.add(alone)
+            pace.computed += compute
             pace.waited += waited
             self._elapsed[worker] += compute + waited
         pace.awaits = is_overdue or ends_round
@@ -184,6 +187,11 @@ class Throughput:
         """The share of its time for which each worker has waited, if it is known."""
         return {number: pace.waiting for number, pace in sorted(self.workers.items()) if pace.steps}
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether one worker has taken all steps, with helpers. The throughput is then the speed-up."""
+        return self._shared > 0 and len(self.workers) == 1
+
     def _usual(self) -> dict[int, tuple[float, float]]:
         """`WorkerTimes.usual` of the workers that have taken enough steps."""
         enough = max(1, min(ENOUGH, max((pace.steps for pace in self.workers.values()), default=0)))
@@ -212,7 +220,9 @@ class Throughput:
         if "relative_work" in figures:
             said["throughput"] = (
                 f"{times(figures['relative_work'])} times",
-                "the gradients per second of the fastest worker alone (not a speed-up at equal loss)",
+                "the steps per second of the fastest worker alone (with shared steps, that is the speed-up)"
+                if self.is_shared
+                else "the gradients per second of the fastest worker alone (not a speed-up at equal loss)",
             )
         if shares:
             each = ", ".join(f"{names[number]}: {percent(share)}" for number, share in shares.items())
@@ -221,7 +231,7 @@ class Throughput:
                 each = f"from {percent(shares[least])} of {names[least]} to {percent(shares[most])} of {names[most]}"
             whose = f"of a worker's time on average ({each})" if len(shares) > 1 else "of the worker's time"
             said["waiting"] = percent(figures["mean_waiting"]), whose
-        if last := self.round:
+        if (last := self.round) and not self.is_shared:
             more = [f"gain {times(last['gain'])} from {times(last['size'])} times its steps"]
             more += [f"{last['round']:.3g} s"] if "round" in last else []
             more += [f"{last['bits']:.3g} bits per parameter"] if "bits" in last else []

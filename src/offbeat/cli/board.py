@@ -65,6 +65,8 @@ def worker_lines(status: RunStatus) -> list[WorkerLine]:
 def _speed(worker: Mapping[str, Any]) -> str:
     if worker["seen"] > SILENT:
         return f"silent for {worker['seen']:.0f} s"
+    if worker.get("helps"):
+        return "helps"
     return f"{rate:,.{1 if rate >= 1 else 3}f}/s" if (rate := worker["rate"]) > 0 else "-"
 
 

@@ -16,6 +16,7 @@ from tyro.conf import arg
 
 from .._base.log import STAMPED, Lines, lines_to
 from .._base.token import read_token
+from ..auto.sharing.choice import Wish
 from ..core.values import refuse, require, require_count
 from ..experiment import warmed
 from ..names import load, method_of
@@ -83,6 +84,9 @@ class LaunchCommand(Command):
     trainer: bool = False
     """Distribute the Hugging Face Trainer of a program that has no line for offbeat. The program may then also be an
     installed command, as in --trainer trl sft --config sft.yaml."""
+    share_steps: Wish = "auto"
+    """Whether the workers share the micro-batches of each step, in a program that accumulates gradients. That gives the
+    model of one machine. With auto, they take whole steps and add their updates if the links are too slow."""
     invite: bool = False
     """Let other machines join the run: print an invitation for `offbeat join`, and give each local worker its own GPU.
     Connections are encrypted. The invitation stays valid when the run is resumed."""
@@ -218,7 +222,19 @@ class LaunchCommand(Command):
         from .on_ray import connect, train
 
         with usage_errors():
-            for name in ("shards", "ranks", "page", "track", "seed", "timeout", "transport", "relay", "show", "memory"):
+            for name in (
+                "shards",
+                "ranks",
+                "page",
+                "track",
+                "seed",
+                "timeout",
+                "transport",
+                "relay",
+                "show",
+                "memory",
+                "share_steps",
+            ):
                 default = getattr(type(self), name)
                 require(self, name, getattr(self, name) == default, "is not supported with --on ray")
             if not self.script:
@@ -408,6 +424,7 @@ class LaunchCommand(Command):
         modules = ["--import", *self.imports] if self.imports else []
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
         variables |= {"OFFBEAT_IMPORT": " ".join(self.imports)} if self.imports else {}
+        variables |= {} if self.share_steps == "auto" else {"OFFBEAT_SHARE_STEPS": self.share_steps}
         if self.imports and self.script and self.script[0] != "-m":  # the server finds modules beside the script, too
             folder = str(Path(self.script[0]).resolve().parent)
             variables["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, os.environ.get("PYTHONPATH", ""))))
@@ -422,6 +439,7 @@ class LaunchCommand(Command):
             variables = trainer_variables(variables) if self.trainer else variables
         else:
             require(self, "ranks", self.ranks == 1, "only the workers of a script can have more than one")
+            require(self, "share_steps", self.share_steps != "always", "only the steps of a script can be shared")
             task = replace(self.data, seed=self.seed)
             task.x0()  # raises errors about its data before any process starts
             worker = [*offbeat, "worker", "--task", repr(task), *modules]

@@ -91,6 +91,11 @@ class ClockedMethod(ServerMethod):
     gated = timed = differences = hands_in = True
     late = 1
 
+    @property
+    def most_bits(self) -> float | None:
+        """A user's limit for the bits of a parameter in a message."""
+        return None
+
     def admit_near(self, s: Any) -> tuple[Any, Any, Any]:
         """`admit` for a worker that shares memory with the server, so that the size of its messages hardly matters."""
         return self.admit(s)
@@ -141,6 +146,19 @@ class ClockedMethod(ServerMethod):
     def is_flushed(self, w: Any) -> bool:
         """Whether the worker has nothing left to send. One that leaves sends messages until then: see `parting`."""
         return self.is_sent(w)
+
+    @abstractmethod
+    def leading(self, w: Any, codec: int | None) -> Any:
+        """The state of a lone worker whose model helpers follow: see `auto.sharing`. It sends only when it is `hurried`,
+        and with this ``codec``. None: nobody follows it."""
+
+    @abstractmethod
+    def relaying(self, s: Any, relays: bool) -> Any:
+        """The shared state of a server that publishes such a worker's moves as they come, if it ``relays``."""
+
+    @abstractmethod
+    def following(self, w: Any, reply: Message) -> Any:
+        """The state of a helper with the model of a `completed` first ``reply``. It takes no step from there."""
 
     @abstractmethod
     def may_stand_by(self, w: Any) -> bool:

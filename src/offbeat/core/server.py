@@ -134,6 +134,11 @@ class ParameterServer:
         self.clock[worker] = min(self.clock.values(), default=0) if self.method.gated else 0
         return reply if held is None else self.method.shortened(self.state, reply, held)
 
+    def model_since(self, held: int | None) -> Message:
+        """The reply of `join`, for a worker that only reads the model."""
+        reply = self.method.admit(self.state)[2]
+        return reply if held is None else self.method.shortened(self.state, reply, held)
+
     def leave(self, worker: int) -> dict[int, Message]:
         """Remove ``worker``. Returns the replies that may be sent as a result, like `visit`."""
         self.state = self._advanced(self.method.leave(self.state, self.own.pop(worker)))

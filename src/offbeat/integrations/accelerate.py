@@ -46,8 +46,8 @@ class Accelerator(accelerate.Accelerator):
 
     Without a launcher it trains exactly as accelerate's class does, and only counts the steps. With one:
 
-    - *Data.* A loop over the training loader gets this worker's share of the minibatches, and those of one step stay
-      together. Other loaders stay whole, so ``gather_for_metrics`` is right at each worker.
+    - *Data.* A loop over the training loader gets this worker's share of the minibatches, as whole steps or as
+      parts of shared ones. Other loaders stay whole, so ``gather_for_metrics`` is right at each worker.
     - *Steps.* `global_step`, `max_steps`, `every` and prepared schedulers count the steps of all workers together.
     - *Worker 0* is the main process. Only it saves states and has trackers. Every ``process_index`` is 0.
     - *End.* After the step `max_steps`, or else in ``end_training``, each worker waits for the others and gets the
@@ -143,6 +143,20 @@ class Accelerator(accelerate.Accelerator):
         covered = recursively_apply(lambda part: self._offbeat.reduced(part, reduction), tensor)
         return super().reduce(covered, reduction, scale)
 
+    @property
+    def step_loss(self) -> float:
+        """The mean of the losses that ``backward`` has had for the last optimizer step; nan before the first one.
+
+        Log it in place of a sum over micro-batches. If the workers share a step, the script's loop sees only some of
+        these, while at the main worker this mean covers all.
+        """
+        return self._offbeat.read_step_loss()
+
+    def backward(self, loss: Any, **kwargs: Any) -> None:
+        """As in accelerate."""
+        self._offbeat.add_loss(loss)
+        super().backward(loss, **kwargs)
+
     def prepare_optimizer(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         """As in accelerate."""
         prepared = extend(super().prepare_optimizer(optimizer, *args, **kwargs), _Optimizer)
@@ -232,8 +246,8 @@ class _Worker(AcceleratorBase):
             yield
 
     def backward(self, loss: Any, **kwargs: Any) -> None:
-        self._offbeat.add_loss(loss)
         super().backward(loss, **kwargs)
+        self._offbeat.after_backward()
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         prepared = super().prepare_scheduler(scheduler)

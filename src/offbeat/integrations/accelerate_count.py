@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
 from torch import Tensor
 
 
@@ -18,6 +20,8 @@ class StepCount:
         self._listed = self._origin = 0  # the step at the last call of `new_steps`, and that of a loaded checkpoint
         self._stepped = set[int]()  # the optimizers of the last step
         self._asked: dict[int, int] = {}  # by interval: the step at the last call of `every`
+        self._losses: list[Tensor] = []  # since the last step
+        self._step_loss: Tensor | None = None  # their mean at that step
 
     @property
     def global_step(self) -> int:
@@ -47,10 +51,28 @@ class StepCount:
         last, self._listed = self._listed, self.accelerator.global_step
         return range(last + 1, self._listed + 1)
 
+    def add_loss(self, loss: Tensor) -> None:
+        """Record a call of ``backward``."""
+        if loss.numel() == 1:
+            self._losses.append(loss.detach().float().reshape(()))
+
+    def read_step_loss(self) -> float:
+        """See `Accelerator.step_loss`."""
+        return math.nan if self._step_loss is None else float(self._step_loss)
+
+    def _mean_loss(self) -> Tensor | None:
+        return torch.stack(self._losses).mean() if self._losses else None
+
+    def _close_losses(self) -> None:
+        if self._losses:
+            self._step_loss = self._mean_loss()
+        self._losses = []
+
     def step(self, optimizer: Any, own_step: Callable[..., None], closure: Any) -> None:
         """Let a prepared ``optimizer`` take its ``own_step``. Optimizers that follow each other take one step of the
         training."""
         own_step(closure)
+        self._close_losses()
         if id(optimizer) in self._stepped or not self._stepped:
             self.steps, self._stepped = None if self.steps is None else self.steps + 1, set()
         self._stepped.add(id(optimizer))

@@ -29,6 +29,7 @@ from ..replica.harness import Harness
 from ..replica.replica import Replica
 from ..runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from .accelerate_count import StepCount
+from .accelerate_sharing import OWN_LOSS, StepFeed
 from .trainers import DATA_STATE, Steps, harness_of, noted, run_identity
 
 PLACE = "place of the loaded checkpoint"
@@ -157,15 +158,17 @@ class AccelerateTraining(StepCount):
         self._joined_in: int | None = None  # the run's epoch at the first loop
         self._steps: Steps | None = None  # of the present pass
         self._loader: Any = None  # of that pass
-        self._losses: list[Tensor] = []  # since the last step
+        self._feed: StepFeed | None = None  # of the present step
+        self._is_helped = False  # whether another worker has computed a micro-batch of its steps
+        self._knows_step_loss = False  # whether the script reads it
         self._minibatches = 0  # with a gradient since the last step
-        self._is_new = self._ends_step = self._has_stepped = False  # about the present minibatch
+        self._is_new = self._has_stepped = False  # about the present minibatch
         self._gradients = self._taken = self._irregular = self._empty = 0  # counts of this process
         self._has_intervals = self._has_epochs = False  # whether the script calls `every`, and `epochs`
         self._has_effects = False  # whether it does anything between two passes that the accelerator sees
         self._is_unseen = False  # whether a step was taken since the last call of `every`
         self._may_skip = False  # whether it may skip minibatches of its next pass by itself, after loading a checkpoint
-        self._own = self._whole = 0  # steps of the last pass: this worker's, and those of all
+        self._own = self._whole = 0.0  # steps of the last pass: this worker's, and those of all
         self._is_summed = self._has_evaluated = False  # since that pass
         self._fillers = 0  # minibatches after the end of the training: see `CYCLING`
         self._is_last = self._is_broken = self._is_over = False
@@ -242,6 +245,10 @@ class AccelerateTraining(StepCount):
         accelerator.replica = replica = self.harness.replica
         self._identity = run_identity(self.harness)
         self.harness.report_unknown_schedulers()
+        replica.share_steps(accelerator.scaler)
+        self.harness.give_out_jobs(False)
+        if len(optimizers) > 1:
+            self.harness.keep_whole_steps("the script has several optimizers")
         for prepared in accelerator._schedulers:
             replica.schedule(prepared.scheduler)
         if accelerator.max_steps is None and replica.main and self.harness.has_several:
@@ -383,18 +390,22 @@ class AccelerateTraining(StepCount):
             harness.warn_host("repeats", REPEATS.format(self._joined_in))
         elif not self._has_epochs and self._has_effects and replica.main:
             harness.warn_host("repeats", WILL_REPEAT)
-        plan = PassPlan(None if length is None else self._first, start, stop, set_epoch=prepared.set_epoch)
+        plan = PassPlan(
+            None if length is None else self._first, start, stop, set_epoch=prepared.set_epoch, needs_step=True
+        )
         steps = self._steps = Steps(harness, prepared.base_dataloader, self._number, size, plan)
         self._loader, self.is_behind, self._is_broken = prepared, self._number < self._joined_in, True
         gradients, count = self._gradients, 0
         self._own, self._whole, self._is_summed, self._has_evaluated = 0, 0, False, False
         try:
             for step in steps:
-                accelerator.step = size - len(step)  # so that `accumulate` also ends a short step
-                for k, minibatch in enumerate(step, 1):
+                self._feed = StepFeed(accelerator, self.harness, step)
+                for minibatch in self._feed:
                     if prepared.device is not None:
                         minibatch = send_to_device(minibatch, prepared.device, accelerator.non_blocking)  # type: ignore[no-untyped-call]
-                    self._is_new, self._ends_step, self._has_stepped, count = True, k == len(step), False, count + 1
+                    self._is_new = True
+                    self._has_stepped = False
+                    count += 1
                     self.has_read_length = False
                     yield minibatch
                     while self._gradients == gradients and (skipped := skipped - 1) > 0:
@@ -458,10 +469,24 @@ class AccelerateTraining(StepCount):
             self.end_if_due()
 
     def add_loss(self, loss: Tensor) -> None:
-        """Record a call of ``backward``."""
         self._gradients, self._minibatches, self._is_new = self._gradients + 1, self._minibatches + self._is_new, False
-        if self._steps is not None and loss.numel() == 1:
-            self._losses.append(loss.detach().float().reshape(()))
+        if self._steps is not None and self._feed is not None and loss.numel() == 1:
+            super().add_loss(loss)
+            self._feed.step.record(loss=loss)
+
+    def after_backward(self) -> None:
+        if self._steps is not None and self._feed is not None:
+            self._feed.after_backward(is_accumulating=self._depth > 0)
+
+    def read_step_loss(self) -> float:
+        self._knows_step_loss = True
+        return super().read_step_loss()
+
+    def _mean_loss(self) -> Tensor | None:
+        if self._feed is None or not (received := self._feed.step.part.received["loss"]):
+            return super()._mean_loss()
+        self._is_helped = True
+        return torch.tensor(self._feed.step.total("loss") / (len(self._losses) + len(received)))
 
     def step(self, optimizer: Any, own_step: Callable[..., None], closure: Any) -> None:
         """Take the step of a prepared ``optimizer``, which accelerate would take by ``own_step``."""
@@ -477,7 +502,7 @@ class AccelerateTraining(StepCount):
             if len(self._stepped) == len(optimizers):
                 self._exchange()
             return
-        loss = closure or (torch.stack(self._losses).mean() if self._losses else None)
+        loss = closure or self._mean_loss()
         if (scaler := optimizer.scaler) is None:
             replica.step(loss)
         else:
@@ -490,13 +515,19 @@ class AccelerateTraining(StepCount):
     def _check_step(self) -> None:
         """Raise ``ValueError`` if the run cannot share or count the script's steps."""
         size, beside = self.accelerator.gradient_accumulation_steps, self._beside
-        if self._steps is None or self._is_over or any(loader is self._loader for loader in beside):
+        if (
+            self._steps is None
+            or self._feed is None
+            or self._is_over
+            or any(loader is self._loader for loader in beside)
+        ):
             raise ValueError(NOT_SHARED)
         count, self._minibatches = self._minibatches, 0
         if count:
             self._irregular = self._irregular + 1 if count > size else 0
-        if self._irregular >= HABIT or not self._ends_step:
+        if self._irregular >= HABIT or not self._feed.is_last:
             raise ValueError(ACCUMULATES.format(count, size))
+        self._feed.before_step()
         if self.replica is not None and not all(map(_shuffles, beside)):
             self.harness.warn_host(
                 "beside",
@@ -511,7 +542,10 @@ class AccelerateTraining(StepCount):
 
     def _after_step(self) -> None:
         assert self.replica is not None
-        self._losses, self._taken, self._own = [], self._taken + 1, self._own + 1
+        assert self._feed is not None
+        self._close_losses()
+        self._taken += 1
+        self._own += self._feed.step.part.taken / len(self._feed.step)
         self._has_stepped = self._is_unseen = True
         self.steps, self.is_step_open = self.replica.global_step, not self._depth
         if self._steps is not None and not self._steps.has_more():
@@ -560,6 +594,8 @@ class AccelerateTraining(StepCount):
         self._has_effects |= self._is_between_passes
 
     def note_log(self) -> None:
+        if self._is_helped and not (self._knows_step_loss or self._is_between_passes):
+            self.harness.warn_host("own loss", OWN_LOSS)
         self.note_effect()
         if self.has_read_length and not self._is_summed:
             self._warn_of_own_share("reads len(loader) and logs")
@@ -581,7 +617,9 @@ class AccelerateTraining(StepCount):
             return replica.reduce(value)
         if not 0 < self._own < self._whole:
             return value
-        text = f"the result of reduce after the last epoch is an estimate from its {self._own} of {self._whole} steps"
+        text = (
+            f"the result of reduce after the last epoch is an estimate from its {self._own:g} of {self._whole:g} steps"
+        )
         self.harness.warn_host("estimate", f"{text}, because the run is over")
         estimate = value * (self._whole / self._own)
         return estimate if value.is_floating_point() else estimate.round().to(value.dtype)

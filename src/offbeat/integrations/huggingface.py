@@ -33,6 +33,7 @@ from ..replica.data.sources import inner_loader
 from ..replica.first import main_process_first
 from ..replica.joining import ONE_MODEL
 from ..replica.replica import Replica
+from ..replica.sharing.micro_batches import MicroBatches
 from ..runtime.rendezvous import Rendezvous
 from .huggingface_checkpoints import (
     RunCheckpoints,
@@ -40,6 +41,7 @@ from .huggingface_checkpoints import (
     saved_step,
 )
 from .huggingface_flow import RunHandler
+from .huggingface_sharing import SharedStep, obstacle
 from .trainers import DATA_STATE, Steps, extend
 
 try:
@@ -83,6 +85,8 @@ def distribute(
       settings, or with only its learning rate if the other settings do not apply.
     - *Steps.* Epochs, ``max_steps``, the learning rate schedule, ``global_step``, and the intervals for logging,
       evaluating and saving count the steps of all workers together.
+    - *Accumulation.* In the automatic mode, the workers share the micro-batches of each step if their links are fast
+      enough. Worker 0 then takes every step, as it would alone.
     - *Callbacks* see each of these steps once and in order, on every worker.
     - *Worker 0* logs, evaluates and saves, using the run's current model. If it stops early, the run ends for all
       workers. ``trainer.is_world_process_zero()`` is True only on this worker.
@@ -210,6 +214,9 @@ class _Distributed(TrainerBase):
             )
         if run.harness.has_several:
             _refuse_repeats(self.args)
+        run.harness.replica.share_steps(self.accelerator.scaler)
+        if reason := obstacle(self):
+            run.harness.keep_whole_steps(reason)
         prepared = super()._prepare_for_training(max_steps, loader, run.resumed)
         # the trainer has moved their states, or loaded older ones
         run.harness.restore_optimizers(since=(run.resumed and saved_step(Path(run.resumed))) or 0)
@@ -275,7 +282,7 @@ class _Distributed(TrainerBase):
                 rest = kwargs["trial"], epoch, kwargs["ignore_keys_for_eval"], kwargs["start_time"]
                 self._maybe_log_save_evaluate(vars(self)["_tr_loss"], None, kwargs["model"], *rest)
 
-    def get_batch_samples(self, epoch_iterator: Iterator[list[Any]], num_batches: int, device: Any) -> Any:
+    def get_batch_samples(self, epoch_iterator: Iterator[MicroBatches[Any]], num_batches: int, device: Any) -> Any:
         run = self._offbeat
         step = next(epoch_iterator, None)
         if step is None:
@@ -284,7 +291,9 @@ class _Distributed(TrainerBase):
         steps, position = run.flow.steps, run.harness.position
         if follows(self.lr_scheduler):
             advance(self.lr_scheduler, position - 1)  # by the steps of the other workers
-        minibatches, items = super().get_batch_samples(iter(step), len(step), device)
+        minibatches, items = super().get_batch_samples(iter(step.all), len(step), device)
+        is_shared = step.part.is_shared and len(minibatches) == len(step)
+        run.shared_step = SharedStep(self, step, minibatches) if is_shared else None
         run.step_length = len(minibatches)
         run.flow.is_rest_of_stream = is_rest = position < steps.first + steps.done  # see `SHORT_STEP`
         run.flow.fillers = run.flow.lacking = 0 if is_rest else num_batches - len(minibatches)
@@ -297,7 +306,11 @@ class _Distributed(TrainerBase):
         if not run.is_in_run:
             return super().training_step(model, inputs, *args, **kwargs)
         self.current_gradient_accumulation_steps = run.step_length
-        loss = super().training_step(model, inputs, *args, **kwargs)
+        compute = super().training_step
+        if run.shared_step is None:
+            loss = compute(model, inputs, *args, **kwargs)
+        else:
+            loss = run.shared_step.training_step(lambda own: compute(model, own, *args, **kwargs))
         run.losses.append(loss.detach())
         return loss
 

@@ -30,6 +30,7 @@ from .huggingface_checkpoints import (
 )
 from .huggingface_flow import RunFlow
 from .huggingface_logs import RunLogs
+from .huggingface_sharing import SharedStep
 from .trainers import extend, join
 
 
@@ -48,6 +49,7 @@ class TrainerRun:
         self.checkpoints: RunCheckpoints | None = None  # None if the script runs alone
         self.copies: EvaluatedCopies | None = None  # None unless the best model is needed, and the worker has a folder
         self.plan = PassPlan()
+        self.shared_step: SharedStep | None = None  # the present step, if the workers share it
         self.step_length = 0  # the minibatches of the present step
         self.losses: list[Tensor] = []  # its parts of that step's loss
         self.ending = contextlib.ExitStack()

@@ -157,6 +157,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         self.global_rank = rank_zero_only.rank = replica.id
         self.fit = fit = LightningFit(trainer, harness)
         self._states = fit.states
+        replica.share_steps(getattr(self.precision_plugin, "scaler", None))
         for config in self.lr_scheduler_configs:
             if config.reduce_on_plateau:  # worker 0 steps it, and its new learning rate becomes that of all workers
                 replica.register_for_checkpointing(config.scheduler)

@@ -1,6 +1,6 @@
 """Lets the loops of a Lightning Trainer take the steps that the run assigns to this worker.
 
-The Trainer keeps its loops and its loader. Two mixins for the loops answer the questions that
+The Trainer keeps its loops and its loader. Mixins for the loops answer the questions that
 depend on the other workers: which minibatch is next, whether it ends a step or an epoch, and when to validate and end.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,14 +19,16 @@ from ..replica.data.following import advance
 from ..replica.data.passes import PassPlan
 from ..replica.harness import Harness
 from ..replica.result import Result
+from ..replica.sharing.micro_batches import MicroBatches
 from .lightning_callbacks import CallbackStates
 from .trainers import Steps, extend, run_identity
 
 if TYPE_CHECKING:
     from lightning.pytorch.loops.fit_loop import _FitLoop as FitLoopBase
+    from lightning.pytorch.loops.optimization.automatic import _AutomaticOptimization as OptimizationBase
     from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop as EpochLoopBase
 else:
-    FitLoopBase = EpochLoopBase = object  # see `extend`
+    FitLoopBase = EpochLoopBase = OptimizationBase = object  # see `extend`
 
 NOTE = "callbacks"
 
@@ -34,6 +37,7 @@ def attach(trainer: Any) -> None:
     """Extend the loops of ``trainer``. They work as always unless its strategy has a `LightningFit` that trains."""
     vars(extend(trainer.fit_loop, _FitLoop)).setdefault("_offbeat", _Setup())
     extend(trainer.fit_loop.epoch_loop, _EpochLoop)
+    extend(trainer.fit_loop.epoch_loop.automatic_optimization, _Optimization)
 
 
 class FitPlace(NamedTuple):
@@ -293,6 +297,9 @@ class _Epoch:
         self.is_ended = False
         self.reached = self.checked = place.done * self.accumulate
         """The run's minibatches of this epoch: up to the present one, and up to the last check for a validation."""
+        self.step: MicroBatches[Any] | None = None  # the present one
+        if type(fetcher).__name__ == "_DataLoaderIterDataFetcher":
+            fit.harness.keep_whole_steps("training_step reads its minibatches itself")
         self._minibatches = self._read()
 
     def __iter__(self) -> Iterator[tuple[Any, int, int]]:
@@ -303,14 +310,38 @@ class _Epoch:
         for step in steps:
             fit.advance_schedulers()
             fit.place = FitPlace(steps.epoch, steps.first, max(steps.done, fit.place.done))
-            for k, minibatch in enumerate(step, 1):
-                self.ends_step = k == len(step)
+            self.step = step
+            while (index := step.part.next()) is not None:
+                self.ends_step = not step.part.has_queued
+                k = len(step) if self.ends_step else index + 1
+                if step.part.is_shared:
+                    self._count_to(index)
                 self.fetcher.done = self.ends_step and not steps.has_more() and not steps.is_cut()
                 reached = min((steps.done - 1) * self.accumulate + k, self.length)
                 is_end = reached == self.length or (self.ends_step and steps.first + steps.done == self.plan.stop)
                 if steps.exhausted or not is_end:  # else minibatches follow that another worker has left
                     self.reached = max(self.reached, reached)
-                yield minibatch, self.fetcher.fetched, 0
+                yield step.all[index], self.fetcher.fetched, 0
+
+    def _count_to(self, index: int, is_begun: bool = False) -> None:
+        """Bring the Trainer's counts to the micro-batch ``index`` of a shared step, as if it had computed all before."""
+        loop = self.fit.trainer.fit_loop.epoch_loop
+        progress = loop.batch_progress
+        others = (self.steps.done - 1) * self.accumulate + index + is_begun - progress.current.ready
+        for counts in progress.current, progress.total:
+            for name in "ready", "started", "processed", "completed":
+                setattr(counts, name, getattr(counts, name) + others)
+        if not self.fit.replica.main:
+            _count_earlier_steps(loop, self.fit.harness.position - 1)
+
+    def complete_step(self, compute: Callable[[Any, int], object]) -> None:
+        """After a micro-batch that ends a shared step, send or receive its gradients. The optimizer's step has begun, so
+        what comes back from a helper cannot go through the loop. ``compute`` gets it, with its ``batch_idx``."""
+        if (step := self.step) is None or not (step.part.is_shared and self.ends_step):
+            return
+        while (index := step.part.next()) is not None:
+            compute(step.all[index], (self.steps.done - 1) * self.accumulate + index)
+        self._count_to(len(step) - 1, is_begun=True)
 
     def end(self) -> None:
         """Count the last steps of the others, after those of this worker. At the end of the run, wait for them."""
@@ -398,6 +429,42 @@ class _EpochLoop(EpochLoopBase):
         saved = [getattr(callback, "_last_global_step_saved", -1) for callback in self.trainer.checkpoint_callbacks]
         if validates or self.trainer.global_step in saved:
             fit.note_callbacks()
+
+
+class _Optimization(OptimizationBase):
+    """A mixin for the part of the loop that calls ``training_step`` and ``backward``. The Trainer clips afterwards."""
+
+    trainer: Any
+
+    def _make_closure(self, kwargs: OrderedDict[str, Any], optimizer: Any, batch_idx: int) -> Any:
+        trainer, make_closure = self.trainer, super()._make_closure
+        loop, closure = trainer.fit_loop.epoch_loop, make_closure(kwargs, optimizer, batch_idx)
+        if (epoch := loop._offbeat) is None:
+            return closure
+
+        def compute(batch: Any, index: int) -> None:
+            batch = trainer.precision_plugin.convert_input(batch)
+            batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
+            batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+            make_closure(loop._build_kwargs(OrderedDict(), batch, index), optimizer, index)()
+
+        return _Followed(closure, lambda: epoch.complete_step(compute))
+
+
+class _Followed:
+    """A ``closure`` of Lightning, after each call of which ``then`` is called."""
+
+    def __init__(self, closure: Any, then: Callable[[], None]) -> None:
+        self._closure = closure
+        self._then = then
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        loss = self._closure(*args, **kwargs)
+        self._then()
+        return loss
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._closure, name)
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:

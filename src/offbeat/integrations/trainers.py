@@ -18,6 +18,7 @@ from ..replica.data.passes import PassPlan
 from ..replica.harness import Harness
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
+from ..replica.sharing.micro_batches import MicroBatches
 
 T = TypeVar("T")
 DATA_STATE = "offbeat_data_state.json"
@@ -112,19 +113,19 @@ def _converted(value: Any, kind: Any) -> Any:
 
 
 class Steps:
-    """This worker's steps of one epoch, each as a list of minibatches."""
+    """This worker's steps of one epoch."""
 
     def __init__(self, harness: Harness, loader: Any, epoch: int, accumulate: int, plan: PassPlan) -> None:
         self.epoch = epoch
         self._shard = harness.shard(loader, epoch, accumulate, plan)
-        self._steps = cast(Generator[list[Any]], iter(self._shard))
+        self._steps = cast(Generator[MicroBatches[Any]], iter(self._shard))
         self.exhausted = False
         """Whether it is known that no step is left for this worker."""
 
     def __iter__(self) -> Steps:
         return self
 
-    def __next__(self) -> list[Any]:
+    def __next__(self) -> MicroBatches[Any]:
         step = next(self._steps, None)
         if step is None:
             self.exhausted = True

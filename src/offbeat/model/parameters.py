@@ -6,7 +6,7 @@ import ctypes
 import math
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from functools import reduce
 from itertools import starmap
 from operator import attrgetter
@@ -17,6 +17,7 @@ from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 
 from ..kernels.home import Home
 from ..kernels.rounding import rounded
+from ..kernels.vector import Vector
 from .layout import local, trainable
 
 SHORT = 1 << 14
@@ -175,6 +176,30 @@ class Parameters:
     def put_gradient(self, g: Tensor) -> None:
         """Set the gradients to ``g`` [d], copied and dense; None for a parameter that was frozen since."""
         torch._foreach_copy_(self._gradient_targets(), self._views(g))
+
+    @torch.no_grad()
+    def add_gradient(self, g: Tensor, absent: Container[int]) -> None:
+        """Add ``g`` [d] to the gradients. The parameters with the ``absent`` indices get none if they have none."""
+        rows = zip(self.tensors, self._dense_gradients(), strict=True)
+        sums = [torch.zeros_like(p) if own is None else own for p, own in rows]
+        home = Home(sums.__getitem__, self.sizes, self.dtype)
+        home.write(Vector.of(home.lend() + g), move=True)
+        home.sync()
+        for k, (p, total) in enumerate(zip(self.tensors, sums, strict=True)):
+            if p.grad is not None and p.grad.is_sparse:
+                p.grad = total.to_sparse(p.grad.sparse_dim())
+            elif p.grad is None and p.requires_grad and k not in absent:
+                p.grad = total
+
+    def gradient_length(self) -> float:
+        """The Euclidean length of `gradient`."""
+        gradients = [g for g in self._dense_gradients() if g is not None]
+        return float(nn.utils.get_total_norm(gradients))
+
+    def synchronize(self) -> None:
+        """Wait until the devices of the parameters have done their work, so that it can be timed."""
+        for device in {device for _, device in self._places if device.type != "cpu"}:
+            torch.accelerator.synchronize(device)
 
     def _gradient_targets(self) -> list[Tensor]:
         """This process's part of a dense gradient for each parameter: the present one, or else a new one.

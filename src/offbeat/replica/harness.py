@@ -18,6 +18,7 @@ from .data.passes import PassPlan
 from .data.schedulers import StepsDue
 from .data.shard import Shard
 from .replica import Replica
+from .sharing.micro_batches import MicroBatches
 
 
 class Harness:
@@ -28,6 +29,8 @@ class Harness:
         self._worker = replica.worker
         self._passes = replica.passes
         self._cursor = replica.passes.cursor
+        self._sharing = replica._sharing
+        self._sharing.enable(None)
         self._passes.expect_plain_epochs()
 
     # the run
@@ -108,9 +111,9 @@ class Harness:
 
     # passes
 
-    def shard(self, loader: Iterable[Any], epoch: int, accumulate: int, plan: PassPlan) -> Shard[list[Any]]:
+    def shard(self, loader: Iterable[Any], epoch: int, accumulate: int, plan: PassPlan) -> Shard[MicroBatches[Any]]:
         """As `Replica.shard`, with the library's ``plan``."""
-        return Shard(self._passes, self.replica, loader, epoch, accumulate, plan=plan)
+        return Shard(self._passes, self.replica, loader, epoch, accumulate, plan=plan, sharing=self._sharing)
 
     @property
     def is_in_pass(self) -> bool:
@@ -143,6 +146,14 @@ class Harness:
             self._passes.model.show_shipped(ends_pass=True)
 
     # steps
+
+    def keep_whole_steps(self, obstacle: str) -> None:
+        """Do not share steps. The ``obstacle`` follows the word "since" on the terminal."""
+        self._sharing.rule_out(obstacle)
+
+    def give_out_jobs(self, gives: bool) -> None:
+        """Say whether the main worker may give out micro-batches yet. Helpers wait meanwhile."""
+        self._sharing.deals = gives
 
     def act_as_plain_optimizer(self) -> None:
         """Let the library unscale, clip, skip and clear gradients as it does for its own optimizer."""

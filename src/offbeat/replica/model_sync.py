@@ -12,7 +12,8 @@ copy, and a step between two exchanges costs what the optimizer costs.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -25,6 +26,7 @@ from ..kernels import background, pages
 from ..kernels.vector import is_large, vectors
 from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
+from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import AskEpoch
 from ..runtime.protocol.tensors.values import Values
 from ..runtime.worker.driver import Driver
@@ -35,6 +37,8 @@ from .edits import cannot_follow
 from .exit import ExitGuard
 from .last_values import LastValues
 from .optim.optimizer import OptimizerBinding
+
+T = TypeVar("T")
 
 
 class ModelSync:
@@ -196,6 +200,8 @@ class ModelSync:
         method, rule = self.worker.terms.method, self.binding.rule
         if only_sends_gradients(method):
             return True
+        if self.worker.role is Role.HELPS:
+            return False  # the next move is added to the exact model, whatever the script does to its own
         if not self.stepped or isinstance(method, PushGossipMethod | PairGossipMethod):
             return False  # the script may still load other weights; other peers change the state at any time
         if rule is None:
@@ -261,6 +267,21 @@ class ModelSync:
                 self.load(keep_gradients=True)
                 return self.worker.x
         return x
+
+    def settle(self) -> None:
+        """Make the model as it is the start of a shared step, so that helpers get the script's edits too."""
+        self.before_step()
+        self.show_own(steps=True)
+        self.pass_edits()
+
+    def follow(self, ask: Callable[[], T]) -> T:
+        """The result of ``ask``, with which a helper gets the run's model. That replaces whatever the model holds."""
+        with self.guard.driving():
+            answer = ask()
+            self._last.forget()
+            self.custody.record_edits(are_training=True)
+            self.load()
+        return answer
 
     def read_shipped(self, has_pass_ended: bool) -> Tensor:
         """`master` with the script's edits. If a pass has ended, `show_flushed` comes first."""
@@ -347,6 +368,10 @@ class ModelSync:
 
     def may_hand_in(self, done: bool) -> bool:
         """Prepare the worker for leaving. Returns whether it may send its state: see `Custody.obstacle`."""
+        if self.worker.role is Role.HELPS:  # the result is the main worker's, with its buffers
+            if self.buffers.frozen is not None:
+                self.buffers.frozen.disown()
+            return True
         if done and self.custody.unfinished is None:
             self.values = self._last_values()
         if (obstacle := self.custody.obstacle(done)) is not None and not self._is_alone:

@@ -61,6 +61,7 @@ from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradient
 from .optim.scaling import ScalerReader
 from .prepared import EACH_IS_MAIN, is_prepared, require_step
 from .result import Result
+from .sharing.steps import SharedSteps
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
 
@@ -216,7 +217,8 @@ class Replica(Optimizer):
         self._settings = RunSettings(binding.given, passes, self._rates, self._schedulers)
         self._kept = KeptObjects(passes)
         self._intervals = Intervals(passes, self._kept)
-        self._stepper = Stepper(passes, self._sync, self._rates, watchdog, restored)
+        self._sharing = SharedSteps(passes, module, rendezvous.share_steps)
+        self._stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, self._sharing.figures)
         guard.take_on(Departure(self._sync, passes, self._stepper, self._kept, self._intervals, self._files))
 
         register(worker, rendezvous)
@@ -440,6 +442,11 @@ class Replica(Optimizer):
             loss, closure = None, loss
         require_step(self._binding.all_given)
         is_void = self._sync.recover()
+        if not self._sharing.takes_step(grad_scaler, closure is not None):
+            self._scaler_reader.read(self, self._binding.all_given, grad_scaler)  # the scaler expects its checks
+            loss = self._stepper.leave_out(closure)
+            self._end_step()
+            return loss
         self._prepare_step()
         scaling = self._scaler_reader.read(self, self._binding.all_given, grad_scaler)
         if is_void or self._sync.is_step_void():  # its minibatch is repeated, with the rest of its round
@@ -498,6 +505,10 @@ class Replica(Optimizer):
         self._check()
         if self._sync.recover():
             return
+        if not self._sharing.takes_step():
+            self._stepper.leave_out(None)
+            self._end_step()
+            return
         if self._binding.direct is None:
             raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
         self._rates.before_step()
@@ -549,7 +560,7 @@ class Replica(Optimizer):
     @overload
     def shard(
         self, loader: Iterable[T], epoch: int | None = None, *, accumulate: int, skip: int = 0
-    ) -> Shard[list[T]]: ...
+    ) -> Shard[list[T]]: ...  # or of `MicroBatches`
 
     def shard(
         self, loader: Iterable[Any], epoch: int | None = None, *, accumulate: int | None = None, skip: int = 0
@@ -576,7 +587,7 @@ class Replica(Optimizer):
         done. If the run is already further along, the worker continues from there.
 
         With ``accumulate=k``, each item is a list of k minibatches for one step. The last list of a pass may be
-        shorter. Lengths, ``skip`` and positions then count lists.
+        shorter. Lengths, ``skip`` and positions then count lists. See also `share_steps`.
 
         If the script skips a minibatch, without a gradient or a step, it is offered to the other workers. If all of
         them skip it, the run counts it as skipped and reports that at the end.
@@ -590,7 +601,19 @@ class Replica(Optimizer):
 
         Raises ``ValueError`` if the data cannot be split. The message says what to use instead.
         """
-        return Shard(self.passes, self, loader, epoch, accumulate, skip)
+        return Shard(self.passes, self, loader, epoch, accumulate, skip, sharing=self._sharing)
+
+    def share_steps(self, scaler: Any = None) -> None:
+        """Let the workers share the micro-batches of each step. Call it before the loop, with its ``GradScaler`` if any.
+
+        ``shard(loader, accumulate=k)`` then yields `MicroBatches` in place of lists. The main worker takes every step,
+        as it would alone, and the others compute some of its gradients. Their `step` does nothing, and their optimizers
+        need no memory. Micro-batches must not depend on each other.
+
+        The automatic mode goes back to whole steps if the links are too slow for that, and says so. The same loop works
+        then, and also alone.
+        """
+        self._sharing.enable(scaler)
 
     def epochs(self, *bounds: int, scheduler: Any = None) -> Iterator[int]:
         """Iterate over epochs, starting at the run's current one: ``for epoch in replica.epochs(20)``.

@@ -45,8 +45,17 @@ class _NotFinite(Exception):
 class Stepper:
     """Takes the steps of one replica. Either the script's optimizer steps in the model, or the method gets a gradient."""
 
-    def __init__(self, passes: Passes, sync: ModelSync, rates: RunRates, watchdog: bool, restored: int | None) -> None:
-        """``watchdog``: see `Replica`. ``restored``: see `Adjustment`."""
+    def __init__(
+        self,
+        passes: Passes,
+        sync: ModelSync,
+        rates: RunRates,
+        watchdog: bool,
+        restored: int | None,
+        shared: Callable[[], dict[str, float]],
+    ) -> None:
+        """``watchdog``: see `Replica`. ``restored``: see `Adjustment`. ``shared``: see `Remarks`."""
+        self._shared = shared
         self.passes, self.sync, self.rates = passes, sync, rates
         self.worker, self.flat, self.binding = sync.worker, sync.flat, sync.binding
         self.leaves_gradients = False
@@ -96,6 +105,15 @@ class Stepper:
         has_dropped = self.passes.ranks.any(self.binding.monitor.take_dropped())
         self._advance((lambda: NOT_FINITE) if has_dropped else None, _number(loss), remarks)
 
+    def leave_out(self, closure: Closure | None) -> Loss | None:
+        """Count a step that the main worker takes. Returns the loss of ``closure``, if there is one."""
+        loss = None if closure is None else torch.enable_grad()(closure)()
+        self.binding.monitor.take()
+        self.passes.skips.before_step(is_own=True)
+        self.passes.note_step()
+        self.flat.spend_gradients()
+        return loss
+
     def close(self) -> None:
         """Leave the script's optimizers as they were."""
         self.binding.monitor.close()
@@ -118,7 +136,9 @@ class Stepper:
         if gauge is not None and gauge.is_due():
             vitals = gauge.weights(), gauge.gradient(scale or 1.0) if with_gradient else math.nan
         is_unfinished = self.rates.is_schedule_unfinished
-        return Remarks(numbers.rate, numbers.scheduled, numbers.settings, is_unfinished, objective, vitals)
+        return Remarks(
+            numbers.rate, numbers.scheduled, numbers.settings, is_unfinished, objective, vitals, self._shared
+        )
 
     def _give_gradient(
         self, loss: Loss | None, closure: Closure | None, scaling: GradientScaling, remarks: Remarks

@@ -13,11 +13,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import cast
 
 from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.log import WORKER
 from .._base.token import SECRET, is_exposed, is_loopback, key, unpadded
+from ..auto.sharing.choice import Wish, checked_wish
 from ..errors import LinkLost
 from .io.system import SYSTEM, System
 from .jobs import Job, find_job
@@ -68,6 +70,8 @@ class Rendezvous:
     """Whether the worker takes part even if it is expected to slow the run down. Otherwise it then stands by."""
     system: System = field(default=SYSTEM, repr=False, compare=False)
     """The clock, connections and threads of the worker's process. It is for tests, and may change."""
+    share_steps: Wish = "auto"
+    """At worker 0, whether the workers share the micro-batches of each step: "auto", "always" or "never"."""
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
@@ -80,6 +84,7 @@ class Rendezvous:
             _current = before
 
     def __post_init__(self) -> None:
+        checked_wish("OFFBEAT_SHARE_STEPS", self.share_steps)
         if self.backend not in ("", "nccl", "gloo"):
             raise ValueError(f"OFFBEAT_BACKEND = {self.backend!r}: must be nccl or gloo, or not set")
         if self.backend:
@@ -93,7 +98,7 @@ class Rendezvous:
     def read(cls, environment: Mapping[str, str] = os.environ, launchers: bool = True) -> Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND``, ``OFFBEAT_MEMORY``, ``OFFBEAT_IMPORT``, ``OFFBEAT_COPY_TO``,
-        ``OFFBEAT_WORKER_FOLDER`` and ``OFFBEAT_USE_ALL``.
+        ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL`` and ``OFFBEAT_SHARE_STEPS``.
 
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -133,6 +138,7 @@ class Rendezvous:
             copy_to=environment.get("OFFBEAT_COPY_TO", ""),
             worker_folder=environment.get("OFFBEAT_WORKER_FOLDER", ""),
             use_all=environment.get("OFFBEAT_USE_ALL", "") not in ("", "0"),
+            share_steps=cast(Wish, environment.get("OFFBEAT_SHARE_STEPS") or "auto"),
         )
         if run.servers and isinstance(run.servers[0], AddressFile):
             return replace(run, token=run.token or run.servers[0].wait(run.patience))

@@ -22,7 +22,7 @@ class Surroundings(NamedTuple):
     minibatches: int  # of the run
     is_over: Callable[[], bool]  # whether all of them have been begun
     remove: Callable[[SimulatedWorker], None]  # lets a worker leave
-    step_time: Callable[[SimulatedWorker], float]  # draws the seconds of a worker's next gradient
+    step_time: Callable[[int], float]  # draws the seconds of a worker's next gradient
 
 
 class ClockedVisits(ServerVisits):
@@ -96,7 +96,7 @@ class ClockedVisits(ServerVisits):
         """A real worker times its steps with the one minibatch that each loop gets. This one needs no gradient for it."""
         self._standing_by[worker.node.id] = worker
         if not worker.node.step:
-            step = self.run.step_time(worker)
+            step = self.run.step_time(worker.node.id)
             self.clock.at(self.clock.now + step, 1, self._probed, worker, step)
         self.review()
 

@@ -207,7 +207,7 @@ def _single(point: Point) -> GradientResult:
 def _batch(problem: Problem, points: Sequence[Point]) -> list[GradientResult]:
     grads, losses = cast(Batched, problem).grads(points)
     norms, values = torch.linalg.vector_norm(grads, dim=1).tolist(), losses.tolist()
-    return [_result(*row) for row in zip(grads.unbind(), values, norms, strict=True)]
+    return [result_of(*row) for row in zip(grads.unbind(), values, norms, strict=True)]
 
 
 def _quietly(problem: Batched, points: Sequence[Point]) -> list[GradientResult]:
@@ -222,10 +222,10 @@ def _checked(x: Tensor, gradient: Callable[[], tuple[Tensor, Tensor]]) -> Gradie
         kind = f"{tuple(g.shape)} {g.dtype}" if isinstance(g, Tensor) else type(g).__name__
         error = f"the gradient is {kind}, the parameters are {tuple(x.shape)} {x.dtype}"
         return GradientResult(g, 0.0, error, is_malformed=True)
-    return _result(g, float(loss), float(torch.dot(g, g)))
+    return result_of(g, float(loss), float(torch.dot(g, g)))
 
 
-def _result(g: Tensor, loss: float, norm: float) -> GradientResult:
+def result_of(g: Tensor, loss: float, norm: float) -> GradientResult:
     """The result for ``g``, whose norm (or its square) is ``norm``. If that is finite, all of ``g`` is."""
     finite = math.isfinite(loss) and (math.isfinite(norm) or bool(torch.isfinite(g).all()))
     return GradientResult(g, loss, "" if finite else f"gradient or loss is not finite (loss {loss})")

@@ -43,7 +43,7 @@ class Recorder:
     def gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
         """Record a gradient just before its effect (``push`` at the server) changes the model."""
         population, transits = self.population, worker.transits
-        lag = population.lag(worker.node) + worker.visits
+        lag = 0 if computed.shared else population.lag(worker.node) + worker.visits
         transit = sum(transits) / len(transits) if transits else 0.0
         gap, normalised, extra = 0.0, 0.0, {}
         if not self.timing_only:
@@ -55,6 +55,7 @@ class Recorder:
             extra = population.measure(worker.node, push)
         if extra and computed.costs:
             extra |= computed.costs.figures()
+        extra |= computed.shared
         cost = computed.compute, computed.waited, worker.sent, transit
         event = Event(
             self.clock.now, worker.node.id, computed.step, lag, gap, normalised, computed.loss, *cost, extra=extra

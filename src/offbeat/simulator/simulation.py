@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import zip_longest
 from typing import Any
@@ -23,6 +23,8 @@ from .._base.log import SIMULATOR
 from .._base.provenance import versions
 from ..auto.choice import Automatic
 from ..auto.pilot import Pilot
+from ..auto.sharing.choice import Wish, checked_wish
+from ..auto.sharing.plan import MAIN
 from ..core.clocked import ClockedMethod
 from ..core.gossip import PairGossipMethod
 from ..core.loops import (
@@ -54,7 +56,7 @@ from .clock import Clock
 from .clocked_visits import ClockedVisits, Surroundings
 from .cluster import Cluster, Crash, Join, Leave, MemberEvent
 from .faults import Crashes, hooks
-from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched
+from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched, result_of
 from .one_way import OneWayMessages
 from .optimizer import with_optimizer
 from .population import PeerPopulation, ServerPopulation, average, population
@@ -63,6 +65,7 @@ from .recorder import Recorder
 from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
+from .shared_steps import SharedSteps, Stage, shareable
 from .speedup import Alone, Speedup, fastest_step, recipe_of, speedup_at, stretched
 from .timed_rounds import TimedRounds
 from .timing_only import run_server, stand_in, timing_only
@@ -85,6 +88,7 @@ def simulate(
     optimizer: Optimizer | None = None,
     scheduler: LRScheduler | None = None,
     speedup: bool | Alone = False,
+    share_steps: Wish = "auto",
 ) -> Run:
     """Train ``problem`` with ``method`` on a simulated ``cluster``.
 
@@ -113,6 +117,8 @@ def simulate(
             modified.
         speedup: Whether to measure `Run.speedup`. One machine then runs ``optimizer``, or else the method's rule, at
             several lengths: usually 2 to 4 times ``gradients`` in total. An `Alone` keeps these runs for later calls.
+        share_steps: Whether the workers share the micro-batches of an `Accumulated` problem's steps: "always", "never",
+            or with "auto" if the method is `Automatic` and finds that it pays.
 
     Raises:
         ValueError: If an argument is invalid.
@@ -131,7 +137,9 @@ def simulate(
             f"speedup = {speedup!r}: must be True, False, or an Alone() that caches the single-machine runs"
         )
     method = with_optimizer(method, optimizer, scheduler, problem, gradients, cluster.workers)
-    simulation = Simulation(method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch)
+    simulation = Simulation(
+        method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch, share_steps
+    )
     measure = None
     if speedup:
         if optimizer is None:
@@ -190,6 +198,7 @@ class Simulation:
         batched: Count = 1,
         threaded: int = 1,
         watch: Callable[[Event], None] | None = None,
+        share_steps: Wish = "auto",
     ) -> None:
         if not isinstance(gradients, int) or gradients < 1:
             raise ValueError(f"gradients = {gradients!r}: must be a whole number, at least 1")
@@ -205,6 +214,9 @@ class Simulation:
         if isinstance(method, Local) and not isinstance(method, Automatic) and changes:
             field = "events" if cluster.events else "faults"
             refuse(cluster, field, changes, f"{method.name!r} sends no messages, so no worker can join or leave")
+        self.is_sharing_forced = checked_wish("share_steps", share_steps) == "always"
+        self.accumulated = shareable(method, problem, share_steps) if changes or cluster.workers > 1 else None
+        self.shared: SharedSteps | None = None  # while the workers share their steps
         size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
         problem = problem if size else widened(problem)
         self.problem, self.cluster, self.gradients, self.seed = problem, cluster, gradients, seed
@@ -316,10 +328,13 @@ class Simulation:
 
     def begin(self) -> None:
         """Start the workers."""
-        nodes = [Node(name, self.method) for name in range(self.cluster.workers)]
-        self.population.begin(nodes)
         for event in self.cluster.events:
             self.clock.at(event.at, 0, self._on_member, event)
+        if self.accumulated is not None:
+            self._share(range(1, self.cluster.workers))
+            return
+        nodes = [Node(name, self.method) for name in range(self.cluster.workers)]
+        self.population.begin(nodes)
         for node in nodes:
             self._start(node, node.id)
 
@@ -365,6 +380,8 @@ class Simulation:
         change, pilot = self.pilot.change, self.pilot
         if change is None or self.automatic is None or len(self.trace) >= self.gradients:
             return
+        if (shared := self.shared) is not None:
+            shared.close()
         present = sorted(n for n, w in self.workers.items() if w.returning or not w.leaving)
         for worker in list(self.workers.values()):
             self._end_loop(worker)
@@ -378,16 +395,73 @@ class Simulation:
         self.population.begin(nodes)
         for node in nodes:
             self._start(node, SERVER)
+        if shared is not None:
+            self._share(shared.helpers)
         self.trace.note(pilot.changed(self.clock.now))
+
+    # shared steps
+
+    def _share(self, helpers: Iterable[int]) -> None:
+        """Let worker 0 take all steps from now on."""
+        assert self.accumulated is not None
+        assert isinstance(self.population, ServerPopulation)
+        node = Node(MAIN, self.method)
+        self.population.begin([node])
+        stage = Stage(
+            self.accumulated,
+            self.gradients,
+            self.is_sharing_forced,
+            self.transport,
+            self.recorder,
+            self._step_time,
+            self._crashes_helper,
+            self._record_shared,
+            self._take_whole_steps,
+        )
+        self.shared = SharedSteps(stage, self.population.server, self._new_worker(node), helpers)
+
+    def _record_shared(self, main: SimulatedWorker, computed: Computed, g: Tensor) -> bool:
+        self.steps[MAIN] = main.steps
+        if not self._is_usable(main, result_of(g, computed.loss, float(g.norm()))):
+            return False
+        self.granted += 1
+        self._record(main, computed, None)
+        return True
+
+    def _crashes_helper(self, number: int, step: int, seconds: float) -> bool:
+        if (death := self._death(number, step)) is None:
+            return False
+        part, downtime = death
+        at = self.clock.now + part * seconds
+        for event in Crash(number, at), Join(number, at + downtime):
+            self.clock.at(event.at, 0, self._on_member, event)
+        return True
+
+    def _on_helper(self, shared: SharedSteps, event: MemberEvent) -> None:
+        what = {Join: "joined", Leave: "left", Crash: "crashed"}[type(event)]
+        self.trace.note(Incident(self.clock.now, event.worker, what))
+        (shared.join if isinstance(event, Join) else shared.leave)(event.worker)
+
+    def _take_whole_steps(self) -> None:
+        """End the sharing. The helpers have followed the model, so they begin at once."""
+        shared, self.shared = self.shared, None
+        assert shared is not None
+        assert isinstance(self.population, ServerPopulation)
+        assert isinstance(self.method, ClockedMethod)
+        shared.close()
+        main, server = shared.main.node, self.population.server
+        server.leave(MAIN)  # its times were not those of whole steps
+        main.state = self.method.following(main.state, server.join(MAIN))
+        nodes = [Node(number, self.method) for number in shared.helpers]
+        self.population.begin(nodes)
+        for node in main, *nodes:
+            self._start(node, node.id)
 
     # members
 
     def _start(self, node: Node, source: int) -> None:
         """Start the loop of a node that has its state, when the model has arrived from ``source`` (itself: at once)."""
-        if node.id not in self.streams:
-            self.streams[node.id] = self.cluster.speed.stream(self.seed, node.id)
-        times, steps = self.streams[node.id], self.steps.get(node.id, 0)
-        worker = SimulatedWorker(node, loop(self.method, node), times, self.x0, self.clock.now, steps)
+        worker = self._new_worker(node)
         worker.step_times = self.step_times.pop(node.id, worker.step_times)
         self.workers[node.id] = worker
         if source == node.id:
@@ -397,10 +471,24 @@ class Simulation:
             download = self.x0 if self.pilot.change or self.pilot.retreats else self.population.download(self.x0)
             self.transport.send(source, node.id, download, self._resume, worker, None)
 
+    def _new_worker(self, node: Node) -> SimulatedWorker:
+        steps = self.steps.get(node.id, 0)
+        return SimulatedWorker(node, loop(self.method, node), self._stream(node.id), self.x0, self.clock.now, steps)
+
+    def _stream(self, number: int) -> Iterator[float]:
+        if number not in self.streams:
+            self.streams[number] = self.cluster.speed.stream(self.seed, number)
+        return self.streams[number]
+
     def _on_member(self, event: MemberEvent) -> None:
         """Let a worker join, leave or crash."""
         if len(self.trace) >= self.gradients:
             return  # events after the last gradient have no effect
+        if self.shared is not None and event.worker != MAIN:
+            self._on_helper(self.shared, event)
+            return
+        if self.shared is not None:
+            self._take_whole_steps()
         if isinstance(event, Join) and event.worker in self.workers:  # it still computes its last gradient
             self.workers[event.worker].returning = True
         elif isinstance(event, Join):
@@ -510,15 +598,13 @@ class Simulation:
             worker.pending = True
             worker.visits = 0
             worker.waited = now - worker.idle
-            worker.compute = self._step_time(worker)
+            worker.compute = self._step_time(number)
             if isinstance(request, Begin):
                 self._resume(worker, None)
-            if self.crashes:
-                deaths = (crash(self.seed, number, worker.steps - 1) for crash in self.crashes)
-                if death := next(filter(None, deaths), None):
-                    part, downtime = death
-                    self.clock.at(now + part * worker.compute, 0, self._crash, worker, downtime)
-                    return
+            if self.crashes and (death := self._death(number, worker.steps - 1)):
+                part, downtime = death
+                self.clock.at(now + part * worker.compute, 0, self._crash, worker, downtime)
+                return
             worker.in_flight = True
             worker.begun, worker.due = now, now + worker.compute
             if self.start_early:
@@ -529,11 +615,15 @@ class Simulation:
             else:
                 self.clock.at(worker.due, 2, self.finishing, worker)  # after all events at this time that may affect it
 
-    def _step_time(self, worker: SimulatedWorker) -> float:
-        """The seconds of a gradient that the worker begins now."""
-        seconds = next(worker.times)
+    def _death(self, number: int, step: int) -> tuple[float, float] | None:
+        """See `Fault.crash`."""
+        return next(filter(None, (crash(self.seed, number, step) for crash in self.crashes)), None)
+
+    def _step_time(self, number: int) -> float:
+        """The seconds of a gradient that a worker begins now."""
+        seconds = next(self._stream(number))
         for slowdown in self.slowdowns:
-            seconds *= slowdown(worker.node.id, self.clock.now)
+            seconds *= slowdown(number, self.clock.now)
         return seconds
 
     def _finish(self, worker: SimulatedWorker) -> None:
@@ -573,18 +663,24 @@ class Simulation:
         assert gradient is not None
         if version(worker.x) != worker.version:  # other nodes share this tensor, and would get the change at once
             raise ValueError(f"{self.method!r} has changed parameters in place: its handlers must return new tensors")
+        if not self._is_usable(worker, gradient):
+            return
+        worker.node.count_of(self.problem, worker.steps - 1)
+        worker.node.clock(worker.compute, worker.waited)
+        computed = Computed(worker.steps - 1, worker.x, gradient.loss, worker.compute, worker.waited)
+        self._advance(worker, gradient.g, computed)
+
+    def _is_usable(self, worker: SimulatedWorker, gradient: GradientResult) -> bool:
+        """Whether the run goes on with a gradient, and does not roll back. Raises `Diverged`."""
         self.recorder.evaluate_due()
         if gradient.is_malformed:
             raise self.recorder.diverged(gradient.error, worker.node.id, worker.steps - 1, "correct the problem's grad")
         if gradient.error and self.pilot.retreat(f"training has diverged: {gradient.error}"):
             self.clock.at(self.clock.now, 0, self._change_method)
-            return
+            return False
         if gradient.error:
             raise self.recorder.diverged(gradient.error, worker.node.id, worker.steps - 1)
-        worker.node.count_of(self.problem, worker.steps - 1)
-        worker.node.clock(worker.compute, worker.waited)
-        computed = Computed(worker.steps - 1, worker.x, gradient.loss, worker.compute, worker.waited)
-        self._advance(worker, gradient.g, computed)
+        return True
 
     def _before_visit(self, worker: SimulatedWorker, computed: Computed, push: Message) -> None:
         """Handle the moment before the server serves a message with this gradient."""

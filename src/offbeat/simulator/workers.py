@@ -25,6 +25,7 @@ class Computed(NamedTuple):
     compute: float  # seconds that it took
     waited: float  # seconds that its worker had waited before
     costs: Costs | None = None  # of the message that it has ended, for a `ClockedMethod`
+    shared: Mapping[str, float] = {}  # see `Dealer.figures`
 
 
 class Transfer(NamedTuple):

@@ -84,7 +84,11 @@ class RunStatus:
         """Each worker's share of all steps so far. Those before a takeover are nobody's."""
         steps, inherited = self.content.get("steps", {}), self.content.get("inherited", {})
         total = max(1, sum(steps.values()))
-        return {int(worker): (steps[worker] - inherited.get(worker, 0)) / total for worker in sorted(steps, key=int)}
+        helped = self.content.get("helped", {})
+        return {
+            int(worker): (steps.get(worker, 0) - inherited.get(worker, 0) + helped.get(worker, 0)) / total
+            for worker in sorted(steps | helped, key=int)
+        }
 
     @property
     def total(self) -> int | None:

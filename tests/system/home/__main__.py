@@ -1,5 +1,6 @@
 """``python -m tests.system.home SEED`` plays one schedule and prints what happens. ``python -m tests.system.home FIRST
-LAST`` plays those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints how they differ from the script alone."""
+LAST`` plays those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints how they differ from the script alone. With
+``shared`` as a last word, the schedules are those with shared steps."""
 
 from __future__ import annotations
 
@@ -9,18 +10,20 @@ import torch
 
 from tests.system.seeds import play_all
 
-from .schedule import Schedule, play
+from . import schedule, shared
+
+drawn, play = (shared.drawn, shared.play) if "shared" in sys.argv else (schedule.Schedule.drawn, schedule.play)
 
 
 def differences(seed: int) -> list[str]:
-    return play(Schedule.drawn(seed))
+    return play(drawn(seed))
 
 
 def main(argv: list[str]) -> int:
     torch.set_num_threads(1)
     if len(argv) == 1:
-        print(schedule := Schedule.drawn(int(argv[0])))
-        print("\n".join(found := play(schedule, print)) or "all is as alone")
+        print(chosen := drawn(int(argv[0])))
+        print("\n".join(found := play(chosen, print)) or "all is as alone")
         return bool(found)
     first, last = map(int, argv)
     differences(first)  # imports what the processes need
@@ -28,4 +31,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main([word for word in sys.argv[1:] if word != "shared"]))

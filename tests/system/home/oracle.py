@@ -43,11 +43,11 @@ def asks_for_resume(home: Home) -> bool:
 
 def differences(home: Home, is_disturbed: bool, resumes: int) -> list[str]:
     if not (home.launcher.pc.folder / "run/model.pt").exists():
-        return [f"there is no model: {home.launcher.supervisor.why}", *_errors(home)]
+        return [f"there is no model: {home.launcher.supervisor.why}", *errors(home)]
     model = marks_of(torch.load(home.launcher.pc.folder / "run/model.pt")["w"])
     right = alone(replace(home.traits, read_ahead=0, scaler=False, ema=False, reduce=True, dtype=torch.float32))
     found = [
-        *_errors(home),
+        *errors(home),
         *_rates(home, right, model),
         *_sums(home, right, is_disturbed),
         *_files(home, right, is_disturbed),
@@ -62,7 +62,7 @@ def differences(home: Home, is_disturbed: bool, resumes: int) -> list[str]:
     return found
 
 
-def _errors(home: Home):
+def errors(home: Home):
     for process in home.world.processes:
         error = process.error or process.result
         is_expected = isinstance(error, SystemExit | Diverged | LinkLost) or re.search(

@@ -63,7 +63,10 @@ class PC:
             return
         rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=math.inf, timeout=TIMEOUT, system=process)
         files = {"worker_folder": str(folder / "workers"), "copy_to": str(folder) if worker else ""}
-        self.script = Script(home.traits, home.diary, self.machine, home.config.method, replace(rendezvous, **files))
+        rendezvous = replace(rendezvous, share_steps=home.share_steps)
+        self.script = home.script(
+            home.traits, home.diary, self.machine, home.config.method, replace(rendezvous, **files)
+        )
         self.script.run()
 
     def ask_to_stop(self) -> None:
@@ -192,6 +195,8 @@ class Launcher:
 
 class Home:
     """PCs with these ``paces`` that train a script with ``traits``. The first one launches the run."""
+
+    script, share_steps = Script, "auto"
 
     def __init__(
         self, world: World, seed: int, folder: Path, traits: Traits, config: RunConfig, paces, log=None

@@ -165,6 +165,10 @@ class Play:
     def _restart(self, pc: PC) -> None:
         pc.kill()
 
+    def _freeze(self, pc: PC) -> None:
+        if pc.is_running:
+            pc.process.pause(self.rng.uniform(1.0, 2 * TIMEOUT))
+
     def _error(self, pc: PC) -> None:
         pc.machine.fault = pc.machine.fault or "error"
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from ...core.clocked import Action, Ahead, Applied, ClockedMethod, Costs, Extent, Standby
 from ...core.descent import SGD, Rule, Tempo
 from ...core.values import require, require_kind
-from .codecs import DENSE, TERNARY, finest_within, prices, size_of
+from .codecs import DENSE, FOUR_BITS, TERNARY, finest_within, prices, size_of
 from .leaving import last_codec
 from .messages import Move, UnpackedMove, UnpackedUpdate, Update, header_of
 from .plan import Pinned
@@ -162,6 +162,25 @@ class AddedMoves(ClockedMethod):
 
     def returning(self, w: Mover) -> Mover:
         return w._replace(awaits=False).reporting(is_hurried=True, is_last=False, is_back=True)
+
+    # shared steps
+
+    @property
+    def most_bits(self) -> float | None:
+        return self.bits
+
+    def leading(self, w: Mover, codec: int | None) -> Mover:
+        if codec is None:
+            return w._replace(leads=False)
+        if w.report.steps > 1:  # what a ternary move drops of a long round would take many steps to follow
+            codec = min(codec, FOUR_BITS)
+        return w._replace(leads=True, orders=w.orders._replace(codec=codec))
+
+    def relaying(self, s: Hub, relays: bool) -> Hub:
+        return s if relays == s.relays else s._replace(relays=relays)
+
+    def following(self, w: Mover, reply: Update) -> Mover:
+        return Mover.holding(reply, w.rule)
 
     # the server
 

@@ -108,6 +108,8 @@ class Hub(NamedTuple):
     flushes: bool = False  # whether the update of this round is to be dense
     flushed: float = 0.0  # when the last such round ended, in seconds of the run
     is_read: bool = False  # whether a script has ever asked for the model after a pass
+    relays: bool = False  # see `ClockedMethod.relaying`
+    last_codec: int = DENSE  # of the last message
 
     @classmethod
     def first(cls, x: Tensor, timetable: Timetable) -> Hub:
@@ -167,7 +169,11 @@ class Hub(NamedTuple):
         situation = self.situation._replace(keeps_momentum=report.keeps_momentum) if report.steps else self.situation
         flushes = self.flushes or report.flushes or (is_own and (report.is_model or report.is_last))
         return self._replace(
-            situation=situation, was_own=is_own, flushes=flushes, is_read=self.is_read or report.is_read
+            situation=situation,
+            was_own=is_own,
+            flushes=flushes,
+            is_read=self.is_read or report.is_read,
+            last_codec=report.codec,
         )
 
     def _is_only_source(self, own: Member) -> bool:
@@ -243,7 +249,7 @@ class Hub(NamedTuple):
                 s.situation.feedback.after(agreement, s.changes.persistence(), s.timetable.round.steps)
             )
         s = s._replace(timetable=s.timetable.next_round(s.situation), changes=Changes.none(s.x), is_coasting=False)
-        codec = s.timetable.round.codec
+        codec = s.last_codec if s.relays else s.timetable.round.codec
         if s._must_flush():
             s, codec = s._replace(flushes=False, flushed=s.timetable.now), DENSE
         descent, packed = s.descent.published(codec)

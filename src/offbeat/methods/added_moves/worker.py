@@ -44,12 +44,19 @@ class Mover(NamedTuple):
     has_base: bool = True  # whether `base` is the server's model
     awaits: bool = False  # whether a reply is due
     refinements: int = 0  # that are due for what compression has held back in `x`: see `leaving.REFINEMENTS`
+    leads: bool = False  # see `ClockedMethod.leading`
 
     @classmethod
     def first(cls, rule: Rule, start: Update) -> Mover:
         x = start.x
-        w = cls(x, rule.init(x), x, x, Packed(no_bytes(x)), x.new_zeros(0), start.orders)
+        w = cls.holding(start, rule.init(x))
         return w if (rounded := w._at(rule, x)).x is x or torch.equal(rounded.x, x) else rounded
+
+    @classmethod
+    def holding(cls, start: Update, rule: Any) -> Mover:
+        """A worker with the model of ``start``, and this state of its ``rule``."""
+        x = start.x
+        return cls(x, rule, x, x, Packed(no_bytes(x)), x.new_zeros(0), start.orders)
 
     @property
     def exact(self) -> Tensor:
@@ -80,6 +87,8 @@ class Mover(NamedTuple):
         orders, report = self.orders, self.report
         if self.awaits:
             return "wait" if report.is_hurried or report.steps >= OVERRUN * orders.overlap else "overlap"
+        if self.leads:
+            return "push" if report.is_hurried and (report.flushes or not self.is_sent) else "step"
         if report.is_hurried:
             return "push" if report.steps or report.flushes or report.is_back else "step"
         steps, seconds = report.fresh_steps, report.fresh_seconds
@@ -148,6 +157,8 @@ class Mover(NamedTuple):
         elif not orders.is_own:
             w = w._at(rule, w.exact + (base - w.start if change is None else change))
         orders = orders._replace(position=orders.position + orders.stride * w.report.steps)
+        if w.leads:
+            orders = orders._replace(codec=w.orders.codec)
         w = w._replace(base=base, mark=base, sent=Packed(no_bytes(w.x)), orders=orders, has_base=True, awaits=False)
         return w.reporting(fresh_steps=0, fresh_seconds=0.0)
 

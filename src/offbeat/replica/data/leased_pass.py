@@ -14,9 +14,12 @@ from typing import Any, NamedTuple
 
 from ...core.method import ServerMethod, only_sends_gradients
 from ...core.seeds import derive
+from ...runtime.protocol.accounts.jobs import Job
 from ...runtime.protocol.accounts.minibatches import UNOPENED, Key, Lease, Opening
 from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
 from ...runtime.worker.lease_book import Share, Stage, Ticket
+from ...runtime.worker.sharing_worker import SharingWorker
+from .helped_pass import helped_steps
 from .orders import Order, preserved
 from .passes import Passes, PassPlan
 from .sources import AccumulatedSource, DataSource
@@ -56,6 +59,10 @@ class LeasedPass:
         self.opening = self.opening._replace(first=self.first, limit=plan.limit(self.first))
         self.done = 0
         """Minibatches of the pass, up to the last one that this worker has begun."""
+        self.job: Job | None = None
+        """That of the present step, if the worker only helps with it."""
+        self._micro_batches: int | None = None  # see `allow_jobs`
+        self._rehearses = False
         self.loading: deque[Loading] = deque()
         self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
         self._other: tuple[Key, Order | None] = key, self.order  # the pass of the last lease, which may be a later one
@@ -94,6 +101,16 @@ class LeasedPass:
         with preserved(self.source.owners):
             return self.order.count(self.opening.limit)
 
+    def allow_jobs(self, micro_batches: int, rehearses: bool) -> None:
+        """Let the worker help in this pass if its host says so: see `AskJob.micro_batches`. If it ``rehearses``, the
+        body of its loop runs once even without a job."""
+        self._micro_batches = micro_batches
+        self._rehearses = rehearses
+
+    @property
+    def _is_to_help(self) -> bool:
+        return self._micro_batches is not None and self.worker.is_to_help
+
     def items(self, skip: int, share: Share) -> Generator[Any]:
         """This worker's minibatches, but none of the first ``skip`` of the pass. They are counted in ``share``."""
         passes, worker, whole, self._share = self.passes, self.worker, False, share
@@ -105,21 +122,62 @@ class LeasedPass:
             if (count := max(skip, self.plan.start - self.first)) > 0:
                 passes.request(SkipFirst(self.opening, count, is_start=count > skip or passes.share is None))
             while not whole:  # minibatches may come back after a loader that reads ahead has drawn the last one
-                for minibatch in self._load():
-                    if worker.wants_sample and not self._has_answered and passes.running == 1:
-                        self._has_answered = True
-                        self._send_sample()
-                    passes.remind_host()
-                    passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
-                    if self._begin():
-                        yield minibatch
-                while len(self.loading) > len(self._ahead):  # a loader that filters drew them, but did not yield them
-                    self._begin()
-                whole = not (self._has_run_out and self.has_more())
+                if self._is_to_help:
+                    yield from self._helped()
+                    whole = worker.left or self._is_to_help
+                else:
+                    yield from self._leased()
+                    whole = not ((self._has_run_out and self.has_more()) or self._is_to_help)
         finally:
             passes.end_leasing(self)
             worker.book.close_pass(self.opening, whole)
-            worker.book.move([ticket for one in self.loading for ticket in one.tickets], Stage.VOID)
+            self._give_back()
+
+    def _leased(self) -> Iterator[Any]:
+        """The minibatches that the worker leases, until its loader ends or it is to help."""
+        passes = self.passes
+        for minibatch in self._load():
+            if self.worker.wants_sample and not self._has_answered and passes.running == 1:
+                self._has_answered = True
+                self._send_sample()
+            passes.remind_host()
+            passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
+            if self._is_to_help:
+                return
+            if self._begin():
+                yield minibatch
+        while len(self.loading) > len(self._ahead):  # a loader that filters drew them, but did not yield them
+            self._begin()
+
+    def _helped(self) -> Iterator[Any]:
+        """The steps of the worker's jobs, until the pass is over or it is to take whole steps."""
+        self._give_back()
+        for job, micro_batches in helped_steps(self.source, self._own_indices, self._ask_job):
+            self.job = job
+            self._served = True
+            self.done = max(self.done, job.lease.minibatch + 1)
+            self.passes.count(job.lease, job.position)
+            yield micro_batches
+        self.job = self._exhausted = None
+
+    def _ask_job(self) -> Job | None:
+        worker = self.worker
+        if worker.left:
+            return None
+        assert isinstance(worker, SharingWorker)
+        self.passes.remind_host()
+        job = self.passes.model.follow(lambda: worker.ask_job(self.opening, self._micro_batches or 0))
+        if job is None and self._is_to_help and self._rehearses and not self._served:
+            self._rehearses = False
+            if not self.passes.stopped() and self.opening.limit != 0:
+                return Job(0, Lease(*self.opening.key, 0), self.first + 1, [0], is_dense=True)
+        return job
+
+    def _give_back(self) -> None:
+        """Give up the minibatches that the loader has drawn."""
+        self.worker.book.move([ticket for one in self.loading for ticket in one.tickets], Stage.VOID)
+        self.loading.clear()
+        self._ahead.clear()
 
     def _send_sample(self) -> None:
         """Let the run compare this worker's data with those of others."""
@@ -141,6 +199,9 @@ class LeasedPass:
         No later pass would make up for a minibatch of the run's last one. So there the main worker has the run commit its
         own, and waits until those of the others are committed too, or have come back.
         """
+        if self.job is not None:
+            limits = self.opening.length, self.opening.limit
+            return self.job.lease.minibatch + 1 not in limits
         if not all(one.is_void for one in self.loading):
             return True
         if (indices := self._next()) is None and not self._has_waited and self._ends_run:
@@ -151,7 +212,7 @@ class LeasedPass:
             self._has_waited, self._waits = indices is None, False
         if indices is not None:
             self._ahead.append(indices)
-        return indices is not None
+        return indices is not None or self._is_to_help
 
     @property
     def _has_run_out(self) -> bool:
@@ -232,7 +293,7 @@ class LeasedPass:
     def _lease(self) -> tuple[Ticket, list[Any]] | None:
         """The next lease and its indices; None at the end."""
         passes, worker = self.passes, self.worker
-        if self._exhausted == worker.book.voidings or worker.left:
+        if self._exhausted == worker.book.voidings or worker.left or self._is_to_help:
             return None
         if (innermost := next(reversed(passes.leased))) is not self:
             raise ValueError(

@@ -46,6 +46,8 @@ class PassPlan(NamedTuple):
     """Whether a stream's last minibatches make a step if they are fewer than those of the other steps."""
     is_whole_run: bool = False
     """Whether no other pass is expected, unless this one is part of an epoch."""
+    needs_step: bool = False
+    """Whether the loop is a script's own, which may fail after a pass without any step."""
 
     def limit(self, first: int) -> int | None:
         """How many steps may follow the position ``first``; None: any number."""

@@ -7,15 +7,18 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, nullcontext
 from typing import Any, Generic, TypeVar
 
+import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ...runtime.protocol.accounts.minibatches import Key
 from ...runtime.worker.lease_book import Share
+from ..sharing.micro_batches import MicroBatches, Part
+from ..sharing.steps import SharedSteps
 from .leased_pass import LeasedPass
 from .leased_stream import LeasedStream
 from .loader_state import LoaderState
 from .passes import Passes, PassPlan
-from .resized_pass import sized_pass
+from .resized_pass import ResizedPass, sized_pass
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
 from .streamed_pass import StreamedPass
 
@@ -41,9 +44,10 @@ class Shard(Generic[T]):
         skip: int = 0,
         plan: PassPlan | None = None,
         is_whole_run: bool = False,
+        sharing: SharedSteps | None = None,
     ) -> None:
         """``owner`` is the replica, and the rest as for `Replica.shard`. Only a Trainer has a ``plan``. Other scripts
-        can only say that a pass `PassPlan.is_whole_run`."""
+        can only say that a pass `PassPlan.is_whole_run`. With ``sharing``, the items are `MicroBatches`."""
         if isinstance(data, Shard):
             raise ValueError("shard: this is sharded already: pass the loader itself")
         for name, value, least in (("epoch", epoch, 0), ("accumulate", accumulate, 1), ("skip", skip, 0)):
@@ -52,6 +56,7 @@ class Shard(Generic[T]):
         self._passes, self._owner = passes, owner  # the owner would leave its run if nothing referred to it
         self._data, self._epoch, self._accumulate = data, epoch, accumulate
         self._skip, self._plan = skip, plan or PassPlan(is_whole_run=is_whole_run)
+        self._sharing = sharing
         self._source = _source(data, accumulate, self._plan.minibatches, passes)
         self._is_watched = plan is None  # a Trainer takes a step for each item, unless its scaler skips that
         self._may_differ = plan is None and passes.worker.terms.has_invitation  # a Trainer's plan counts steps
@@ -116,7 +121,10 @@ class Shard(Generic[T]):
                 length = source.length if isinstance(source, DataSource) else None
                 first = current.first if length is None or plan.first is not None else key[1] * length
                 passes.note_beginning(key, first, length, skip, plan.is_whole_run)
-            with closing(current.items(skip, share)) as items:
+            items = current.items(skip, share)
+            if self._sharing is not None and self._sharing.is_enabled and self._accumulate is not None:
+                items = self._as_steps(self._sharing, items, share, is_training and torch.is_grad_enabled())
+            with closing(items):
                 for item in items:
                     guard.unfinished = True  # the end of a nested pass has reset it
                     if state is not None:
@@ -136,6 +144,26 @@ class Shard(Generic[T]):
             state.end()
         passes.show_end(has_trained=guard.steps > steps)
         guard.unfinished = False
+
+    def _as_steps(
+        self, sharing: SharedSteps, items: Generator[list[Any]], share: Share, may_share: bool
+    ) -> Generator[MicroBatches[Any]]:
+        """The ``items`` of the present pass, as steps that the workers share if they ``may_share``."""
+        current = self.current_pass
+        with closing(items):
+            if may_share and isinstance(current, StreamedPass):
+                sharing.rule_out("each of them reads its own part of a stream, in a run without --invite")
+            micro_batches = sharing.begin_pass(self._accumulate or 1) if may_share else 0
+            if not may_share or isinstance(current, StreamedPass):
+                yield from (MicroBatches(item, Part(len(item))) for item in items)
+                return
+            if isinstance(current, ResizedPass):
+                sharing.rule_out("their batch sizes differ")
+                micro_batches = 0
+            current.allow_jobs(micro_batches, rehearses=self._is_watched or self._plan.needs_step)
+            for item in items:
+                with sharing.step(item, current.job, share) as step:
+                    yield step
 
 
 def _source(data: Any, accumulate: int | None, most: int | None, passes: Passes) -> DataSource | StreamSource:

@@ -39,12 +39,12 @@ from ..io.actor import Actor
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.course import End
 from ..protocol.accounts.notes import OUTPUT
-from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
 from ..protocol.hosting.admission import Parse
 from ..protocol.hosting.needs import MIN_STAGING
 from ..protocol.server import ServerMachine
+from ..protocol.sharing_server import SharingServerMachine
 from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
 from ..protocol.wire.frames import Frame, Guest, Hello, Model, Push
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
@@ -764,6 +764,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                     "loss": sum(s.losses) / len(s.losses) if s.losses else math.nan,
                     "seen": now - s.last_received,
                     "life": s.joins,
+                    "helps": s.worker in machine.leases.helpers,
                 }
                 for _, s in sorted(machine.sessions.items())
             ]
@@ -779,6 +780,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "work": self.throughput.figures(),
                 "joins": dict(machine.joins),
                 "steps": dict(machine.records.steps),
+                "helped": dict(machine.records.helped),
                 "inherited": dict(machine.records.inherited),
                 "devices": {str(worker): device for worker, device in machine.records.devices.items()},
                 "finished": sorted(machine.finished),
@@ -862,7 +864,7 @@ def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachi
     """The class of the machine that hosts a run with ``method``; a server's for None, if the first worker is to name
     it."""
     if isinstance(method, ClockedMethod | Automatic):
-        return ClockedServerMachine
+        return SharingServerMachine
     return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod) else ServerMachine
 
 

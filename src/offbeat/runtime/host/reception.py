@@ -201,6 +201,7 @@ class Reception:
             is_here = self.resident is not None and name == self.resident.name
             known = [rates[n] for n in seat.workers if math.isfinite(rates.get(n, math.nan))]
             steps = sum(status["steps"].get(n, 0) - status["inherited"].get(n, 0) for n in seat.workers)
+            steps += sum(status["helped"].get(n, 0) for n in seat.workers)
             machines.append(
                 {
                     "name": name,

@@ -119,19 +119,19 @@ class ClockedServerMachine(ServerMachine):
         server, worker = self.started, session.worker
         self._send_replies(server.elapse(self.seconds))
         reasons = {other: self.method.standby(server.state, own) for other, own in server.own.items()}
-        reason = reasons[worker]
+        reason = reasons.get(worker)
         if reason is None and worker in self._benched:
             self._benched.discard(worker)
             self.records.log(f"worker {worker} takes part again", INFO)
         others = [other for other, each in reasons.items() if each is None]
         needs_model = session.keeps_copy and self.now > session.outlined_at + OLD_COPY
-        if reason is None or needs_model or not self.leases.is_left_to(others, worker):
+        if reason is None or needs_model or self.leases.shares_steps or not self.leases.is_left_to(others, worker):
             return False
         session.last_active = self.seconds
         if worker not in self._benched and reason.exchange and reason.fastest:
             self._benched.add(worker)
-            text = f"{self.dispatcher.name_of(worker)} stands by: {why_standing_by(reason)}. {FORCING}"
-            self.records.announce(Notice(self.seconds, self.gradients, "choice", text))
+            name = self.dispatcher.name_of(worker)
+            self.records.announce_choice(f"{name} stands by: {why_standing_by(reason)}. {FORCING}")
         return True
 
     # visits

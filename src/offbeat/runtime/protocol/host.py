@@ -28,7 +28,7 @@ from ...trace import Incident, Notice
 from .accounts.course import MAIN_PATIENCE, Course, End
 from .accounts.dispatcher import Dispatcher
 from .accounts.leases import Leases
-from .accounts.notes import START
+from .accounts.notes import SHARING, START
 from .accounts.requests import ReadNote, WriteNote
 from .config import RunConfig
 from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
@@ -635,7 +635,8 @@ class HostMachine(ABC, Generic[S]):
         for session in enders:
             if session.stage != "now":
                 is_saving = session.stage == "saved" and any(o.ender == 0 and o is not session for o in enders)
-                if not session.stage or self.sessions or is_saving:
+                is_training = bool(self.sessions.keys() - self.leases.helpers)
+                if not session.stage or is_training or is_saving:
                     continue
                 if absent := self._absent(session.stage):
                     is_guest = self.config.has_invitation and session.ender >= self.config.workers
@@ -832,6 +833,7 @@ class HostMachine(ABC, Generic[S]):
         self._values = RunValues.restored(content["values"]) if content.get("values") else None
         if restarted:
             self.dispatcher.notes.texts.pop(START, None)
+            self.dispatcher.notes.texts.pop(SHARING, None)
         course = self.course
         course.finished = set() if restarted else set(content["finished"])
         course.has_begun = not restarted and bool(self.gradients or self.leases.passes)

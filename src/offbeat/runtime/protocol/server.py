@@ -287,9 +287,8 @@ class ServerMachine(HostMachine[WorkerSession]):
         if ask.held is None or not server.method.differences:
             super()._on_ask_model(session, ask)
             return
-        reply, (history, version) = server.method.admit(server.state)[2], ask.held
-        if history == self._history:
-            reply = server.method.shortened(server.state, reply, version)
+        history, version = ask.held
+        reply = server.model_since(version if history == self._history else None)
         lengths, admission = vector_lengths(reply), self.admission
         form = forms(server.method, admission.fragments(), admission.dtype).first_reply.with_lengths(lengths)
         self._send(session, f.Reply(0, server.version, Grant(), lengths, self._history), form.pack(reply))

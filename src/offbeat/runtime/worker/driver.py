@@ -23,6 +23,7 @@ from ...errors import Diverged, LinkLost, MessageRejected, UpdateRefused
 from ...trace import Trace
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.done import Tally
+from ..protocol.accounts.jobs import Role
 from ..protocol.accounts.minibatches import TASK, Lease, Opening, RunRound, remedy
 from ..protocol.accounts.requests import A, Bulletin, CheckIn, Grant, HostRequest, LeaseRequest
 from ..protocol.accounts.shared_rates import SharedRates, newer
@@ -91,6 +92,7 @@ class Remarks(NamedTuple):
     is_schedule_unfinished: bool = False
     objective: Objective = "fixed"
     vitals: tuple[SupportsFloat, SupportsFloat] | None = None
+    shared: Callable[[], dict[str, float]] = dict  # is called after the step, whose closure may end the sharing
 
 
 class Farewell(NamedTuple):
@@ -127,6 +129,7 @@ class Driver(ABC):
         self.wants_sample, self.refusal = False, ""  # of the last answers: see `Bulletin`
         self.others = Tally()  # the last `Bulletin.others`
         self.front: Lease | None = None  # the last `Bulletin.front`
+        self.role = Role.STEPS  # its `Bulletin.role`
         self.run_round = RunRound()  # and its `Bulletin.round`
         self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
         self.nonfinite = 0  # how many gradients in a row were not finite
@@ -146,6 +149,11 @@ class Driver(ABC):
     def is_clocked(self) -> bool:
         """Whether this is a `ClockedWorker`. Its own parameters are then the run's model, with the steps of its round."""
         return self.terms.is_clocked
+
+    @property
+    def is_to_help(self) -> bool:
+        """Whether the worker is to ask for jobs, and not for minibatches to train on."""
+        return self.role in (Role.CALLED, Role.HELPS) and not self.left
 
     def tempo(self, keeps_momentum: bool) -> Tempo:
         """The tempo of the next step of a script's optimizer. ``keeps_momentum``: it may not follow `Tempo.size`."""
@@ -255,6 +263,7 @@ class Driver(ABC):
     def learn(self, bulletin: Bulletin) -> None:
         """Keep what an answer says about the run."""
         self.learn_rates(bulletin.shared_rates)
+        self.role = bulletin.role or self.role
         self.wants_sample |= bulletin.wants_sample
         if bulletin.front is not None:
             self.front, self.run_round = bulletin.front, bulletin.round
@@ -371,6 +380,8 @@ class Driver(ABC):
         report.objective, report.is_schedule_unfinished = remarks.objective, remarks.is_schedule_unfinished
         if remarks.vitals is not None:
             report.vitals[len(report.losses) - 1] = float(remarks.vitals[0]), float(remarks.vitals[1])
+        if shared := remarks.shared():
+            report.shared[len(report.losses) - 1] = shared
         self._waited, self._phase_start = 0.0, now
 
     def _begin_gradient(self) -> None:

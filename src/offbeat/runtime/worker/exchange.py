@@ -377,9 +377,21 @@ class RemoteServer(Exchange):
             raise LinkLost("this worker has not been able to join again")
 
     def ask(self, request: HostRequest[A]) -> A:
-        self._require_joined()
         with self._translated_errors():
-            return self.servers[0].host.ask(request)
+            return self.host.ask(request)
+
+    @property
+    def host(self) -> HostLink:
+        """The connection to the first server. Raises `LinkLost` if there is none."""
+        self._require_joined()
+        return self.servers[0].host
+
+    def receive_model(self, x: Tensor) -> Message:
+        """The `ServerMethod.completed` first reply that the server has announced, for a worker that holds ``x`` [d]."""
+        self._has_handed_in = False
+        with self._translated_errors():
+            _, payload, form = self._receive_reply(self.host, "the model", self.servers[0].forms.first_reply)
+            return self._completed(self.host, form.unpack(payload, self.model.state_device), x)
 
     def master(self) -> Tensor:
         shares, held, self.held = [], self.held, None

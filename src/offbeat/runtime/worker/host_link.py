@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
 
@@ -34,6 +34,8 @@ from .frozen import FrozenState
 F = TypeVar("F", bound=f.Frame)
 MAX_QUEUED = 8
 """The most frames, beside frozen parameters and buffers, that may wait for `HostLink.receive`."""
+MAX_NEWS = 10_000
+"""The most frames about helpers that may wait for the main worker."""
 MAX_SUPPLIES = 4
 """The most `AskState` frames that a worker answers at once. A host asks again only if it has given up an answer."""
 MOVE_INTERVAL = 0.5
@@ -42,6 +44,17 @@ ASIDE = f.AskState, f.Outline
 """The frames that a `HostLink` handles by itself, whatever its worker is waiting for."""
 THREAD = "offbeat's frozen parameters"
 """The name of a thread that sends entries while the worker trains."""
+
+
+AboutHelper = f.HelperJoined | f.HelperLeft | f.JobDone | f.JobDropped
+
+
+class HelperNews(NamedTuple):
+    """A frame about a helper, as it has reached the main worker."""
+
+    frame: AboutHelper
+    payload: Payload
+    arrival: float
 
 
 class HostLink:
@@ -67,6 +80,8 @@ class HostLink:
         self.has_stepped = False  # since the last heartbeat
         self.ends_round = False  # `Heartbeat.ends_round`, since the last reply
         self.outlines: deque[f.Outline] = deque(maxlen=0)  # a `RunCopy` puts its own here
+        self.news: deque[HelperNews] = deque()
+        self.jobs_given = self.jobs_done = 0
         self.lengths: list[int] = []  # `Reply.lengths` of the last reply that has begun to arrive
         self.wire = 0.0  # `Received.wire` of the last reply
         self.max_payload = 0  # bytes of the largest payload that is accepted in a `Reply` or `Model`
@@ -104,6 +119,8 @@ class HostLink:
                     self.supply(frame)
                 elif isinstance(frame, f.Outline):
                     self.outlines.append(frame)
+                elif isinstance(frame, AboutHelper):
+                    self.news.append(HelperNews(frame, payload, now))
                 elif not isinstance(frame, f.Heartbeat):
                     self.frames.append((frame, payload))
             case PartReceived():
@@ -120,7 +137,7 @@ class HostLink:
                     self.has_stepped = False
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
-        allowed = self.max_payload if isinstance(frame, f.Reply | f.Model) else 0
+        allowed = self.max_payload if isinstance(frame, f.Reply | f.Model | f.JobDone) else 0
         if isinstance(frame, f.StateTensor):
             size = self.entry_sizes[frame.number] if frame.number < len(self.entry_sizes) else -1
             allowed = part_size(size, frame.offset) if frame.offset in offsets(size) else -1
@@ -128,6 +145,8 @@ class HostLink:
             self._admit_request(frame)
         elif isinstance(frame, f.Reply):
             self.lengths = frame.lengths
+        elif isinstance(frame, AboutHelper):
+            self._admit_news(frame)
         beyond = len(self.frames) - MAX_QUEUED
         if beyond > len(self.entry_sizes) and beyond > sum(len(offsets(size)) for size in self.entry_sizes):
             raise f.Corrupt(f"{self.name} sends more frames than are due")
@@ -135,6 +154,12 @@ class HostLink:
             raise f.Corrupt(
                 f"{self.name} sends {type(frame).__name__} with {length:,} bytes, where {allowed:,} are due"
             )
+
+    def _admit_news(self, frame: AboutHelper) -> None:
+        if isinstance(frame, f.JobDone | f.JobDropped):
+            self.jobs_done += 1
+        if self.jobs_done > self.jobs_given or len(self.news) >= MAX_NEWS:
+            raise f.Corrupt(f"{self.name} sends a {type(frame).__name__} that is not due")
 
     def _admit_request(self, ask: f.AskState) -> None:
         """Raise `Corrupt` unless the host may ask for these entries now."""

@@ -37,7 +37,7 @@ class Share:
     """What a loop over the pass ``key`` has handed to its script, which may have added up numbers about it."""
 
     key: Key
-    minibatches: int = 0  # of that pass
+    minibatches: float = 0  # of that pass; a shared step counts by the worker's micro-batches
     skipped: int = 0  # of these
     strays: int = 0  # of other passes
     void: int = 0

@@ -17,7 +17,7 @@ from ...core.tree import finite
 from ...errors import LinkLost, UpdateRefused
 from ..protocol.accounts.requests import A, Grant, Handback, HostRequest, LeaseRequest, NoteText, WriteNote
 from ..protocol.wire.frames import Progress
-from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
+from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, T, Terms
 from .exchange import Exchange
 from .host_link import HostLink
 from .lease_book import Stage
@@ -110,10 +110,10 @@ class Worker(Driver):
     def _ask_now(self, request: HostRequest[A]) -> A:
         return self.exchange.ask(request.carrying(self.book.take_handback()))
 
-    def _after_reply(self, call: Callable[[], A]) -> A:
+    def _after_reply(self, call: Callable[[], T]) -> T:
         """The result of ``call``, once no reply is awaited. See `_retry`."""
 
-        def attempt() -> A:
+        def attempt() -> T:
             self._await_reply()
             return call()
 

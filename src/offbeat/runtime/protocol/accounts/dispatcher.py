@@ -8,6 +8,7 @@ from typing import Any, assert_never, cast
 from . import requests as r
 from .done import Tallies
 from .epoch_sums import EpochSums
+from .jobs import Role
 from .leases import KEPT, Leases
 from .minibatches import Opening
 from .notes import Notes
@@ -27,6 +28,7 @@ class Dispatcher:
         self.tallies = Tallies()
         self.shared_rates: SharedRates | None = None  # the newest that a script has set
         self.holds_back: Callable[[int], bool] = lambda worker: False  # see `Course.holds_back`
+        self.role_of: Callable[[int], Role] = lambda worker: Role.STEPS
         self.may_wait = True  # whether the method lets the others train while one worker does not
         self._held_back: set[int] = set()
         self._finished: dict[int, list[Opening]] = {}  # see `Handback.finished`; of workers that may be ahead
@@ -63,7 +65,7 @@ class Dispatcher:
             answer.bulletin.warning = answer.bulletin.warning or warning
         except ValueError as error:
             answer = request.answer_kind(bulletin=r.Bulletin(refused=str(error)))
-        self._complete(answer.bulletin, worker)
+        self.complete(answer.bulletin, worker)
         return answer
 
     def _must_wait(self, worker: int, request: r.HostRequest[Any]) -> bool:
@@ -79,9 +81,13 @@ class Dispatcher:
         leases.ahead.discard(worker)
         if leases.is_ahead(worker, key):
             others = leases.held.keys() - leases.ahead - self._held_back - {worker}
-            if opening is None or (others and self.may_wait):
+            if opening is None or (others and self.may_wait) or self._waits_for_main(worker):
                 leases.ahead.add(worker)
         return opening is not None and worker in leases.ahead
+
+    def _waits_for_main(self, worker: int) -> bool:
+        """Whether a worker is a helper, and the main one may still come to its pass."""
+        return worker in self.leases.helpers and self.leases.shares_steps
 
     def answer_at_end(self, worker: int, request: r.ReadNote | r.WriteNote) -> r.Response:
         """Like `answer`, for a worker that has left."""
@@ -125,24 +131,27 @@ class Dispatcher:
                 warning = self.notes.write(name, text, keeps_earlier)
                 return r.NoteText("" if warning else self.notes.read(name), bulletin=r.Bulletin(warning=warning))
             case r.ShareRates(rates):
-                self.learn_rates(rates)
+                self.learn_rates(None if worker in leases.helpers else rates)
             case r.AddPart(part):
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
             case r.AskTally():
                 return r.OwnTally(self.tallies.of(worker))
-            case r.CheckIn() | r.AskStandby() | r.Tell():
+            case r.AskJob():
+                return r.Assignment()
+            case r.CheckIn() | r.AskStandby() | r.Tell() | r.ShareSteps():
                 pass
             case _:
                 assert_never(request)
         return r.Noted()
 
-    def _complete(self, bulletin: r.Bulletin, worker: int) -> None:
+    def complete(self, bulletin: r.Bulletin, worker: int) -> None:
         """Add what each answer to ``worker`` says about the run."""
         bulletin.refused = self.samples.refusal(worker) or bulletin.refused
         bulletin.shared_rates, bulletin.others = self.shared_rates, self.tallies.of_others(worker)
         bulletin.wants_sample, bulletin.front = self.samples.wants(worker), self.leases.front(worker)
         if bulletin.front is not None:
             bulletin.round = self.leases.round(worker)
+        bulletin.role = self.role_of(worker)
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.held)
 
     def state(self) -> dict[str, Any]:

@@ -76,7 +76,8 @@ class EpochSums:
             del self._parts[next(iter(self._parts))]
         ordered = [parts[w] for w in sorted(parts)]
         sums = map(sum, zip(*(each.numbers for each in ordered), strict=True))
-        covered, absent = sum(each.minibatches for each in ordered), self._takers.get(part.key, set()) - parts.keys()
+        covered = round(math.fsum(each.minibatches for each in ordered), 4)  # shared steps count in fractions
+        absent = self._takers.get(part.key, set()) - parts.keys()
         is_short = covered < (part.of or math.inf)
         coming = (w for w in present if not self._is_beyond(w, part.key))
         awaited = [w for w in coming if w in absent or (is_short and w not in parts)]

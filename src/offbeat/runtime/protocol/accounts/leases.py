@@ -42,7 +42,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from copy import copy
 from dataclasses import dataclass, field, fields
 from itertools import chain
@@ -237,6 +237,8 @@ class Leases:
         self.paces: dict[int, float] = {}  # the last `LeaseRequest.pace` of each worker
         self.rounds: dict[int, int] = {}  # the minibatches that each worker has last reported as used
         self.standing_by: set[int] = set()  # workers that take no share of the minibatches at present
+        self.helpers: Set[int] = frozenset()  # workers that get parts of worker 0's steps, and take none themselves
+        self.shares_steps = False  # whether worker 0 is to get all minibatches for training, in their order
         self.ahead: set[int] = set()  # workers that wait until the run has come to their passes
         self.came: dict[tuple[int, int], int] = {}  # as `reached`, but it outlasts an incarnation
         self.unopened: list[Key] = []  # passes that are owed, and that no loop over another pass can make up for
@@ -481,6 +483,8 @@ class Leases:
 
     def _taking_part(self, worker: int) -> tuple[int, int]:
         """How many workers share the minibatches, with ``worker``: now, and when all that were launched have joined."""
+        if self.shares_steps:
+            return 1, 1
         idle = len((self.standing_by | self.ahead) - {worker})
         return len(self.held) - idle, max(len(self.held), self.workers) - idle
 
@@ -570,7 +574,7 @@ class Leases:
     def _is_sound(self, worker: int, default: bool) -> bool:
         """Whether a worker has used a minibatch since one last failed there. If not, its card may be to blame, so second
         attempts are left to other workers, if the run has any that may be sound."""
-        if self._sound.get(worker, default):
+        if self.shares_steps or self._sound.get(worker, default):
             return True
         others = {*range(self.workers), *(other for other, _ in self.came)} - {worker}
         return not any(self._sound.get(other, True) for other in others)
@@ -588,7 +592,7 @@ class Leases:
                 continue
             self.used += not pass_.is_training
             skippers = pass_.skippers.pop(index, frozenset()) | {worker}
-            if len(skippers) < max(self.workers, len(self.held)):
+            if len(skippers) < max(self.workers, len(self.held)) and not self._is_shared(key):
                 pass_.offers.setdefault(skippers, deque()).append(index)
             else:
                 pass_.given_up += 1
@@ -662,9 +666,10 @@ class Leases:
         if (opening := self.current.get(worker)) is None or opening.partitions:
             return None
         series, number = opening.key
-        if opening.length is not None and series == 0:
+        may_be_behind = opening.length is not None and not self.shares_steps
+        if may_be_behind and series == 0:
             number = self._newest_of(0)
-        elif opening.length is not None:
+        elif may_be_behind:
             alike = [key[1] for key, pass_ in self.passes.items() if (key[0], pass_.length) == (series, opening.length)]
             number = max([number, *alike])
         if (pass_ := self.passes.get((series, number))) is not None:
@@ -812,11 +817,17 @@ class Leases:
         # one that has found nothing in this pass may have ended its loop, and would not come for a returned minibatch
         may_come = (w for w in self.held if last[w] < number or (last[w] == number and w not in self.starved))
         reserved = sum(w not in pass_.served for w in may_come if w != worker and w not in self.ahead)
-        indices = pass_.draw(worker, count, 0 if two_ahead else reserved, stride, self._is_sound(worker, True))
+        if two_ahead or self._is_shared(key):
+            reserved = 0
+        indices = pass_.draw(worker, count, reserved, stride, self._is_sound(worker, True))
         leases = [Lease(series, number, index) for index in indices]
         self.held[worker].update(dict.fromkeys(leases))
         self.leased += len(leases)
         return leases
+
+    def _is_shared(self, key: Key) -> bool:
+        """Whether worker 0 takes all steps of an unfinished pass. Helpers still get minibatches to evaluate."""
+        return self.shares_steps and (key[0] == 0 or self.passes[key].is_training)
 
     def _end_leases(self, worker: int, leases: Iterable[Lease]) -> Iterator[tuple[Pass | None, int, Key]]:
         """End the ``leases`` that a worker holds. Yields the pass of each (None: it is over), the index and the key."""

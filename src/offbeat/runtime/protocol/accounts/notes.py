@@ -6,6 +6,8 @@ MAX_NOTES, MAX_NOTE = 64, 1 << 18
 """How many notes a run keeps, and the most characters in the name and text of one."""
 START = "settings at the start"
 """The name of a note that lasts only until all scripts are started again, perhaps with other settings."""
+SHARING = "sharing of steps"
+"""The name of a note that says whether the workers share their steps. It lasts as long as `START`."""
 OUTPUT = "output folder"
 """The name of a note with the folder in which the main worker's program saves its own files."""
 

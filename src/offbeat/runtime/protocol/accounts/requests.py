@@ -13,8 +13,10 @@ from typing import Annotated, Generic, NamedTuple, Self, TypeVar, get_args
 import msgspec
 
 from ...._base.log import printable
+from ..fields import Count, Short
 from .done import Done, Tally
 from .epoch_sums import Part, Whole
+from .jobs import Job, Role
 from .minibatches import Lease, Opening, RunRound
 from .samples import Sample
 from .shared_rates import SharedRates
@@ -56,6 +58,8 @@ class Bulletin(msgspec.Struct, array_like=True):
     """The last minibatch that the run would have committed, if it had taken those of the worker's data in order."""
     round: RunRound = RunRound()
     """By which the worker knows how far beyond the `front` the others may be."""
+    role: Role | None = None
+    """That of the worker; None: the answer does not say."""
 
     def __post_init__(self) -> None:
         self.refused = self.refused and printable(self.refused)  # it becomes the text of an exception
@@ -177,6 +181,39 @@ class CompareData(PassRequest[Noted]):
     sample: Sample
 
 
+# shared steps
+
+
+class ShareSteps(HostRequest[Noted]):
+    """Says whether the main worker shares its steps. The `Bulletin.role` of the answer says whether it may."""
+
+    micro_batches: Count
+    """In a step; 0: all workers are to take whole steps."""
+    is_forced: bool = False
+    """Whether the user has asked for shared steps."""
+    text: Short = ""
+    """The reason, for the terminals."""
+
+
+class Assignment(Response):
+    """What a helper does next. Without a job or an end, it asks again, unless its role has changed."""
+
+    job: Job | None = None
+    is_over: bool = False
+    """Whether its pass is."""
+    has_model: bool = False
+    """Whether a `Reply` follows, like a first one."""
+
+
+class AskJob(PassRequest[Assignment]):
+    """Requests a job. A worker that is `Role.CALLED` becomes a helper by it. Only a `SharingServerMachine` has any."""
+
+    micro_batches: Count
+    """In a step of this worker; 0: it cannot share its steps."""
+    version: Count | None = None
+    """Of the server's model that it holds."""
+
+
 # the course of the run
 
 
@@ -284,6 +321,6 @@ class AskTally(HostRequest[OwnTally]):
 
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
-    | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell
+    | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | ShareSteps | AskJob
 )  # fmt: skip
-AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally
+AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
@@ -51,6 +51,7 @@ class Records:
         self.dispatcher, self.leases = dispatcher, dispatcher.leases
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
         self.inherited: dict[int, int] = {}  # those before a takeover, when other machines had these numbers
+        self.helped = defaultdict[int, float](float)  # steps of worker 0 that each has computed; negative at worker 0
         self.devices: dict[int, str] = {}  # the last `Hello.device` of each worker that has joined this process
         self._warnings: set[str] = set()  # each `Hello.warning` that was announced
         self.refused = 0  # frames and workers
@@ -169,6 +170,9 @@ class Records:
             self.announce(Notice(now, sum(self.steps.values()), "alarm", warning))
         for k in range(count):
             figures = extra if k == count - 1 else {}
+            if k in report.shared:
+                figures = {**figures, **report.shared[k]}
+                self._count_help(session.worker, report.shared[k])
             if math.isfinite(rates[k]):
                 figures = {**figures, "lr": rates[k]}
             if k in overdue:
@@ -194,6 +198,12 @@ class Records:
         session.losses.extend(loss for loss in losses if math.isfinite(loss))
         session.moments.append((now, step + count))
 
+    def _count_help(self, main: int, figures: dict[str, float]) -> None:
+        for worker in self.devices:
+            if 0 < (share := figures.get(f"share_{worker}", 0.0)) < 1:
+                self.helped[worker] += share
+                self.helped[main] -= share
+
     def tell(self, session: Session, text: str) -> None:
         """`announce` a warning about a worker, once, because its own log may be on another machine."""
         self.announce_once(f"{self.dispatcher.name_of(session.worker)}: {text}")
@@ -202,6 +212,11 @@ class Records:
         if text not in self.told and len(self.told) < MAX_NOTICES:
             self.told.add(text)
             self.announce(Notice(self._clock(), sum(self.steps.values()), "warning", text))
+
+    def announce_choice(self, text: str) -> None:
+        """`announce` what the run has chosen, unless ``text`` is empty."""
+        if text:
+            self.announce(Notice(self._clock(), sum(self.steps.values()), "choice", printable(text)))
 
     def announce(self, notice: Notice) -> None:
         """Put a notice into the trace and the log."""

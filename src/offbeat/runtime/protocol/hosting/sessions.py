@@ -57,7 +57,7 @@ DUE: dict[State, Kinds] = {
     State.SUPPLYING: ANYTIME | {f.StateTensor},
     State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskHost, f.SetValues},
     State.CALLING: frozenset(),
-    State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskHost, f.Model},
+    State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskHost, f.Model, f.Jobs, f.JobDone},
     State.HELD: ANYTIME | {f.AskSums},
     State.SUMMING: ANYTIME | {f.Sums},
     State.WAITING: ANYTIME,

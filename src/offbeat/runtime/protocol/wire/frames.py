@@ -26,6 +26,7 @@ from msgspec import Meta
 from ...._base.log import printable
 from ....model.layout import ParameterEntry
 from ....trace import Load
+from ..accounts.jobs import Job
 from ..accounts.minibatches import Lease, Opening
 from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response
 from ..accounts.seats import MAX_WORKERS, NAME, Program
@@ -232,6 +233,8 @@ class AskModel(Frame, tag=9):
 
 BY_GRADIENT, LATEST = Meta(extra={"merge": "by gradient"}), Meta(extra={"merge": "latest"})
 """Mark a field of `Progress` that has indices of gradients, and a list that a later one replaces."""
+Figure = Annotated[str, Meta(pattern=r"\A(micro_batches|spared|share_[0-9]{1,9})\Z")]
+"""The name of one of `Dealer.figures`."""
 
 
 class Progress(Frame, tag=10):
@@ -291,6 +294,8 @@ class Progress(Frame, tag=10):
     """Whether a scheduler that counts only this worker's steps is still far from its end."""
     marks: list[tuple[Count, Annotated[list[float], Meta(max_length=1024)]]] = []
     """Of a peer whose model is that of all peers: some rounds, each with a sample of the parameters at its beginning."""
+    shared: Annotated[dict[Count, dict[Figure, float]], BY_GRADIENT] = {}
+    """For the steps that could be shared, by index: their `Dealer.figures`."""
 
     def extend(self, later: Progress) -> None:
         """Add a ``later`` report. Lists grow. Another field takes the later value, unless that says nothing: it is None,
@@ -804,6 +809,61 @@ class Outline(Frame, tag=62):
     """The entries that differ from those of the last one on this connection: see `outlines`."""
     version: Count | None = None
     """The `ServerMethod.held` version of the model that belongs to it; None: the worker's own model is near enough."""
+
+
+# shared steps
+
+
+class HelperJoined(Frame, tag=63):
+    """Host to the main worker, at any time: a helper is ready for jobs."""
+
+    worker: Count
+    is_near: bool
+    """Whether it is on the host's machine."""
+
+
+class HelperLeft(Frame, tag=64):
+    """Host to the main worker, at any time: a helper has left, or takes whole steps. Its job will not be done."""
+
+    worker: Count
+
+
+class Jobs(Frame, tag=65):
+    """Main worker to host: jobs for its present step. Answer, for each: `JobDone`, `JobDropped` or `HelperLeft`."""
+
+    jobs: dict[Count, Job]
+    """By helper."""
+    is_before_move: bool
+    """Whether they are for the model after the `Push` that follows."""
+
+
+class JobDone(Frame, tag=66):
+    """Helper to host, and host to the main worker at any time: the result of a job. Payload: the sum of its gradients."""
+
+    number: Count
+    """`Job.number`."""
+    is_dense: bool
+    """`Job.is_dense`."""
+    computed: Annotated[float, Meta(ge=0, le=1e9)]
+    """The seconds of its micro-batches."""
+    absent: list[Count] = []
+    """The parameters without a gradient, as indices into `Hello.layout`."""
+    records: dict[Short, list[float]] = {}
+    """The numbers that the script has recorded for its micro-batches, such as their losses."""
+    statistics: dict[Count, bytes] = {}
+    """By the index of a micro-batch: what it has done to the running statistics of batch norm."""
+    worker: Count = 0
+    """The helper. The host sets it, and ``wire``."""
+    wire: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+    """`Received.wire` of the payload at the host."""
+
+
+class JobDropped(Frame, tag=67):
+    """Host to the main worker, at any time: a helper has not come for its job in time, or has given it up."""
+
+    worker: Count
+    number: Count
+    """`Job.number`."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -1,0 +1,12 @@
+"""Shared steps in a script: `Replica.share_steps`. `auto.sharing` has the decisions, and explains the terms.
+
+All workers run the same loop, and load all micro-batches of a step, so that each can count its tokens. The loop over a
+step's `MicroBatches` yields only the worker's own. When it ends, the main worker has the whole gradient, and a helper
+has sent its part. `Replica.step` then does nothing at a helper.
+
+    micro_batches.py  what a script sees
+    steps.py          a worker's role, from pass to pass
+    leader.py         a step at the main worker
+    helper.py         a step at a helper
+    statistics.py     the running statistics of batch norm
+"""

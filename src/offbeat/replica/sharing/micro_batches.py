@@ -1,0 +1,109 @@
+"""`MicroBatches`: one step of a script that shares its steps."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Generic, TypeVar
+
+from torch import Tensor
+
+T = TypeVar("T")
+
+
+class Part:
+    """A worker's part of a step of ``count`` micro-batches. In this class that is all of them."""
+
+    is_shared = False
+    """Whether other workers may compute some of them."""
+
+    def __init__(self, count: int) -> None:
+        self.records: defaultdict[str, list[Tensor | float]] = defaultdict(list)
+        """See `MicroBatches.record`."""
+        self.received: defaultdict[str, list[float]] = defaultdict(list)
+        """The records of the helpers whose gradients it has added."""
+        self.has_ended = False
+        """Whether `next` has returned None."""
+        self.is_past = False
+        """Whether the script has asked for the next step."""
+        self.taken = 0
+        """The micro-batches that it has returned."""
+        self._queue = list(range(count))
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether another micro-batch is sure to follow. One may follow anyway, if a helper fails."""
+        return bool(self._queue)
+
+    def next(self) -> int | None:
+        """The index of the next micro-batch, once the last one has had its backward pass. None at the end."""
+        index = None if self.has_ended else self._next()
+        self.has_ended = index is None
+        self.taken += not self.has_ended
+        return index
+
+    def _next(self) -> int | None:
+        return self._queue.pop(0) if self._queue else None
+
+
+class MicroBatches(Generic[T]):
+    """The micro-batches of one step, which `Replica.shard` yields after `Replica.share_steps`.
+
+    Loop over it once, and call ``backward()`` for each item. The loop gets only this worker's micro-batches. After it,
+    the main worker has the gradient of all, and can clip it. ``len`` counts all micro-batches of the step.
+
+    Args:
+        all: All micro-batches of the step, for example to count its tokens before the loop.
+        part: Decides which of them this worker computes. The replica passes it.
+
+    Examples:
+        >>> model = torch.nn.Linear(1, 1)
+        >>> with ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1)) as replica:
+        ...     replica.share_steps()
+        ...     for micro_batches in replica.shard(torch.ones(6, 2, 1), accumulate=4):
+        ...         for x in micro_batches:
+        ...             model(x).sum().backward()
+        ...             micro_batches.record(examples=len(x))
+        ...         replica.step()
+        ...         print(len(micro_batches), micro_batches.total("examples"))
+        4 8.0
+        2 4.0
+    """
+
+    def __init__(self, all: list[T], part: Part) -> None:
+        self.all = all
+        self.part = part
+
+    def __len__(self) -> int:
+        return len(self.all)
+
+    def __iter__(self) -> Iterator[T]:
+        if self.part.taken:
+            raise RuntimeError(
+                "the script loops over the micro-batches of a shared step twice, and each loop would be taken for their "
+                "gradients: to read them without backward(), as to count tokens, use their list, micro_batches.all"
+            )
+        if self.part.is_past and self.part.is_shared:
+            raise RuntimeError(
+                "the script reads ahead of its shared steps: loop over replica.shard directly, and leave prefetching to "
+                "its DataLoader"
+            )
+        while (index := self.part.next()) is not None:
+            yield self.all[index]
+
+    def record(self, **numbers: Tensor | float) -> None:
+        """Inside the loop, record numbers about the present micro-batch, such as its loss. They travel with its gradient.
+
+        Raises ``ValueError`` for a tensor of several numbers.
+        """
+        for name, number in numbers.items():
+            if isinstance(number, Tensor) and number.numel() != 1:
+                raise ValueError(
+                    f"record: {name} has the shape {tuple(number.shape)}: pass one number, such as its sum"
+                )
+            self.part.records[name].append(number.detach() if isinstance(number, Tensor) else float(number))
+
+    def total(self, name: str) -> float:
+        """After the loop, the sum of what was recorded as ``name``. At the main worker it covers each micro-batch of the
+        step once, and at a helper only its own. It is 0 if nothing was recorded."""
+        return sum(map(float, self.part.records[name]), 0.0) + sum(self.part.received[name])

@@ -1,0 +1,87 @@
+"""Gives batch norm the running statistics that it would have if one worker had computed all micro-batches in order.
+
+A micro-batch turns a statistic r into (a r + c) / b. The factors a and b follow from the layer's momentum and count, so
+a worker can tell the *trace* c from the statistic before and after. The main worker then applies all traces in order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+
+class Statistics:
+    """The running statistics of ``model``. Its vectors have each layer's count, mean and variance, as float64 [n]."""
+
+    def __init__(self, model: nn.Module) -> None:
+        norms: list[Any] = [each for each in model.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm)]
+        self._layers = [layer for layer in norms if layer.running_mean is not None]
+        self._sizes = [1 + 2 * layer.num_features for layer in self._layers]
+        self._start = self._last = torch.empty(0)
+        self._traces: dict[int, Tensor] = {}  # of the present step, by the index of the micro-batch
+
+    def begin(self) -> None:
+        """Follow the micro-batches of a step from now on."""
+        self._traces = {}
+        if self._layers:
+            self._start = self._last = self._read()
+
+    def note(self, index: int) -> None:
+        """Record that this worker has just computed a micro-batch."""
+        if not self._layers:
+            return
+        before, self._last = self._last, self._read()
+        self._traces[index] = trace = self._last.clone()
+        for layer, old, new in zip(
+            self._layers, torch.split(before, self._sizes), torch.split(trace, self._sizes), strict=True
+        ):
+            new[0] -= old[0]
+            kept, divisor = _factors(layer.momentum, float(old[0]), float(new[0]))
+            new[1:] = divisor * new[1:] - kept * old[1:]
+
+    def packed(self) -> dict[int, bytes]:
+        """The traces, for `JobDone.statistics`."""
+        return {index: trace.numpy().tobytes() for index, trace in self._traces.items()}
+
+    def are_sound(self, packed: Mapping[int, bytes]) -> bool:
+        """Whether a helper's traces fit this model, and are finite."""
+        fits = all(len(data) == 8 * sum(self._sizes) > 0 for data in packed.values())
+        return fits and all(_unpacked(data).isfinite().all() for data in packed.values())
+
+    def add(self, packed: Mapping[int, bytes]) -> None:
+        self._traces |= {index: _unpacked(data) for index, data in packed.items()}
+
+    def end(self) -> None:
+        """Apply all traces to the statistics with which the step has begun."""
+        if not self._traces:
+            return
+        states = torch.split(self._start.clone(), self._sizes)
+        for _, trace in sorted(self._traces.items()):
+            for layer, state, part in zip(self._layers, states, torch.split(trace, self._sizes), strict=True):
+                kept, divisor = _factors(layer.momentum, float(state[0]), float(part[0]))
+                state[0] += part[0]
+                state[1:] = (kept * state[1:] + part[1:]) / divisor
+        for layer, state in zip(self._layers, states, strict=True):
+            for buffer, values in zip(_buffers(layer), (state[0], *state[1:].chunk(2)), strict=True):
+                buffer.copy_(values.to(buffer.dtype))
+
+    def _read(self) -> Tensor:
+        return torch.cat([buffer.cpu().double().flatten() for layer in self._layers for buffer in _buffers(layer)])
+
+
+def _buffers(layer: Any) -> tuple[Tensor, Tensor, Tensor]:
+    return layer.num_batches_tracked, layer.running_mean, layer.running_var
+
+
+def _factors(momentum: float | None, count: float, calls: float) -> tuple[float, float]:
+    """a and b for so many ``calls`` of a layer that has had ``count`` before. Without a momentum it takes the mean."""
+    if calls <= 0:
+        return 1.0, 1.0
+    return (count, count + calls) if momentum is None else ((1 - momentum) ** calls, 1.0)
+
+
+def _unpacked(data: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.float64)

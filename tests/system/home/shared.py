@@ -1,0 +1,197 @@
+"""Schedules with shared steps, whose oracle is sharp. Whatever happens to the guests, and across a pause or a resume, the
+weights, buffers and logs equal those of the script alone, to rounding. A crash of the first PC loses its optimizer's
+state, and then each example must still be in the model exactly as often as alone."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from random import Random
+
+import torch
+from torch import nn
+
+import offbeat as ob
+
+from . import oracle
+from .schedule import Schedule, playing
+from .script import Diary, Machine, ReadingAhead
+
+OF_GUESTS = "cut", "restart", "error", "refusal", "bad card", "pause", "freeze", "leave for good"
+ORDERLY = "pause", "resume"
+CRASHES = "cut", "restart", "error", "host crash", "power cut", "takeover"
+
+
+@dataclass(frozen=True)
+class SharedTraits:
+    epochs: int = 2
+    examples: int = 156  # in minibatches of 4, so that an epoch's last step is short
+    accumulate: int = 4
+    read_ahead: int = 0
+    scaler: bool = False
+    clamps: bool = False  # its weights after each step
+    evaluates: bool = False  # in a pass of its own after each epoch
+    momentum: float | None = 0.1  # of batch norm
+    dtype: torch.dtype = torch.float64
+
+    @classmethod
+    def drawn(cls, rng: Random) -> SharedTraits:
+        epochs = rng.choice([1, 2, 4])
+        scaler, clamps, evaluates = (rng.random() < 0.3 for _ in range(3))
+        loading = 4 * (132 // epochs + 1), rng.choice([2, 4, 4, 8]), rng.choice([0, 9])
+        return cls(epochs, *loading, scaler, clamps, evaluates, rng.choice([0.1, None]))
+
+
+@dataclass
+class SharedDiary(Diary):
+    """Its ``gradients`` are the workers that have computed each micro-batch."""
+
+    logs: dict[int, tuple[float, ...]] = field(default_factory=dict)  # by step: the main worker's loss, norm and rate
+    finals: dict[int, dict] = field(default_factory=dict)  # the model with which each worker has ended
+    states: dict[int, int] = field(default_factory=dict)  # the parameters with a state in each one's optimizer then
+
+
+class Net(nn.Module):
+    def __init__(self, traits: SharedTraits) -> None:
+        super().__init__()
+        self.body = nn.Sequential(nn.Linear(3, 8, bias=False), nn.BatchNorm1d(8, momentum=traits.momentum), nn.Tanh())
+        self.head, self.rare, self.unused = (nn.Linear(8, 1) for _ in range(3))
+        self.uses = nn.Parameter(torch.zeros(traits.examples))  # each use of an example adds 1 to its weight
+        for k, p in enumerate(self.learning()):
+            p.data = torch.randn(p.shape, generator=torch.Generator().manual_seed(k)) / 2
+
+    def learning(self) -> list[nn.Parameter]:
+        return [p for p in self.parameters() if p is not self.uses]
+
+    def forward(self, examples):
+        x = (examples[:, None] * torch.tensor([1.0, 2.3, 0.7])).sin().to(self.uses.dtype)
+        head = self.rare if examples[0] % 7 == 0 else self.head
+        return (tokens(examples) * (head(self.body(x))[:, 0] - x.prod(1)).square()).sum()
+
+
+def tokens(examples):
+    return 1 + examples % 5
+
+
+class SharedScript:
+    def __init__(self, traits, diary, machine, method, rendezvous=None):
+        self.traits, self.diary, self.machine = traits, diary, machine
+        self.model = model = Net(traits).to(traits.dtype)
+        self.optimizer = torch.optim.AdamW(model.learning(), 0.02, weight_decay=0.1)
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step / 20))
+        self.scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=3, enabled=traits.scaler)
+        optimizers = [self.optimizer, torch.optim.SGD([model.uses], 1.0)]
+        options = {"optimizer": optimizers, "scheduler": self.scheduler, "watchdog": False}
+        self.replica = ob.Replica(model, method, rendezvous=rendezvous, **options)
+        self.replica.share_steps(self.scaler)
+
+    def run(self) -> None:
+        traits, replica = self.traits, self.replica
+        loader = ReadingAhead(list(range(traits.examples)), 4, shuffle=True)
+        loader.ahead = traits.read_ahead
+        for epoch in replica.epochs(traits.epochs):
+            self.model.train()
+            seen = sum(self._step(step) for step in replica.shard(loader, accumulate=traits.accumulate))
+            self.diary.sums.append((replica.id, epoch, replica.reduce(seen)))
+            if traits.evaluates:
+                self.model.eval()
+                with torch.no_grad():
+                    for _ in replica.shard(range(6)):
+                        self.machine.compute()
+        replica.finish()
+        self.diary.finals[replica.id] = self.model.state_dict()
+        self.diary.states[replica.id] = len(self.optimizer.state)
+
+    def _step(self, micro_batches) -> int:
+        """Returns the sum of the examples that this worker has seen."""
+        model, machine, replica, seen = self.model, self.machine, self.replica, 0
+        count = sum(tokens(examples).sum() for examples in micro_batches.all)
+        for examples in micro_batches:
+            self.diary.gradients.append(replica.id)
+            machine.compute()
+            fault, machine.fault = machine.fault, "nan" if machine.fault == "nan" else ""
+            if fault == "error":
+                raise RuntimeError("the script fails")
+            factor = 1.0 if replica.main else {"garbage": 1e9, "nan": torch.nan}.get(fault, 1.0)
+            loss = factor * model(examples) / count
+            self.scaler.scale(loss - model.uses[examples].sum()).backward()
+            micro_batches.record(loss=loss)
+            seen += int(examples.sum())
+        self.scaler.unscale_(replica)
+        norm, rate = nn.utils.clip_grad_norm_(model.learning(), 0.5), self.optimizer.param_groups[0]["lr"]
+        if replica.main:
+            self.diary.logs[replica.passes.position] = micro_batches.total("loss"), float(norm), rate
+        self.scaler.step(replica, micro_batches.total("loss"))
+        self.scaler.update()
+        self.scheduler.step()
+        if self.traits.clamps:
+            model.body[0].weight.data.clamp_(-0.4, 0.4)
+        return seen
+
+
+def drawn(seed: int) -> Schedule:
+    rng = Random(f"{seed}, shared")
+    paces = (1.0, *(rng.choice([0.5, 1.0, 1.0, 2.0]) for _ in range(rng.choice([1, 2, 3]))))
+    events = [(rng.choice(OF_GUESTS), rng.randrange(1, len(paces))) for _ in range(rng.choice([0, 1, 2, 4, 6]))]
+    for kind in rng.choices(rng.choice([ORDERLY, CRASHES]), k=rng.choice([0, 0, 1, 2])):
+        events.append((kind, int(kind == "takeover")))
+    return Schedule(
+        SharedTraits.drawn(rng),
+        tuple(sorted((rng.randrange(140), *event) for event in events)),
+        paces,
+        joins=tuple(rng.choice([0, 0, rng.randrange(120)]) for _ in paces[1:]),
+        loading=rng.choice([0.0, 10.0]),
+        in_blocks=rng.random() < 0.15,
+        seed=seed,
+    )
+
+
+@cache
+def alone(traits: SharedTraits) -> SharedDiary:
+    with tempfile.TemporaryDirectory() as folder:
+        SharedScript(traits, diary := SharedDiary(), Machine("alone", Path(folder)), ob.Automatic()).run()
+    return diary
+
+
+def keeps_state(schedule: Schedule) -> bool:
+    """Whether the main worker keeps all its state. One that is stopped in a step has not clamped after it."""
+    of_main = [kind for _, kind, pc in schedule.events if pc == 0 or kind == "takeover"]
+    return all(kind in ORDERLY and not schedule.traits.clamps for kind in of_main)
+
+
+def play(schedule: Schedule, log=None) -> list[str]:
+    """Play a schedule. Returns how its outcome differs from that of the script alone."""
+    with playing(schedule, log) as played:
+        home = played.home
+        home.script, home.diary, home.share_steps = SharedScript, SharedDiary(), "always"
+        if not played.run():
+            return [f"the run has not ended after {played.world.now:.0f} s: {home.lines[-2:]}"]
+        if not (path := home.launcher.pc.folder / "run/model.pt").exists():
+            return [f"there is no model: {home.launcher.supervisor.why}", *oracle.errors(home)]
+        found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path))]
+        return found + [f"the owner had to resume the run {played.resumes} times"] * (played.resumes > 0)
+
+
+def _differences(schedule: Schedule, diary: SharedDiary, model: dict):
+    right = alone(schedule.traits)
+    tolerance = {torch.float64: 1e-9, torch.float32: 1e-4, torch.bfloat16: 0.03}[schedule.traits.dtype]
+    for name in model if keeps_state(schedule) else ["uses"]:
+        if not (distance := float((model[name] - right.finals[0][name]).abs().max())) <= tolerance:
+            yield f"{name} of model.pt is off by {distance:.2g}"
+    for step, figures in right.logs.items() if keeps_state(schedule) else ():
+        if not torch.allclose(
+            torch.tensor(diary.logs.get(step, torch.nan)), torch.tensor(figures), 1e-6, 10 * tolerance
+        ):
+            yield f"the log of step {step} is {diary.logs.get(step)}, and {figures} alone"
+            break
+    for worker, final in diary.finals.items() if keeps_state(schedule) else ():
+        if not all(torch.equal(final[name], model[name]) for name, _ in Net(schedule.traits).named_parameters()):
+            yield f"worker {worker} has ended with other weights than model.pt"
+    if any(states for worker, states in diary.states.items() if worker):
+        yield "a helper's optimizer has a state"
+    if not schedule.events and not any(schedule.joins) and set(schedule.paces) == {1.0}:
+        if diary.gradients.count(0) > 0.6 * len(right.gradients):
+            yield f"the main worker has computed {diary.gradients.count(0)} of {len(right.gradients)} micro-batches"
+        yield from (f"a sum is {total}" for _, epoch, total in diary.sums if total != right.sums[epoch][2])
