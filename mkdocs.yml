@@ -68,6 +68,7 @@ nav:
       - two-pcs.md
       - guide/launch.md
       - guide/automatic.md
+      - guide/shared-steps.md
       - choose.md
       - guide/machines.md
       - clusters.md

@@ -17,7 +17,14 @@ from ..core.values import brief, require, require_count
 from ..errors import Failure
 from ..names import load, method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
-from ..predict.machines import Preset, estimated_throughput, measured_speedups, recorded_recipe, useful_machines
+from ..predict.machines import (
+    Preset,
+    estimated_sharing,
+    estimated_throughput,
+    measured_speedups,
+    recorded_recipe,
+    useful_machines,
+)
 from ..predict.scaling_map import nearest_cell
 from ..simulator.presets import PRESETS
 from ..simulator.speedup import lengths
@@ -102,6 +109,8 @@ class Advise(Command):
     """The folder or trace file of a recorded run. One minute with at least two workers is enough."""
     workers: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: as in the recorded run)")] = None
     """Number of workers to rank the methods for. The gain is shown for 2, 4, 8, ... machines, up to this number."""
+    micro_batches: int | None = None
+    """The micro-batches of a step, for the estimate of shared steps. By default, as in the record."""
     estimate: bool = False
     """Estimate only the throughput, even if the run trained a built-in task. This takes seconds, whereas measuring the
     speed-up trains the task about 7 times."""
@@ -111,6 +120,8 @@ class Advise(Command):
     def __post_init__(self) -> None:
         if self.workers is not None:
             require_count(self, "workers")
+        if self.micro_batches is not None:
+            require_count(self, "micro_batches")
 
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():
@@ -121,6 +132,8 @@ class Advise(Command):
         workers = self.workers or record.workers
         where = f" on {self.preset}" if self.preset else ""
         counts = sorted({2, 4, 8, *(2**k for k in range(1, workers.bit_length())), workers} - {1})
+        if (micro_batches := self.micro_batches or record.micro_batches) > 1:
+            out.print(_with_shared_steps(record, micro_batches, counts, preset) + "\n", soft_wrap=True)
         title, source, gains = _gains(record, counts, preset, self.estimate)
         out.print(
             f"Machines like the recorded ones{shown(where)} in the automatic mode, against one alone:",
@@ -181,6 +194,16 @@ def _gains(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) -
         "lower, and depends on how your model learns; ob.simulate(..., speedup=True) measures that.",
         [f"about {k:.1f}" if (k := estimated_throughput(record, n, preset)) > 0 else "unknown" for n in counts],
     )
+
+
+def _with_shared_steps(record: Fit, micro_batches: int, counts: Sequence[int], preset: Preset) -> str:
+    """What each of the ``counts`` of machines gains by sharing steps."""
+    lines = [f"With shared steps of {micro_batches} micro-batches, you get the model of one machine up to"]
+    for count in counts:
+        speedup, is_chosen = estimated_sharing(record, micro_batches, count, preset)
+        remark = "" if is_chosen else ", so the automatic mode would take whole steps"
+        lines.append(f"  {speedup:.1f} times as fast with {count} machines{remark}")
+    return "\n".join([*lines, "The rest is about whole steps."])
 
 
 def _how_many(record: Fit, most: int, preset: Preset) -> str:

@@ -82,6 +82,8 @@ class Fit:
     """The ``repr`` of the recorded problem; empty for a script."""
     length: int = 0
     """The planned number of gradients of the run, or the actual number if none was planned."""
+    micro_batches: int = 1
+    """The number of micro-batches in a step that the workers could share."""
 
     @property
     def rate(self) -> float:
@@ -114,6 +116,10 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
     inside = torch.stack([(begun > a) & (moments <= b) for a, b in windows]).any(0)
     taken = sum(int(((moments > a) & (moments <= b)).sum()) for a, b in windows)
     numbers = trace.column("worker")
+    is_shared = "byte_seconds" in trace.columns and bool(trace.column("byte_seconds")[inside].isfinite().any())
+    if is_shared:
+        workers = 1
+        compute = compute + trace.column("spared").nan_to_num()
     seconds = {w: compute[inside & (numbers == w)] for w in sorted(set(numbers[inside].tolist()))}
     fewest = min(map(len, seconds.values()), default=0)
     if fewest < MIN_GRADIENTS:
@@ -126,7 +132,10 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
         notes.append(f"the record is short ({span:.0f} s after its beginning): a minute is more reliable")
     if not steady:
         notes.append("the record's speed still rose in its second half: record for longer")
-    if workers == 1:
+    if is_shared:
+        span = taken * float(compute[inside].mean())
+        notes.append("the workers have shared their steps, so the record counts as that of the fastest one alone")
+    elif workers == 1:
         notes.append("one worker was recorded: the record does not show how workers slow each other down; record two")
     if lost:
         notes.append(
@@ -160,7 +169,10 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
             "the recorded method exchanges messages while it computes, so the network seems faster than it is: to "
             "predict other methods, record one that waits, such as dana-zero or all-reduce"
         )
-    if real:  # a method that hides its exchanges behind steps may have timed them itself
+    if is_shared:
+        latency, byte_seconds = (float(trace.column(name)[inside].nanmedian()) for name in ("latency", "byte_seconds"))
+        network = Network(latency, 1 / byte_seconds if byte_seconds else math.inf)
+    elif real:  # a method that hides its exchanges behind steps may have timed them itself
         taken_by = trace.column("exchange")[inside] if "exchange" in trace.columns else waited
         network = _fit_network(trace, taken_by[taken_by > 0], machines, message * servers, servers)
     else:
@@ -183,6 +195,7 @@ def fit(trace: Trace, shards: Sequence[Trace] = ()) -> Fit:
         machines=machines,
         network=network,
         message=message * servers,
+        micro_batches=int(trace.column("micro_batches").nan_to_num(1).max()) if "micro_batches" in trace.columns else 1,
         parameters=int(trace.header.get("parameters", 1)) + sum(int(t.header.get("parameters", 0)) for t in shards),
         known=known,
         notes=tuple(notes),

@@ -8,7 +8,12 @@ from dataclasses import replace
 from statistics import median
 from typing import NamedTuple
 
+import torch
+
 from ..auto.choice import Automatic
+from ..auto.sharing.choice import pays
+from ..auto.sharing.codings import codings
+from ..auto.sharing.plan import Speed, shared_speedup
 from ..core.descent import SGD, Adam, Rule
 from ..core.method import Local
 from ..core.problem import Problem
@@ -81,6 +86,15 @@ def estimated_throughput(fit: Fit, workers: int, preset: Preset = None) -> float
     trace = timed(replace(machines_like(fit, workers, preset), faults=()), Automatic(), fit).trace
     planned = [event.extra["throughput"] for event in trace if event.extra.get("throughput", 0) > 0]
     return median(planned[len(planned) // 2 :]) if planned else math.nan
+
+
+def estimated_sharing(fit: Fit, micro_batches: int, workers: int, preset: Preset = None) -> tuple[float, bool]:
+    """The speed-up of shared steps with so many ``micro_batches``, and whether the automatic mode would choose them."""
+    network = machines_like(fit, workers, preset).network
+    wire = codings(fit.parameters, torch.float32)[-1].bytes / network.bandwidth
+    pace, sizes = fit.alone / micro_batches, [1.0] * micro_batches
+    speeds = dict(enumerate([Speed(pace), *[Speed(pace, 2 * network.latency, wire)] * (workers - 1)]))
+    return shared_speedup(sizes, speeds), pays(sizes, speeds)
 
 
 def useful_machines(fit: Fit, most: int, preset: Preset = None) -> tuple[int, int]:

@@ -289,7 +289,8 @@ class Dealer:
 
     def figures(self) -> dict[str, float]:
         """The step, for a trace. ``spared`` are the seconds by which the fastest worker alone would have computed
-        longer than the main one has, and ``share_N`` is the fraction that worker N has contributed."""
+        longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. The others
+        describe a helper's usual link."""
         figures = {"micro_batches": float(len(self._sizes))}
         if self._is_published:
             own = self._own_seconds / self._own_size
@@ -299,12 +300,15 @@ class Dealer:
             figures |= {
                 f"share_{worker}": n / len(self._sizes) for worker, n in self._counted.items() if worker != MAIN
             }
+        if self._is_published and (links := [speeds[worker] for worker in self._timed]):
+            figures["latency"] = median_low(speed.delay for speed in links) / 2
+            figures["byte_seconds"] = median_low(speed.wire for speed in links) / self.coding.bytes
         return figures
 
     def verdict(self) -> Verdict | None:
         """Whether to go on sharing, once that is known, and again when there are more helpers.
 
-        Giving up is final, so it rests on the best times that were seen: a guest that stalls never causes it.
+        Giving up is final, so both the best and the usual times must speak for it. A stall does not.
         """
         timed = self._timed
         if len(timed) <= self._judged:
@@ -314,7 +318,8 @@ class Dealer:
         if not is_known:  # only a link can be judged by its first message
             best = {worker: Speed(best[MAIN].pace, wire=speed.wire) for worker, speed in best.items()}
         is_open = not (self._is_forced or self._judged)
-        if is_open and not pays(self._full, best):
+        usual = self._speeds(timed, self._codings[-1], median_low)
+        if is_open and not (pays(self._full, best) or pays(self._full, usual)):
             return against_sharing(self._full, best)
         if not is_known:
             return None

@@ -233,7 +233,7 @@ class AskModel(Frame, tag=9):
 
 BY_GRADIENT, LATEST = Meta(extra={"merge": "by gradient"}), Meta(extra={"merge": "latest"})
 """Mark a field of `Progress` that has indices of gradients, and a list that a later one replaces."""
-Figure = Annotated[str, Meta(pattern=r"\A(micro_batches|spared|share_[0-9]{1,9})\Z")]
+Figure = Annotated[str, Meta(pattern=r"\A(micro_batches|spared|latency|byte_seconds|share_[0-9]{1,9})\Z")]
 """The name of one of `Dealer.figures`."""
 
 

@@ -1,0 +1,85 @@
+"""Shared steps in the simulator."""
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.cli.predict import _with_shared_steps
+from offbeat.predict.fit import fit
+
+SMALL = ob.Accumulated(ob.tasks.Quadratic(), 8, clip=1.0)
+METHOD = ob.Automatic(ob.SGD(0.05, momentum=0.9))
+
+
+class Wide:
+    """A bowl whose dense messages are not short."""
+
+    def x0(self):
+        return torch.linspace(1, 200, 70_000).sin()
+
+    def grad(self, x, worker, step):
+        return x.clone(), x.square().mean()
+
+    def evaluate(self, x):
+        return {"loss": float(x.square().mean())}
+
+
+def on_link(steps, gradients=12, **options):
+    """A run of two workers whose dense model takes so many ``steps`` on the link."""
+    cluster = ob.Cluster(2, ob.Fixed(1.0), network=ob.Network(bandwidth=280_000 / steps))
+    return ob.simulate(ob.Automatic(ob.SGD(0.05)), ob.Accumulated(Wide(), 8), cluster, gradients=gradients, **options)
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        {},
+        {"events": (ob.Crash(1, 2.1), ob.Leave(2, 3.0), ob.Crash(3, 3.3), ob.Join(1, 6.5))},
+        {"faults": (ob.Crashes(0.1, 1.0),)},
+        {"speed": ob.Gamma(cv=1.5)},
+    ],
+    ids=["calm", "events", "crashes", "stalls"],
+)
+def test_the_weights_are_those_of_one_machine(trouble):
+    alone = ob.simulate(METHOD, SMALL, ob.Cluster(1), gradients=40)
+    run = ob.simulate(METHOD, SMALL, ob.Cluster(4, **trouble), gradients=40)
+    torch.testing.assert_close(run.x, alone.x, rtol=0, atol=1e-9)
+    torch.testing.assert_close(run.trace.column("loss"), alone.trace.column("loss"))
+    assert run.seconds < 0.7 * alone.seconds
+
+
+@pytest.mark.parametrize(
+    ("link", "words"),
+    [(0.002, "dense messages"), (0.05, "4-bit messages"), (0.5, "ternary moves"), (7, "take whole steps")],
+)
+def test_the_link_decides_the_codecs_and_the_way(link, words):
+    run = on_link(link)
+    assert words in run.trace.notices[0].text
+    assert (1 in run.trace.column("worker")) == (link == 7)
+    if link < 7:
+        assert run.figures["loss"] == pytest.approx(0.5 * 0.95**24, rel=0.02)
+        assert run.summary()["relative_work"] == pytest.approx(12 / run.seconds, rel=0.03)
+
+
+def test_a_user_can_force_either_way():
+    assert 1 in on_link(0.002, share_steps="never").trace.column("worker")
+    forced = on_link(7, share_steps="always")
+    assert 1 not in forced.trace.column("worker")
+    assert forced.seconds < 1.1 * 12
+    with pytest.raises(ValueError, match="share_steps = True: must be auto, always or never"):
+        on_link(1, share_steps=True)
+    with pytest.raises(ValueError, match="use Automatic or AddedMoves"):
+        ob.simulate(ob.ASGD(), SMALL, gradients=8, share_steps="always")
+
+
+def test_the_others_take_whole_steps_when_worker_0_is_gone():
+    run = ob.simulate(METHOD, SMALL, ob.Cluster(3, events=(ob.Crash(0, 3.0),)), gradients=40)
+    assert len(run.trace) == 40
+    assert set(run.trace.column("worker")[-10:].tolist()) == {1, 2}
+
+
+def test_advise_repeats_the_speed_up_of_a_record_with_shared_steps():
+    run = on_link(0.5, gradients=32)
+    record = fit(run.trace)
+    text = _with_shared_steps(record, record.micro_batches, [2], None)
+    assert f"{32 / run.seconds:.1f} times as fast with 2 machines" in text

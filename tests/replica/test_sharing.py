@@ -1,0 +1,162 @@
+"""`Replica.share_steps`: roles, codecs and mistakes. `tests.system.home.shared` has the failures."""
+
+from collections import Counter
+from contextlib import nullcontext
+
+import pytest
+import torch
+from torch import nn
+
+import offbeat as ob
+from offbeat.model.block_parameters import parameters_of
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.hosting import sharing
+from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.watch.status import RunStatus
+from tests.support.virtual_runs import compute
+from tests.system.disaster.schedule import small_blocks
+
+DATA = torch.randn(96, 4, 40, generator=torch.Generator().manual_seed(0))
+
+
+class Team:
+    """Scripts that train on `DATA`, and count what each worker computes."""
+
+    def __init__(self, clock, method=None, wish="auto", dtype=torch.float32, latency=0.0002):
+        clock.world.random_delay = lambda: latency
+        self.run = clock.serve(RunConfig(method or ob.Automatic(), has_invitation=True, has_launcher=True))
+        self.wish, self.dtype = wish, dtype
+        self.computed = Counter()
+
+    def replica(self, worker):
+        torch.manual_seed(0)
+        model = nn.Linear(40, 20).to(self.dtype)
+        place = None if worker is None else self.run.rendezvous(worker, "guest" * worker, share_steps=self.wish)
+        return ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.5), rendezvous=place)
+
+    def train(self, worker, accumulate=4, shares=True, until=None, data=DATA):
+        replica = self.replica(worker)
+        if shares:
+            replica.share_steps()
+        loader = torch.utils.data.DataLoader(data, max(1, 4 // accumulate))
+        for micro_batches in replica.shard(loader, epoch=0, accumulate=accumulate):
+            for x in micro_batches:
+                self.computed[worker] += len(x)
+                compute(replica, 1.0)
+                (replica.model(x.to(self.dtype)).square().mean() / len(micro_batches)).backward()
+            replica.step()
+            if replica.global_step == until:
+                return replica.leave(done=False)
+        replica.finish()
+        return replica.model.weight.detach().float()
+
+    @property
+    def steps(self):
+        return self.run.machine.records.steps
+
+    def has_said(self, words):
+        return sum(words in text for text in self.run.notices()) == 1
+
+
+@pytest.mark.parametrize(
+    ("bits", "dtype", "in_blocks", "error"),
+    [
+        (32, torch.float32, True, 1e-6),
+        (32, torch.bfloat16, False, 0.01),
+        (5, torch.float32, False, 0.04),
+        (2, torch.float32, True, 0.04),
+        (2, torch.bfloat16, False, 0.04),
+    ],
+)
+def test_each_coding_ends_near_the_lone_weights(clock, bits, dtype, in_blocks, error):
+    with small_blocks(128) if in_blocks else nullcontext():
+        team = Team(clock, ob.AddedMoves(bits=bits), "always", dtype)
+        main, guest = clock.map(team.train, range(2))
+        alone, start = team.train(None), team.replica(None).model.weight.detach()
+    assert torch.equal(main, guest)
+    assert (main - alone).norm() < error * (alone - start).norm()
+    assert team.steps == {0: 24}
+    assert RunStatus(team.run.server.status()).shares[1] == pytest.approx(0.5, abs=0.03)
+    sent = sum(note.received for note in team.run.trace().traffic if note.worker == 1)
+    assert sent < 26 * (820 * bits / 8 + 200) + 2 * 820 * 4
+
+
+@pytest.mark.parametrize(
+    ("options", "guest", "words"),
+    [
+        ({"wish": "never"}, {}, "since --share-steps never"),
+        ({"latency": 1.5}, {}, "since an exchange takes"),
+        ({}, {"accumulate": 2}, "does not divide a step into the same 4"),
+        ({}, {"shares": False}, "does not divide a step into the same 4"),
+    ],
+)
+def test_a_run_says_why_it_takes_whole_steps(clock, options, guest, words):
+    team, data = Team(clock, **options), DATA.repeat(2, 1, 1)
+    clock.together(lambda: team.train(0, data=data), lambda: team.train(1, **guest, data=data))
+    assert team.has_said(words)
+    assert team.steps[1] > 0
+    assert team.steps[0] + team.steps[1] == team.run.machine.leases.used == 48
+
+
+def test_forced_sharing_refuses_a_guest_that_does_not_fit(clock):
+    team = Team(clock, wish="always")
+    main = clock.start(team.train, 0)
+    with pytest.raises(ValueError, match="give it the same batch size and accumulation"):
+        team.train(1, accumulate=2)
+    torch.testing.assert_close(main.result(), team.train(None))
+
+
+def test_forcing_a_script_that_cannot_share_is_not_silent(clock):
+    team = Team(clock, wish="always")
+    team.train(0, shares=False)
+    assert team.has_said("--share-steps always has no effect")
+
+
+def test_helpers_take_whole_steps_while_the_main_worker_is_long_away(clock, monkeypatch):
+    monkeypatch.setattr(sharing, "AWAY", 30.0)
+    team = Team(clock)
+    guest = clock.start(team.train, 1)
+    team.train(0, until=5)
+    clock.sleep(25)
+    assert team.has_said("the other workers wait for")
+    assert team.steps == {0: 5}
+    clock.wait_until(lambda: team.steps.get(1, 0) >= 3, "steps of the guest")
+    assert torch.equal(team.train(0), guest.result())
+    assert team.steps[0] + team.steps[1] == 24
+    assert team.steps[1] < 8
+    assert team.computed[1] > 4 * team.steps[1] + 20
+
+
+def test_the_loop_of_a_helper_without_a_job_runs_once(clock):
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: team.train(worker, data=DATA[:1]), range(2))
+    assert team.computed == {0: 1, 1: 1}
+    assert torch.equal(main, team.train(None, data=DATA[:1]))
+
+
+def test_mistakes_that_would_give_a_wrong_gradient_are_errors(clock):
+    replica = Team(clock).replica(0)
+    replica.share_steps()
+    steps = iter(replica.shard(DATA, accumulate=4))
+    early, step = next(steps), next(steps)
+    with pytest.raises(RuntimeError, match="reads ahead"):
+        list(early)
+    scaler = torch.amp.GradScaler("cpu")
+    scaler.scale(replica.model(next(iter(step))).sum()).backward()
+    with pytest.raises(RuntimeError, match=r"use their list, micro_batches\.all"):
+        list(step)
+    with pytest.raises(RuntimeError, match="before its loop over the micro-batches has ended"):
+        replica.step()
+    with pytest.raises(RuntimeError, match=r"call replica\.share_steps\(scaler\)"):
+        scaler.step(replica)
+    with pytest.raises(ValueError, match="OFFBEAT_SHARE_STEPS = 'yes': must be auto"):
+        Rendezvous.read({"OFFBEAT_SHARE_STEPS": "yes"})
+
+
+def test_an_added_gradient_keeps_the_layouts_and_the_absence_of_others():
+    model = nn.ParameterList([torch.zeros(2, 2), torch.zeros(2, 2).t(), torch.zeros(1), torch.zeros(1)])
+    model[0].grad, model[1].grad = torch.eye(2).to_sparse(1), torch.ones(2, 2).t()
+    parameters_of(model, borrows=True).add_gradient(torch.arange(10.0), absent={3})
+    assert model[0].grad.is_sparse
+    assert [p.grad.to_dense().flatten().tolist() for p in model[:3]] == [[1, 1, 2, 4], [5, 6, 7, 8], [8]]
+    assert model[3].grad is None

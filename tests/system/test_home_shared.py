@@ -1,0 +1,27 @@
+"""Shared steps on a few PCs, on the virtual clock, against the same script alone: see `tests.system.home.shared`."""
+
+import pytest
+import torch
+
+from tests.support.cases import matrix_except_every
+from tests.system.home.schedule import Schedule
+from tests.system.home.shared import SharedTraits, drawn, play
+
+TWO, FOUR = {"paces": (1.0, 1.0), "loading": 10.0}, {"paces": (1.0,) * 4, "joins": (0, 0, 0), "loading": 10.0}
+MEETINGS = {
+    "undisturbed, in float32": Schedule(SharedTraits(scaler=True, clamps=True, dtype=torch.float32), **TWO),
+    "guests fail": Schedule(SharedTraits(), ((9, "restart", 1), (20, "freeze", 2), (30, "bad card", 3)), **FOUR),
+    "the main worker pauses": Schedule(SharedTraits(evaluates=True), ((30, "pause", 0),), **TWO),
+    "a resume": Schedule(SharedTraits(read_ahead=9), ((30, "resume", 0),), **TWO),
+    "a takeover": Schedule(SharedTraits(), ((50, "takeover", 1),), **FOUR),
+}
+
+
+@pytest.mark.parametrize("name", MEETINGS)
+def test_where_sharing_meets_another_feature_the_run_is_as_alone(name):
+    assert not play(MEETINGS[name])
+
+
+@pytest.mark.parametrize("seed", matrix_except_every(8, range(64)))
+def test_drawn_schedules_with_shared_steps_are_as_alone(seed):
+    assert not play(drawn(seed))
