@@ -10,6 +10,7 @@ from tests.system.home.shared import SharedTraits, drawn, play
 TWO, FOUR = {"paces": (1.0, 1.0), "loading": 10.0}, {"paces": (1.0,) * 4, "joins": (0, 0, 0), "loading": 10.0}
 MEETINGS = {
     "undisturbed, in float32": Schedule(SharedTraits(scaler=True, clamps=True, dtype=torch.float32), **TWO),
+    "undisturbed, in blocks": Schedule(SharedTraits(), **TWO, in_blocks=True),
     "guests fail": Schedule(SharedTraits(), ((9, "restart", 1), (20, "freeze", 2), (30, "bad card", 3)), **FOUR),
     "the main worker pauses": Schedule(SharedTraits(evaluates=True), ((30, "pause", 0),), **TWO),
     "a resume": Schedule(SharedTraits(read_ahead=9), ((30, "resume", 0),), **TWO),

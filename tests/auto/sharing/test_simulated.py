@@ -36,7 +36,7 @@ def on_link(steps, gradients=12, **options):
         {},
         {"events": (ob.Crash(1, 2.1), ob.Leave(2, 3.0), ob.Crash(3, 3.3), ob.Join(1, 6.5))},
         {"faults": (ob.Crashes(0.1, 1.0),)},
-        {"speed": ob.Gamma(cv=1.5)},
+        {"speed": ob.Gamma(cv=0.8)},
     ],
     ids=["calm", "events", "crashes", "stalls"],
 )

@@ -171,6 +171,7 @@ def play(schedule: Schedule, log=None) -> list[str]:
         if not (path := home.launcher.pc.folder / "run/model.pt").exists():
             return [f"there is no model: {home.launcher.supervisor.why}", *oracle.errors(home)]
         found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path))]
+        found += [line for line in home.lines if line.startswith("refused") and "number" not in line][:1]
         return found + [f"the owner had to resume the run {played.resumes} times"] * (played.resumes > 0)
 
 
