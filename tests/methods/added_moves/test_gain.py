@@ -148,6 +148,15 @@ def test_a_short_run_has_a_short_warm_up():
     assert steep.warmed(gain, 2.0, 60, 10_000) == steep.warmed(gain, 2.0, 60) != gain
 
 
+@pytest.mark.parametrize("workers", [4.0, 32.0])
+def test_many_workers_do_not_exceed_the_scripts_rate_in_the_first_quarter_of_400_steps(workers):
+    """Four that doubled it after 15 steps each ended worse than if they had averaged their gradients."""
+    steep = after(RAMP, 0.1, feedback=after(1, 0.6))
+    gain = steep.gain(workers, workers)
+    assert steep.warmed(gain, workers, 100, 400).rate < 1
+    assert steep.warmed(gain, workers, 240, 400) == gain == steep.warmed(gain, workers, 3, 40)
+
+
 def test_careful_fine_tuning_and_a_worker_alone_have_no_warm_up():
     careful = after(3, 0.0)
     assert careful.warmed(careful.gain(*EIGHT), 8.0, 0) == careful.gain(*EIGHT)

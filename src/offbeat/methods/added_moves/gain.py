@@ -35,7 +35,8 @@ WARM_UP, WARM_RATE, FULL_ONSET = 180, 0.5, 0.2
 """The factor of the learning rate is at most 1 after `WARM_UP` minibatches, and in proportion before and after, but not
 below `WARM_RATE`. That holds in full if `Feedback.onset` is at least `FULL_ONSET`."""
 SHORT_RUN = 1000
-"""A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length."""
+"""A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length. That
+holds for two workers. More cut the script's own warm-up shorter, so the limit falls in proportion, to half for four."""
 TOLERATED, RAMP = 0.35, 80
 """The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker."""
 SAFE_RATE = 2.0
@@ -163,7 +164,8 @@ class Feedback(NamedTuple):
         """The ``gain`` of workers with the combined speed ``size``, as far as the warm-up allows it after ``position`` of
         ``total`` minibatches (0: unknown). The server's momentum does not make up for the lower rate, because that does
         the same harm."""
-        length = WARM_UP * min(1.0, (total or math.inf) / SHORT_RUN) ** 2
+        short = SHORT_RUN * min(1.0, max(0.5, 2 / size))
+        length = WARM_UP * min(1.0, (total or math.inf) / short) ** 2
         allowed = max(WARM_RATE, 1 / size, position / length)
         factor = min(1.0, allowed / gain.rate) ** self.steepness
         return gain._replace(total=factor * gain.total, rate=factor * gain.rate)
