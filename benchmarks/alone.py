@@ -16,6 +16,9 @@ from .record import Record
 ALONE = "alone"
 SHORTEST, LONGEST = 1 / 16, 2
 """The lengths of the runs alone, relative to that of the run with which they are compared."""
+RATES = 1.0, 0.5
+"""A shorter run alone gets the better of these factors for its learning rate. Its warm-up is shorter too, so the full rate
+may cripple it, which would flatter the run that is compared with it."""
 
 
 def seconds_alone(alone: Curve, loss: float) -> float:
@@ -33,14 +36,22 @@ def seconds_alone(alone: Curve, loss: float) -> float:
     return runs[0][0] if loss == runs[0][1] else min(runs, key=lambda run: run[1])[0]
 
 
-def needed_alone(steps: int, loss: float, loss_after: Callable[[int], float]) -> tuple[float, str]:
+def needed_alone(
+    steps: int, loss: float, loss_after: Callable[[int, float], float], is_capped: bool = False
+) -> tuple[float, str]:
     """The steps that one machine needs for the ``loss`` of a run of so many ``steps``, and a note if that is only a lower
-    bound. ``loss_after`` gives its loss after a whole schedule of some length."""
+    bound. ``loss_after`` gives its loss after a whole schedule of some length, with a factor for the learning rate.
+
+    If the result ``is_capped``, it is at most ``steps``. That suits a run that can beat the lone one only by chance."""
 
     def run_of(share: float) -> tuple[int, float]:
-        return (length := math.ceil(share * steps)), loss_after(length)
+        length = math.ceil(share * steps)
+        losses = [loss_after(length, factor) for factor in (RATES if share < 1 else RATES[:1])]
+        return length, min(math.inf if math.isnan(each) else each for each in losses)
 
     share, runs = 1.0, [run_of(1.0)]
+    if is_capped and loss <= runs[0][1]:
+        return steps, ""
     while loss < runs[-1][1] and share < LONGEST:
         runs.append(run_of(share := 2 * share))
     while loss > runs[0][1] and share > SHORTEST:

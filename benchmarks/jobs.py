@@ -1,7 +1,8 @@
 """Training jobs with real models and real data, each with the usual settings of a Hugging Face Trainer.
 
 All use AdamW without weight decay, clip gradients to the length 1, warm up over a twentieth of their steps, and then
-lower the rate linearly to 0. A step takes a few tenths of a second of one core.
+lower the rate linearly to 0. A minibatch takes up to a second of one core. A job whose name ends in ``-8`` accumulates
+eight of them for each step.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import cache
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -18,6 +20,7 @@ from torch.utils.data import DataLoader, Dataset, StackDataset, Subset
 
 from offbeat.tasks import cifar, language, translation
 from offbeat.tasks.data import folder
+from offbeat.tasks.transformer import LanguageModel
 
 CLIP, WARM_SHARE = 1.0, 20
 GPT2, ENCODER, T5 = "distilbert/distilgpt2", "sentence-transformers/all-MiniLM-L6-v2", "google/flan-t5-small"
@@ -42,10 +45,17 @@ class Job(NamedTuple):
     batch: int
     rate: float
     steps: int
+    micro_batches: int = 1  # in a step, each of `batch` examples
+    betas: tuple[float, float] = 0.9, 0.999
 
     def build(self, seed: int) -> Material:
         torch.manual_seed(seed)
         return self.make()
+
+    def rows(self, examples: int, seed: int, number: int) -> list[int]:
+        """Which of so many ``examples`` are in the minibatch with this ``number``. All ways to train have this order."""
+        epoch, index = divmod(number, examples // self.batch)
+        return _order(examples, 1000 * seed + epoch)[index * self.batch :][: self.batch].tolist()
 
     def rate_at(self, step: int, steps: int) -> float:
         """The learning rate of a ``step``, counted from 0, of a training with so many ``steps``."""
@@ -57,6 +67,11 @@ class Job(NamedTuple):
         model.eval()
         batches = list(DataLoader(test, 8 * self.batch))
         return fmean([float(model(**batch).loss) for batch in batches], [len(batch["labels"]) for batch in batches])
+
+
+@cache
+def _order(examples: int, seed: int) -> Tensor:
+    return torch.randperm(examples, generator=torch.Generator().manual_seed(seed))
 
 
 def _split(examples: StackDataset[Any], every: int) -> tuple[Examples, Examples]:
@@ -105,6 +120,32 @@ def encoder() -> Material:
     return Material(model, *_split(StackDataset(**_tokens(ENCODER, texts, 16), labels=torch.tensor(labels)), 5))
 
 
+def adapted_encoder() -> Material:
+    return _with_lora(encoder(), task_type="SEQ_CLS")
+
+
+class Scored(NamedTuple):
+    loss: Tensor
+
+
+class Characters(nn.Module):
+    """A small GPT that is called like a model of transformers."""
+
+    def __init__(self, characters: int, context: int) -> None:
+        super().__init__()
+        self.gpt = LanguageModel(characters, context, dim=64, layers=2, heads=4, dropout=0.0)
+
+    def forward(self, labels: Tensor) -> Scored:
+        return Scored(language.loss(self.gpt(labels[:, :-1]), labels[:, 1:]))
+
+
+def gpt(context: int = 32) -> Material:
+    plays = language.characters(folder())
+    train = plays.train.long().unfold(0, context + 1, 1)
+    test = plays.test.long().unfold(0, context + 1, context)[:2000]
+    return Material(Characters(len(plays.vocabulary), context), StackDataset(labels=train), StackDataset(labels=test))
+
+
 def t5() -> Material:
     from transformers import AutoModelForSeq2SeqLM
 
@@ -145,4 +186,7 @@ JOBS = {
     "limit": Job("that encoder at six times the rate, a third of one at which it fails", encoder, 16, 3e-4, 320),
     "resnet": Job("ResNet-18 learns CIFAR-10 from scratch", resnet, 32, 1e-3, 600),
     "t5": Job("LoRA on Flan-T5 small learns to translate German", t5, 4, 1e-3, 200),
+    "gpt-8": Job("a small GPT from scratch, 2,048 tokens in a step", gpt, 8, 6e-3, 400, 8, (0.9, 0.99)),
+    "encoder-8": Job("LoRA on MiniLM, 1,024 tokens in a step", adapted_encoder, 8, 2e-3, 80, 8),
+    "lora-8": Job("LoRA on DistilGPT2, 1,024 tokens in a step", lora, 2, 1e-3, 40, 8),
 }

@@ -2,13 +2,13 @@
 
     python -m benchmarks.race [--fleet NAME ...] [--case NAME ...] [--recipe NAME ...] [--steps N ...] [--no-baseline]
 
-Without the first four options, two and four PCs run two typical jobs and a hard one.
+Without the first four options, two and four PCs run two jobs that accumulate, two that do not, and a hard one.
 
 Each PC is a network namespace behind a link of a real rate. The first runs `offbeat launch --invite`, the others
 `offbeat join`, and no method is named. They train a small recipe of `benchmarks/recipes.py` on real data. Its model gets
 *ballast*, parameters without a gradient, up to the size of the case's model, and each step is padded with sleep to the
 time that a home GPU is assumed to need. So rounds, compression and delays are those of the large model, and a real
-model learns under them. A case whose steps take longer than 0.1 s runs that many times smaller and faster.
+model learns under them. A case whose minibatches take longer than 0.1 s runs that many times smaller and faster.
 
 All PCs share this machine's cores, with one thread in each process. `--cores 8`, the default, divides the size of the
 model and the rate of the link by 8. A transfer then takes as long as before, and the processor's part of an exchange an
@@ -16,13 +16,15 @@ eighth: that stands for PCs whose processors are eight times as fast as what eac
 
 A run's time lasts from its first step until a script has the final model. The *speed-up* is the time that the fastest
 PC alone needs for the run's loss on held-out data, over the run's time. For that, the recipe is trained alone for several
-lengths, each with its whole schedule, and the logarithm of the time is interpolated. These losses are cached. The
-*throughput* is the run's steps in a second, in units of the fastest PC alone.
+lengths, each with its whole schedule, and the logarithm of the time is interpolated. These losses are cached. A shorter
+run gets the better of the recipe's learning rate and half of it. The *throughput* is the run's steps in a second, in
+units of the fastest PC alone. The *time on gradients* is the share of the run's time that a PC's GPU would be busy.
 
 The baseline is a plain loop that averages over gloo with torch's `PeriodicModelAverager`, as `PostLocalSGDOptimizer`
 does, on the same links. It sends dense messages, and waits for them. Its period is four times as long as an average
 takes on the link, a slower PC takes fewer steps in it, and its learning rates grow with the square root of the number
-of PCs.
+of PCs. If the case accumulates, the baseline is DDP, with a step's micro-batches divided in proportion to the speeds. It
+sends during its last backward pass. A loss below the lone one then earns nothing.
 
 This benchmark needs root, `ip` and `tc`, and the recipes' data.
 """
@@ -48,7 +50,8 @@ from .fleet import FAILURES, fleet, round_of
 from .measure import Row
 
 SCRIPT = "racer.py"
-LONGEST_STEP = 0.1
+ACCUMULATING_SCRIPT = "accumulating_racer.py"
+LONGEST_MINIBATCH = 0.1
 AVERAGES_IN_A_PERIOD = 4
 
 
@@ -60,6 +63,7 @@ class Case:
     parameters: float
     seconds: float  # of a step on the fastest PC
     rate: float  # bits in a second
+    micro_batches: int = 1  # in a step
 
 
 CASES = {
@@ -68,6 +72,7 @@ CASES = {
     "lora": Case("LoRA of a 7 B model on a gigabit LAN", 40e6, 1.5, 1e9),
     "wifi": Case("GPT-2 on Wi-Fi of 200 Mbit/s", 124e6, 0.4, 200e6),
     "internet": Case("LoRA of a 7 B model on 20 Mbit/s", 40e6, 1.5, 20e6),
+    "accumulated": Case("20 M parameters and 8 micro-batches on a gigabit LAN", 20e6, 10.0, 1e9, 8),
 }
 FLEETS = {
     "two": ("two equal PCs", (1.0, 1.0)),
@@ -105,8 +110,13 @@ class Race:
     def scaled(self) -> Case:
         """The case as it is run here. Sending its model takes as many steps as in the real one."""
         case = CASES[self.case]
-        faster = max(1.0, case.seconds / LONGEST_STEP)
-        return Case(case.title, case.parameters / faster / self.cores, case.seconds / faster, case.rate / self.cores)
+        faster = max(1.0, case.seconds / case.micro_batches / LONGEST_MINIBATCH)
+        parameters = case.parameters / faster / self.cores
+        return replace(case, parameters=parameters, seconds=case.seconds / faster, rate=case.rate / self.cores)
+
+    @property
+    def accumulates(self) -> bool:
+        return CASES[self.case].micro_batches > 1
 
     @property
     def period(self) -> int:
@@ -117,27 +127,33 @@ class Race:
     @property
     def script(self) -> list[str]:
         numbers = self.steps, self.seed, round(self.scaled.parameters), self.scaled.seconds, *self.speeds
-        return [str(Path(__file__).parent / "peers" / SCRIPT), self.recipe, *map(str, numbers)]
+        file = Path(__file__).parent / "peers" / (ACCUMULATING_SCRIPT if self.accumulates else SCRIPT)
+        options = ["--micro-batches", str(self.scaled.micro_batches)] if self.accumulates else []
+        return [str(file), self.recipe, *map(str, numbers), *options]
 
 
 USUAL = [
     Race(fleet, *job)
     for job in [("lora", "lora", 2400), ("llama", "gpt", 4800), ("lan", "gpt", 1200)]
     for fleet in ("two", "four")
-]
-"""The races without options: two typical jobs, and a short run on the worst link."""
+] + [Race(fleet, "accumulated", recipe, 160) for recipe in ("lora", "brief") for fleet in ("two", "uneven", "four")]
+"""The races without options: two typical jobs, a short run on the worst link, and two jobs that accumulate."""
 UNNAMED = {"fleet": ["two", "four"], "case": ["lan"], "recipe": ["gpt", "muon", "resnet"], "steps": [Race.steps]}
 """If one of these options is given, all their combinations are run, and the others have these values."""
 
 
-def loss_alone(recipe: str, steps: int, seed: int) -> float:
-    """The loss after a whole schedule of so many ``steps`` on one machine. It is computed once."""
-    if not (kept := recipes.cache() / f"{recipe}-{steps}-{seed}.txt").exists():
-        print(f"{recipe}: {steps:,} steps alone, to compare with", flush=True)
+def loss_alone(race: Race, steps: int, factor: float = 1.0) -> float:
+    """The loss after a whole schedule of so many ``steps`` on one machine, with a ``factor`` for the learning rates. It is
+    computed once for all fleets."""
+    micro_batches = CASES[race.case].micro_batches
+    if not (kept := recipes.cache() / f"{race.recipe}-{steps}-{micro_batches}-{factor:g}-{race.seed}.txt").exists():
+        print(f"{race.recipe}: {steps:,} steps alone at {factor:g} times the rate, to compare with", flush=True)
         threads = torch.get_num_threads()
         torch.set_num_threads(1)  # as in a race, and for the same bits on each machine
         try:
-            (alone := recipes.build(recipe, seed)).train_alone(steps, seed)
+            alone = recipes.build(race.recipe, race.seed)
+            alone.scale_rates(factor)
+            alone.train_alone(steps, race.seed, micro_batches)
             kept.write_text(repr(alone.evaluate()))
         finally:
             torch.set_num_threads(threads)
@@ -146,18 +162,19 @@ def loss_alone(recipe: str, steps: int, seed: int) -> float:
 
 def steps_alone(race: Race, loss: float) -> tuple[float, str]:
     """The steps that one machine needs for ``loss``, and a note if that is only a lower bound."""
-    return needed_alone(race.steps, loss, lambda steps: loss_alone(race.recipe, steps, race.seed))
+    return needed_alone(race.steps, loss, partial(loss_alone, race), is_capped=race.accumulates)
 
 
 def rows_of(race: Race, results: Sequence[dict[str, Any]]) -> list[Row]:
     """The figures of a run whose scripts have handed in these ``results``."""
     last = min((each for each in results if each["loss"] is not None), key=lambda each: each["ended"])
     seconds, step = last["ended"] - min(each["began"] for each in results), race.scaled.seconds
-    (needed, note), alone = steps_alone(race, last["loss"]), loss_alone(race.recipe, race.steps, race.seed)
+    (needed, note), alone = steps_alone(race, last["loss"]), loss_alone(race, race.steps)
     return [
         Row("speed-up", "x", (needed * step / seconds,), note=note),
         Row("throughput", "x", (sum(each["steps"] for each in results) * step / seconds,), note=f"{seconds:.0f} s"),
         Row("held-out loss", "loss", (last["loss"],), note=f"{alone:.4g} alone", less=True),
+        Row("time on gradients", "%", (100 * fmean(each["computed"] for each in results) / seconds,)),
     ]
 
 
@@ -167,18 +184,19 @@ def measure(race: Race, baseline: bool = True, keep: Path | None = None) -> list
     rate, patience = f"{case.rate / 1000:.0f}kbit", 300 + 5 * race.steps * case.seconds
 
     def ours() -> list[Row]:
-        loss_alone(race.recipe, race.steps, race.seed)  # first, so that missing data are found at once
+        loss_alone(race, race.steps)  # first, so that missing data are found at once
         with fleet(size, rate, patience, keep) as machines:
-            results, steps = machines.with_offbeat(race.script), round_of(machines.trace())
-        return [*rows_of(race, results), Row("round", "steps", (steps,), less=True)]
+            results = machines.with_offbeat(race.script)
+            rounds = [] if race.accumulates else [Row("round", "steps", (round_of(machines.trace()),), less=True)]
+        return [*rows_of(race, results), *rounds]
 
     def theirs() -> list[Row]:
-        tuning = "--period", str(race.period), "--factor", str(math.sqrt(size))
+        tuning = ["--ddp"] if race.accumulates else ["--period", str(race.period), "--factor", str(math.sqrt(size))]
         with fleet(size, rate, patience) as machines:
             return rows_of(race, machines.with_gloo([*race.script, *tuning]))
 
     rows: list[Row] = []
-    for name, rival in [("offbeat", ours), ("post-local SGD", theirs)][: 1 + baseline]:
+    for name, rival in [("offbeat", ours), ("DDP" if race.accumulates else "post-local SGD", theirs)][: 1 + baseline]:
         try:
             found = rival()
         except FAILURES as error:

@@ -8,12 +8,17 @@ and `offbeat join --trainer`.
 
 A run's time lasts from its first step until the first PC has the final model. Its *throughput* is its steps in a second,
 in units of one PC alone. Its *worth* is the share of its steps with which that PC reaches its loss on held-out data. For
-that, the program runs alone for several lengths, each with its whole schedule, and these losses are cached. The
-*speed-up* is the product of the two.
+that, a plain loop trains on the same minibatches for several lengths: see `benchmarks/worth.py`, whose cached losses these
+are. The *speed-up* is the product of the two.
+
+A machine's speed drifts. So the program alone is timed for a tenth of the steps before and after each run, and the
+rivals take turns, in reverse order for every second seed. The *time on gradients* does not depend on that speed: it is
+the share of the run's time that a PC's core spends on forward and backward passes, including any that are dropped.
 
 The baselines are plain loops over gloo, on the same link: DDP, and torch's post-local SGD with a period four times as
 long as an average takes. Their learning rate is twice the job's for a fine-tuning, and higher by the root of 2 from
 scratch. Where DDP's exchanges alone make it slower than one PC, only the throughput of a few steps is measured.
+A job that accumulates has one baseline: DDP with half of the accumulation on each PC, at the job's own rate.
 
 This benchmark needs root, `ip`, `tc` and `taskset`, two idle cores, the extra `trainers`, and the jobs' data.
 """
@@ -22,26 +27,32 @@ from __future__ import annotations
 
 import argparse
 import math
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
-from .alone import needed_alone
+import torch
+
 from .fleet import FAILURES, fleet
 from .jobs import JOBS
-from .measure import Row
+from .measure import Row, over
 from .race import AVERAGES_IN_A_PERIOD
-from .worth import kept
+from .worth import keep_freed_memory, worth_of
 
 TRAINER, LOOP = (Path(__file__).parent / "peers" / name for name in ("job_trainer.py", "job_loop.py"))
-MEGABITS = {"lora": 20.0, "gpt2": 100.0, "resnet": 50.0}
+MEGABITS = {"lora": 20.0, "lora-8": 40.0, "gpt2": 100.0, "resnet": 50.0}
 """The jobs of the benchmark without options, and their links. Any other job has the last one."""
 FACTORS = dict.fromkeys(JOBS, 2.0) | {"resnet": math.sqrt(2)}
 """For the learning rate of the baselines."""
 HOPELESS, FEW = 1.5, 8
 """If an exchange takes `HOPELESS` steps, DDP is timed for `FEW` steps of both PCs together."""
+TIMED = 0.1
+"""The share of the steps for which the program is timed alone."""
+UNITS = {"time": "s", "time on gradients": "%", "held-out loss": "loss"}
 PATIENCE = 3600.0
 
 
@@ -49,26 +60,15 @@ class Result(NamedTuple):
     steps: int
     seconds: float
     loss: float
+    computed: float  # the mean seconds of a PC on gradients
+    reported: float | None = None  # the throughput in the summary of a run of offbeat
 
     @classmethod
     def of(cls, results: Sequence[dict[str, Any]]) -> Result:
         """From what the scripts of a run have handed in."""
         first = results[0]
-        return cls(first["steps"], first["ended"] - min(each["began"] for each in results), first["loss"])
-
-
-@cache
-def alone(job: str, steps: int, seed: int) -> Result:
-    print(f"{job}: {steps:,} steps alone, to compare with", flush=True)
-    with fleet(1, "1gbit", PATIENCE, is_pinned=True) as machine:
-        result = Result.of(machine.plainly([str(TRAINER), job, str(steps), str(seed)]))
-    kept("real", job, steps, seed).write_text(repr(result.loss))
-    return result
-
-
-def loss_alone(job: str, seed: int, steps: int) -> float:
-    file = kept("real", job, steps, seed)
-    return float(file.read_text()) if file.exists() else alone(job, steps, seed).loss
+        seconds = first["ended"] - first["began"]
+        return cls(first["steps"], seconds, first["loss"], fmean(each["computed"] for each in results))
 
 
 @cache
@@ -86,64 +86,98 @@ class Contest:
     seed: int = 0
 
     @property
-    def step(self) -> float:
-        """The seconds of a step alone. It is measured anew in each process."""
-        timed = alone(self.job, math.ceil(self.steps / 2), 0)
-        return timed.seconds / timed.steps
+    def accumulates(self) -> bool:
+        return JOBS[self.job].micro_batches > 1
 
-    @property
-    def exchange(self) -> float:
-        """The steps for which the dense model is on the link."""
-        return 32e-6 * trained_parameters(self.job) / self.megabits / self.step
+    def time_step(self) -> float:
+        """The seconds of a step alone, as the machine is now."""
+        steps = math.ceil(TIMED * self.steps)
+        print(f"{self.job}: timing {steps:,} steps alone", flush=True)
+        with fleet(1, "1gbit", PATIENCE, is_pinned=True) as machine:
+            (result,) = machine.plainly([str(TRAINER), self.job, str(steps), str(self.seed), "--only-time"])
+        return result["step"]
 
-    def figures(self, result: Result) -> dict[str, float]:
-        throughput = result.steps * self.step / result.seconds
+    def exchange(self, step: float) -> float:
+        """For how many steps of ``step`` seconds the dense model is on the link."""
+        return 32e-6 * trained_parameters(self.job) / self.megabits / step
+
+    def figures(self, result: Result, step: float) -> dict[str, float]:
+        """The figures of a run, if a ``step`` alone takes so many seconds."""
+        throughput = result.steps * step / result.seconds
+        found = {"throughput": throughput, "time on gradients": 100 * result.computed / result.seconds}
+        if result.reported is not None:
+            found["reported throughput"] = result.reported
         if result.steps <= FEW:
-            return {"throughput": throughput}
-        worth = needed_alone(self.steps, result.loss, partial(loss_alone, self.job, self.seed))[0] / result.steps
-        return {"speed-up": throughput * worth, "throughput": throughput, "worth": worth}
+            return found
+        worth = worth_of(self.job, self.seed, self.steps, result.loss)
+        quality = {"speed-up": throughput * worth, "worth": worth, "held-out loss": result.loss}
+        return quality | found | {"time": result.seconds}
 
-    def with_offbeat(self, keep: Path | None = None) -> dict[str, float]:
+    def with_offbeat(self, keep: Path | None = None) -> Result:
         script = [str(TRAINER), self.job, str(self.steps), str(self.seed)]
         with fleet(2, f"{1000 * self.megabits:.0f}kbit", PATIENCE, keep, is_pinned=True) as machines:
             result = Result.of(machines.with_offbeat(["--trainer", *script]))
-            reported = machines.trace().throughput().figures()["relative_work"]
-        return self.figures(result) | {"reported throughput": reported}
+            return result._replace(reported=machines.trace().throughput().figures()["relative_work"])
 
-    def with_ddp(self) -> dict[str, float]:
-        return self._with_gloo(FEW if self.exchange > HOPELESS else self.steps)
+    def with_ddp(self, step: float) -> Result:
+        return self._with_gloo(FEW if self.exchange(step) > HOPELESS else self.steps)
 
-    def with_post_local_sgd(self) -> dict[str, float]:
-        period = min(math.ceil(AVERAGES_IN_A_PERIOD * self.exchange), self.steps // 2)
+    def with_post_local_sgd(self, step: float) -> Result:
+        period = min(math.ceil(AVERAGES_IN_A_PERIOD * self.exchange(step)), self.steps // 2)
         return self._with_gloo(self.steps, "--period", str(period))
 
-    def _with_gloo(self, steps: int, *options: str) -> dict[str, float]:
-        script = [str(LOOP), self.job, str(steps), str(self.seed), str(FACTORS[self.job]), *options]
+    def _with_gloo(self, steps: int, *options: str) -> Result:
+        factor = 1.0 if self.accumulates else FACTORS[self.job]
+        script = [str(LOOP), self.job, str(steps), str(self.seed), str(factor), *options]
         with fleet(2, f"{1000 * self.megabits:.0f}kbit", PATIENCE, is_pinned=True) as machines:
-            result = Result.of(machines.with_gloo(script))
-        return self.figures(result)
+            return Result.of(machines.with_gloo(script))
+
+    def rivals(self, baseline: bool, keep: Path | None) -> list[tuple[str, Callable[[float], Result]]]:
+        """The ways to train, in this seed's order. Each takes the seconds of a step alone."""
+        rivals = [("offbeat", lambda _: self.with_offbeat(keep and keep / f"{self.job}-{self.seed}"))]
+        if baseline:
+            rivals.append(("DDP", self.with_ddp))
+        if baseline and not self.accumulates:
+            rivals.append(("post-local SGD", self.with_post_local_sgd))
+        return rivals[::-1] if self.seed % 2 else rivals
 
 
 def measure(contests: Sequence[Contest], baseline: bool = True, keep: Path | None = None) -> list[Row]:
     """The rows for ``contests`` that differ only in their seeds. A run that fails has a row with the reason."""
-    first, rows = contests[0], list[Row]()
+    first = contests[0]
     trained_parameters(first.job)  # downloads the model, which the machines cannot do
     group = f"{JOBS[first.job].about}: {first.steps:,} steps, {first.megabits:g} Mbit/s"
-    rivals: dict[str, Callable[[Contest], dict[str, float]]] = {
-        "offbeat": lambda contest: contest.with_offbeat(keep and keep / f"{contest.job}-{contest.seed}")
-    }
-    if baseline:
-        rivals |= {"DDP": Contest.with_ddp, "post-local SGD": Contest.with_post_local_sgd}
-    for name, rival in rivals.items():
-        row = partial(Row, unit="x", group=group, peer=name != "offbeat")
-        try:
-            found = [rival(contest) for contest in contests]
-        except FAILURES as error:
-            rows.append(row(f"{name}: speed-up", values=(math.nan,), note=str(error)))
-            continue
-        print(f"{group}: {name} has {found}", flush=True)
-        rows += [row(f"{name}: {what}", values=tuple(each[what] for each in found)) for what in found[0]]
-    return rows
+    timings = list[float]()
+    runs = list[tuple[str, Contest, Result, float]]()
+    failures = list[Row]()
+    for contest in contests:
+        for name, rival in contest.rivals(baseline, keep):
+            try:
+                timings = timings or [contest.time_step()]
+                result = rival(timings[-1])
+                print(f"{group}: {name} has {result}", flush=True)
+                timings.append(contest.time_step())
+                runs.append((name, contest, result, fmean(timings[-2:])))
+            except FAILURES as error:
+                failures.append(Row(f"{name}: speed-up", "x", (math.nan,), group, str(error), peer=name != "offbeat"))
+    alone = [Row("alone: a step", "s", tuple(timings), group, less=True)] if timings else []
+    return [*rows_of(runs, group), *alone, *failures]
+
+
+def rows_of(runs: Sequence[tuple[str, Contest, Result, float]], group: str) -> list[Row]:
+    """The figures of ``runs``. Each has its rival's name first, and the seconds of a step alone last."""
+    values = defaultdict[tuple[str, str], list[float]](list)
+    for name, contest, result, step in runs:
+        for what, value in contest.figures(result, step).items():
+            values[name, what].append(value)
+    rows = dict[str, Row]()
+    for (name, what), each in values.items():
+        unit = UNITS.get(what, "x")
+        row = Row(f"{name}: {what}", unit, tuple(each), group, less=unit in ("s", "loss"), peer=name != "offbeat")
+        rows[row.what] = row
+    if "DDP: time" in rows and "offbeat: time" in rows:
+        return [*rows.values(), over(rows["DDP: time"], rows["offbeat: time"], "DDP's time / offbeat's", group)]
+    return list(rows.values())
 
 
 def contests_of(job: str, seeds: int, steps: int | None = None, megabits: float | None = None) -> list[Contest]:
@@ -152,6 +186,8 @@ def contests_of(job: str, seeds: int, steps: int | None = None, megabits: float 
 
 
 def measure_all(groups: Sequence[Sequence[Contest]], baseline: bool = True, keep: Path | None = None) -> list[Row]:
+    torch.set_num_threads(1)  # for the same lone losses on each machine
+    keep_freed_memory()
     return [row for contests in groups for row in measure(contests, baseline, keep)]
 
 

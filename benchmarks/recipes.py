@@ -1,4 +1,4 @@
-"""Six small training recipes on real data, each with the optimizer that is usual for its kind of model.
+"""Small training recipes on real data, each with the optimizer that is usual for its kind of model.
 
 A step takes 10 to 20 ms of one core. Minibatch k is the same wherever it is computed.
 
@@ -46,15 +46,25 @@ class Recipe:
     def __post_init__(self) -> None:
         self.rates = [group["lr"] for each in self.optimizers for group in each.param_groups]
 
-    def backward(self, minibatch: int, steps: int, seed: int) -> Tensor:
-        """Set the gradients and the learning rates for a ``minibatch`` of a run with so many ``steps``. Returns its loss."""
+    def scale_rates(self, factor: float) -> None:
+        self.rates = [factor * rate for rate in self.rates]
+
+    def loss_of(self, minibatch: int, seed: int) -> Tensor:
+        torch.manual_seed(1_000_003 * seed + minibatch)
+        return self.loss()
+
+    def prepare(self, step: int, steps: int) -> None:
+        """Clip the gradients, and set the learning rates for a ``step`` of a run with so many ``steps``."""
         groups = (group for each in self.optimizers for group in each.param_groups)
         for group, rate in zip(groups, self.rates, strict=True):
-            group["lr"] = rate * self.schedule((minibatch + 0.5) / steps)
-        torch.manual_seed(1_000_003 * seed + minibatch)
-        (loss := self.loss()).backward()
+            group["lr"] = rate * self.schedule((step + 0.5) / steps)
         if self.clip is not None:
             nn.utils.clip_grad_norm_(self.model.parameters(), self.clip)
+
+    def backward(self, minibatch: int, steps: int, seed: int) -> Tensor:
+        """Compute and `prepare` a step of one ``minibatch``. Returns its loss."""
+        (loss := self.loss_of(minibatch, seed)).backward()
+        self.prepare(minibatch, steps)
         return loss
 
     def step(self) -> None:
@@ -62,9 +72,11 @@ class Recipe:
             each.step()
             each.zero_grad()
 
-    def train_alone(self, steps: int, seed: int) -> None:
-        for minibatch in range(steps):
-            self.backward(minibatch, steps, seed)
+    def train_alone(self, steps: int, seed: int, micro_batches: int = 1) -> None:
+        for step in range(steps):
+            for number in range(step * micro_batches, (step + 1) * micro_batches):
+                (self.loss_of(number, seed) / micro_batches).backward()
+            self.prepare(step, steps)
             self.step()
 
     @torch.no_grad()
@@ -121,13 +133,18 @@ def small_gpt(plays: language.Corpus) -> LanguageModel:
     return LanguageModel(len(plays.vocabulary), CONTEXT, dim=64, layers=2, heads=4, dropout=0.0)
 
 
-def gpt() -> Recipe:
+def gpt(rate: float = 1.2e-2) -> Recipe:
     """A GPT on Shakespeare's characters: AdamW, warm-up and cosine, clipping."""
     model = small_gpt(plays := language.characters(folder()))
     matrices, others = ([p for p in model.parameters() if (p.dim() == 2) == is_matrix] for is_matrix in (True, False))
     groups = [{"params": matrices, "weight_decay": 0.1}, {"params": others, "weight_decay": 0.0}]
-    optimizer = AdamW(groups, lr=1.2e-2, betas=(0.9, 0.99))
+    optimizer = AdamW(groups, lr=rate, betas=(0.9, 0.99))
     return Recipe(model, [optimizer], warm_cosine, *on_text(model, plays.train, plays.test), clip=1.0)
+
+
+def brief() -> Recipe:
+    """That GPT at half the rate, for runs of a few hundred steps. Their warm-up is too short for the full one."""
+    return gpt(6e-3)
 
 
 class Muon(Optimizer):
@@ -283,4 +300,6 @@ def diffusion() -> Recipe:
     return Recipe(model, [optimizer], plateau, drawn, lambda: loss(halved(test_pixels[:4000])), clip=1.0)
 
 
-RECIPES: dict[str, Callable[[], Recipe]] = {each.__name__: each for each in (gpt, muon, resnet, lstm, diffusion, lora)}
+RECIPES: dict[str, Callable[[], Recipe]] = {
+    each.__name__: each for each in (gpt, brief, muon, resnet, lstm, diffusion, lora)
+}

@@ -1,10 +1,16 @@
 """What is a step of the default method worth on real models, in the simulator?
 
-    python -m benchmarks.worth [--job NAME ...] [--workers N ...] [--seeds N] [--link STEPS] [--length FACTOR]
+    python -m benchmarks.worth [--job NAME ...] [--workers N ...] [--seeds N] [--link STEPS ...] [--length FACTOR]
+                               [--share-steps auto|always|never ...]
 
 A run's *worth* is the share of its steps with which one machine alone reaches its loss on held-out data. That machine
-trains for several lengths, each with its whole schedule, and these losses are cached. The *speed-up* is the worth times
-the throughput. All workers are equally fast, and their processors cost nothing in an exchange.
+trains for several lengths, each with its whole schedule, and these losses are cached. A shorter run gets the better of
+the job's learning rate and half of it. The *speed-up* is the worth times the throughput. All workers are equally fast,
+and their processors cost nothing in an exchange.
+
+For a job that accumulates, the worth is cut off at 1. Beside it stands DDP with the accumulation divided among the
+workers. That takes the steps of one machine, so its speed-up is derived from its bytes. With all three values of
+`--share-steps`, the automatic choice is compared with the better forced one.
 
 A run takes a few minutes of one core. This benchmark needs the extra `trainers`, and the data of `benchmarks/jobs.py`.
 """
@@ -17,7 +23,7 @@ import hashlib
 import platform
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
@@ -35,11 +41,15 @@ from offbeat.reproduce.auto import AUTO, EQUAL, Case
 
 from . import jobs
 from .alone import needed_alone
+from .divided import derived_speed_up
 from .jobs import CLIP, JOBS
-from .measure import Row
+from .measure import Row, over
 
 LINK = 7.0
 """The steps for which the dense model is on a link."""
+ACCUMULATED_LINK = 0.15
+"""The same for a job that accumulates, as with LoRA on a gigabit LAN."""
+WISHES = "auto", "always", "never"
 NORMALISED = 40
 """The minibatches from which the statistics of batch norm are computed at the end."""
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
@@ -47,10 +57,11 @@ M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
 
 
 class JobProblem:
-    """A job as a `Problem`. Its ``workers`` take turns at the minibatches that one machine alone would have."""
+    """The minibatches of a job as a `Problem`. Its ``workers`` have those of so many ``steps`` of one machine alone."""
 
-    def __init__(self, name: str, seed: int, workers: int) -> None:
+    def __init__(self, name: str, seed: int, workers: int, steps: int) -> None:
         self.job, self.seed, self.workers = JOBS[name], seed, workers
+        self.minibatches = steps * self.job.micro_batches
         self.model, self.train, self.test = self.job.build(seed)
         self.weights = [weight for weight in self.model.parameters() if weight.requires_grad]
         self.start = nn.utils.parameters_to_vector(self.weights).detach()
@@ -60,11 +71,18 @@ class JobProblem:
 
     def grad(self, x: Tensor, worker: int, step: int) -> tuple[Tensor, Tensor]:
         nn.utils.vector_to_parameters(x, self.weights)
-        number = step * self.workers + worker
+        number = self.number(worker, step)
         torch.manual_seed(1_000_003 * self.seed + number)
         loss = self.model.train()(**self._minibatch(number)).loss
         g = nn.utils.parameters_to_vector(torch.autograd.grad(loss, self.weights, materialize_grads=True))
-        return g.mul_((CLIP / g.norm()).clamp(max=1.0)), loss.detach()
+        return g, loss.detach()
+
+    def number(self, worker: int, step: int) -> int:
+        """The place of a worker's minibatch in the lone order. Workers take turns. But in shared steps all micro-batches
+        are worker 0's, so with accumulation that one keeps the lone order, and the others take turns from its end."""
+        if self.job.micro_batches == 1:
+            return step * self.workers + worker
+        return -(step * (self.workers - 1) + worker) % self.minibatches if worker else step
 
     def evaluate(self, x: Tensor) -> dict[str, float]:
         nn.utils.vector_to_parameters(x, self.weights)
@@ -72,14 +90,11 @@ class JobProblem:
         return {"loss": self.job.held_out(self.model, self.test)}
 
     def _minibatch(self, number: int) -> dict[str, Tensor]:
-        epoch, index = divmod(number, len(self.train) // self.job.batch)
-        rows = _order(len(self.train), 1000 * self.seed + epoch)[index * self.job.batch :][: self.job.batch]
-        return default_collate([self.train[row] for row in rows.tolist()])
+        return default_collate([self.train[row] for row in self.job.rows(len(self.train), self.seed, number)])
 
 
-@cache
-def _order(examples: int, seed: int) -> Tensor:
-    return torch.randperm(examples, generator=torch.Generator().manual_seed(seed))
+def problem_of(name: str, seed: int, workers: int, steps: int) -> ob.Accumulated:
+    return ob.Accumulated(JobProblem(name, seed, workers, steps), JOBS[name].micro_batches, CLIP)
 
 
 @dataclass(frozen=True)
@@ -102,28 +117,39 @@ def keep_freed_memory() -> None:
             ctypes.CDLL(None).mallopt(option, value)
 
 
-def rule_of(name: str, steps: int) -> ob.AdamW:
-    return FusedAdamW(ob.Table(tuple(JOBS[name].rate_at(step, steps) for step in range(steps))), weight_decay=0.0)
+def rule_of(name: str, steps: int, factor: float = 1.0) -> ob.AdamW:
+    job = JOBS[name]
+    rates = ob.Table(tuple(factor * job.rate_at(step, steps) for step in range(steps)))
+    return FusedAdamW(rates, betas=job.betas, weight_decay=0.0)
 
 
-def kept(engine: str, name: str, steps: int, seed: int) -> Path:
+def kept(name: str, seed: int, steps: int, factor: float) -> Path:
     """The file for the loss of a job alone. It depends on the code of the jobs, on this one's settings, and on torch."""
     code, job = Path(jobs.__file__).read_bytes().partition(b"JOBS = ")[0], JOBS[name]
     version = hashlib.sha256(code + torch.__version__.encode()).hexdigest()[:12]
     (folder := user_cache_path("offbeat", appauthor=False) / "jobs" / version).mkdir(parents=True, exist_ok=True)
-    return folder / f"{engine}-{job.make.__name__}-{job.batch}-{job.rate:g}-{steps}-{seed}.txt"
+    settings = job.make.__name__, job.batch, job.micro_batches, factor * job.rate, *job.betas, steps, seed
+    return folder / f"{'-'.join(map(str, settings))}.txt"
 
 
-def loss_alone(name: str, steps: int, seed: int) -> float:
-    """The loss after a whole schedule of so many ``steps`` on one machine. It is computed once."""
-    if not (file := kept("simulated", name, steps, seed)).exists():
-        print(f"{name}: {steps:,} steps alone, to compare with", flush=True)
-        problem, rule = JobProblem(name, seed, 1), rule_of(name, steps)
-        state, x = rule.init(problem.start), problem.start
+def loss_alone(name: str, seed: int, steps: int, factor: float = 1.0) -> float:
+    """The loss after a whole schedule of so many ``steps`` on one machine, with a ``factor`` for the learning rate. It is
+    computed once."""
+    if not (file := kept(name, seed, steps, factor)).exists():
+        print(f"{name}: {steps:,} steps alone at {factor:g} times the rate, to compare with", flush=True)
+        problem = problem_of(name, seed, 1, steps)
+        rule = rule_of(name, steps, factor)
+        x = problem.x0()
+        state = rule.init(x)
         for step in range(steps):  # the simulator would also measure gaps, which takes half as long again
             state, x = rule.step(state, x, problem.grad(x, 0, step)[0])
         file.write_text(repr(problem.evaluate(x)["loss"]))
     return float(file.read_text())
+
+
+def worth_of(name: str, seed: int, steps: int, loss: float) -> float:
+    """The worth of a run of a job that has ended with ``loss`` after so many ``steps``."""
+    return needed_alone(steps, loss, partial(loss_alone, name, seed), JOBS[name].micro_batches > 1)[0] / steps
 
 
 class Trial(NamedTuple):
@@ -134,39 +160,63 @@ class Trial(NamedTuple):
     seed: int = 0
     link: float = LINK
     length: float = 1.0  # as a multiple of the job's steps
+    share_steps: str = "auto"
 
     @property
     def steps(self) -> int:
         return round(self.length * JOBS[self.job].steps)
 
-    def run(self, **settings: object) -> ob.Run:
-        """Simulate `AddedMoves` with these ``settings``."""
-        problem = JobProblem(self.job, self.seed, self.workers)
+    def run(self) -> ob.Run:
+        problem = problem_of(self.job, self.seed, self.workers, self.steps)
         cluster = Case(AUTO, EQUAL, self.workers, self.link).cluster(len(problem.x0()))
-        method = ob.AddedMoves(rule_of(self.job, self.steps), **settings)
-        return ob.simulate(method, problem, cluster, gradients=self.steps, seed=self.seed)
+        rule = rule_of(self.job, self.steps)
+        method = ob.Automatic(rule) if problem.micro_batches > 1 else ob.AddedMoves(rule)
+        return ob.simulate(method, problem, cluster, gradients=self.steps, seed=self.seed, share_steps=self.share_steps)
 
-    def figures(self, loss: float, seconds: float) -> tuple[float, float]:
-        """The worth and the speed-up of a run that has ended with ``loss`` after ``seconds``."""
-        needed, _ = needed_alone(self.steps, loss, lambda steps: loss_alone(self.job, steps, self.seed))
-        return needed / self.steps, needed / seconds
+    def figures(self) -> tuple[float, float]:
+        """Run it. Returns its worth and its speed-up."""
+        run = self.run()
+        throughput = self.steps / run.seconds
+        print(f"{self}: loss {run.figures['loss']:.4f}, throughput {throughput:.2f}", flush=True)
+        worth = worth_of(self.job, self.seed, self.steps, run.figures["loss"])
+        return worth, worth * throughput
+
+
+def rows_of(trial: Trial, seeds: int, wishes: Sequence[str]) -> list[Row]:
+    """The figures of a ``trial`` with so many ``seeds``, and with each of these ``wishes`` to share steps."""
+    job = JOBS[trial.job]
+    group = f"{job.about}, {trial.workers} workers, link {trial.link:g}"
+    rows = list[Row]()
+    speed_ups = dict[str, Row]()
+    for wish in wishes if job.micro_batches > 1 else ["auto"]:
+        found = [trial._replace(seed=seed, share_steps=wish).figures() for seed in range(seeds)]
+        worths, values = zip(*found, strict=True)
+        way = "" if wish == "auto" else f"{wish} shared: "
+        speed_ups[wish] = Row(f"{way}speed-up", "x", values, group)
+        rows += [Row(f"{way}worth", "x", worths, group), speed_ups[wish]]
+    if len(speed_ups) == len(WISHES):
+        better = max(speed_ups["always"], speed_ups["never"], key=lambda row: row.median)
+        rows.append(over(speed_ups["auto"], better, "automatic / better forced", group))
+    if job.micro_batches > 1:
+        theirs = derived_speed_up(job.micro_batches, trial.workers, trial.link)
+        rows.append(Row("DDP: speed-up", "x", (theirs,), group, "derived", peer=True))
+    return rows
 
 
 def measure(
-    names: Sequence[str], sizes: Sequence[int], seeds: int, link: float = LINK, length: float = 1.0
+    names: Sequence[str],
+    sizes: Sequence[int],
+    seeds: int,
+    links: Sequence[float] = (),
+    length: float = 1.0,
+    wishes: Sequence[str] = ("auto",),
 ) -> list[Row]:
     torch.set_num_threads(1)  # for the same bits on each machine
     keep_freed_memory()
     rows = []
     for name, workers in product(names, sizes):
-        found = []
-        for trial in (Trial(name, workers, seed, link, length) for seed in range(seeds)):
-            run = trial.run()
-            found.append(trial.figures(run.figures["loss"], run.seconds))
-            print(f"{name}, {workers} workers, seed {trial.seed}: worth {found[-1][0]:.2f}", flush=True)
-        worths, speedups = zip(*found, strict=True)
-        group = f"{JOBS[name].about}, {workers} workers"
-        rows += [Row("worth", "x", worths, group), Row("speed-up", "x", speedups, group)]
+        for link in links or [LINK if JOBS[name].micro_batches == 1 else ACCUMULATED_LINK]:
+            rows += rows_of(Trial(name, workers, link=link, length=length), seeds, wishes)
     return rows
 
 
@@ -181,14 +231,17 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--job", nargs="+", choices=JOBS, default=list(JOBS), help="default: all")
     parser.add_argument("--workers", nargs="+", type=int, default=[2, 4], help="default: 2 4")
     parser.add_argument("--seeds", type=int, default=3, help="how many; default: %(default)s")
-    parser.add_argument("--link", type=float, default=LINK, help="steps to send the model; default: %(default)s")
+    usual = f"{LINK:g}, or {ACCUMULATED_LINK} with accumulation"
+    parser.add_argument("--link", nargs="+", type=float, default=[], help=f"steps to send the model; default: {usual}")
+    parser.add_argument("--share-steps", nargs="+", choices=WISHES, default=["auto"], help="default: auto")
     parser.add_argument("--length", type=float, default=1.0, help="as a multiple of each job's steps; default: 1")
     args = parser.parse_args(argv)
     for name, least in ("workers", 2), ("seeds", 1), ("link", 1e-3), ("length", 0.125):
-        value = min(args.workers) if name == "workers" else getattr(args, name)
+        given = getattr(args, name)
+        value = min(given, default=least) if isinstance(given, list) else given
         if not value >= least:
             parser.error(f"--{name} {value}: must be at least {least}")
-    rows = partial(measure, args.job, args.workers, args.seeds, args.link, args.length)
+    rows = partial(measure, args.job, args.workers, args.seeds, args.link, args.length, args.share_steps)
     report("worth", __doc__, rows, args == parser.parse_args([]))
 
 

@@ -1,9 +1,13 @@
-"""A job of `benchmarks.jobs` on several machines over gloo: with DDP, or with ``--period`` by torch's post-local SGD."""
+"""A job of `benchmarks.jobs` on several machines over gloo: with DDP, or with ``--period`` by torch's post-local SGD.
+
+The machines divide the micro-batches of a job that accumulates. Otherwise each one takes a whole step of the job.
+"""
 
 from __future__ import annotations
 
 import argparse
 import time
+from contextlib import nullcontext
 
 import torch
 from torch import distributed, nn
@@ -11,6 +15,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.utils.data import DataLoader
 
 from benchmarks.jobs import CLIP, JOBS
+from benchmarks.peers.gradient_clock import GradientClock
 from benchmarks.peers.starting_line import RANK, SIZE, hand_in, wait_for_all
 
 
@@ -21,24 +26,29 @@ def main() -> None:
     parser.add_argument("--period", type=int)
     args = parser.parse_args()
 
-    job, own = JOBS[args.job], args.steps // SIZE
+    job = JOBS[args.job]
+    accumulation = max(1, job.micro_batches // SIZE)
+    stride = accumulation * SIZE // job.micro_batches  # the steps of the job in one of all machines
+    own = args.steps // stride
     model, train, test = job.build(args.seed)
+    clock = GradientClock(model)
     trained = [weight for weight in model.parameters() if weight.requires_grad]
-    optimizer = torch.optim.AdamW(trained, weight_decay=0.0, fused=True)
+    optimizer = torch.optim.AdamW(trained, betas=job.betas, weight_decay=0.0, fused=True)
     distributed.init_process_group("gloo")
     if args.period:  # the last average is that of the last step
         averager, wrapped = PeriodicModelAverager(args.period, warmup_steps=(own - 1) % args.period), model
     else:  # all machines have the same weights already
         averager, wrapped = None, nn.parallel.DistributedDataParallel(model, init_sync=False)
-    generator = torch.Generator().manual_seed(args.seed)
-    epochs = (torch.randperm(len(train), generator=generator) for _ in range(1 + args.steps * job.batch // len(train)))
-    order = torch.cat(list(epochs))[: own * SIZE * job.batch].view(own, SIZE, job.batch)[:, RANK]
+    order = [job.rows(len(train), args.seed, number) for number in range(RANK, own * accumulation * SIZE, SIZE)]
+    minibatches = iter(DataLoader(train, batch_sampler=order))
     torch.manual_seed(SIZE * args.seed + RANK)
     wrapped.train()
     began = wait_for_all()
-    for step, minibatch in enumerate(DataLoader(train, batch_sampler=order.tolist())):
-        optimizer.param_groups[0]["lr"] = args.factor * job.rate_at(step * SIZE, args.steps)
-        wrapped(**minibatch).loss.backward()
+    for step in range(own):
+        optimizer.param_groups[0]["lr"] = args.factor * job.rate_at(step * stride, args.steps)
+        for following in reversed(range(accumulation)):
+            with wrapped.no_sync() if following else nullcontext():
+                (wrapped(**next(minibatches)).loss / accumulation).backward()
         nn.utils.clip_grad_norm_(trained, CLIP)
         optimizer.step()
         if averager is not None:
@@ -46,7 +56,8 @@ def main() -> None:
         optimizer.zero_grad()
     ended = time.perf_counter()
     distributed.destroy_process_group()
-    hand_in(steps=own * SIZE, began=began, ended=ended, loss=None if RANK else job.held_out(model, test))
+    loss = None if RANK else job.held_out(model, test)
+    hand_in(steps=own * stride, began=began, ended=ended, computed=clock.seconds, loss=loss)
 
 
 if __name__ == "__main__":

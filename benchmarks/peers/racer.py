@@ -55,7 +55,7 @@ def with_torch(recipe: Recipe, model: nn.Module, steps: int, speeds: list[float]
     shares = [max(1, round(steps / rounds * speed / sum(speeds))) for speed in speeds]
     own, averager = shares[RANK], PeriodicModelAverager(shares[RANK], warmup_steps=shares[RANK] - 1)
     trainable = [p for p in model.parameters() if p.requires_grad]
-    recipe.rates = [factor * rate for rate in recipe.rates]
+    recipe.scale_rates(factor)
 
     def step(_: Tensor) -> None:
         recipe.step()
@@ -72,11 +72,17 @@ def with_torch(recipe: Recipe, model: nn.Module, steps: int, speeds: list[float]
     return Loop((int(place * steps) for place in places), step, finish)
 
 
-def main() -> None:
+def race_parser() -> argparse.ArgumentParser:
+    """A parser for the arguments in `Race.script`."""
     parser = argparse.ArgumentParser()
     for name, kind in {"recipe": str, "steps": int, "seed": int, "parameters": int, "seconds": float}.items():
         parser.add_argument(name, type=kind)
     parser.add_argument("speeds", type=float, nargs="+")
+    return parser
+
+
+def main() -> None:
+    parser = race_parser()
     parser.add_argument("--period", type=int)
     parser.add_argument("--factor", type=float, default=1.0)
     args = parser.parse_args()
@@ -93,7 +99,8 @@ def main() -> None:
         due, taken = time.perf_counter() + args.seconds / args.speeds[RANK], taken + 1
         loop.step(recipe.backward(minibatch, args.steps, args.seed))
     evaluates, ended = loop.finish(), time.perf_counter()
-    hand_in(steps=taken, began=began, ended=ended, loss=recipe.evaluate() if evaluates else None)
+    loss = recipe.evaluate() if evaluates else None
+    hand_in(steps=taken, computed=taken * args.seconds / args.speeds[RANK], began=began, ended=ended, loss=loss)
 
 
 if __name__ == "__main__":

@@ -10,9 +10,13 @@ from pathlib import Path
 RANK, SIZE, FOLDER = int(os.environ["FLEET_RANK"]), int(os.environ["FLEET_SIZE"]), Path(os.environ["FLEET_FOLDER"])
 
 
+def report_ready() -> None:
+    (FOLDER / f"ready-{RANK}").touch()
+
+
 def wait_for_all() -> float:
     """Wait until the scripts of all machines are here. Returns the time then. The fleet has the time-out."""
-    (FOLDER / f"ready-{RANK}").touch()
+    report_ready()
     while len(list(FOLDER.glob("ready-*"))) < SIZE:
         time.sleep(0.02)
     return time.perf_counter()

@@ -9,11 +9,14 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 
 import offbeat as ob
-from benchmarks import automatic, gpu, internet, namespaces, pace, page, race, real, recipes, stacks, straggler
+from benchmarks import automatic, gpu, internet, namespaces, pace, page, race, real, recipes, stacks, straggler, worth
 from benchmarks.__main__ import benchmarks, main
-from benchmarks.alone import seconds_alone, speed_up
+from benchmarks.alone import needed_alone, seconds_alone, speed_up
+from benchmarks.divided import derived_speed_up, share_of
+from benchmarks.jobs import JOBS, Characters, Job, Material
 from benchmarks.measure import Row, over
 from benchmarks.picture import draw
 from benchmarks.record import Record
@@ -143,17 +146,17 @@ def test_the_pace_benchmark_takes_its_figures_from_the_trace() -> None:
 
 
 def test_a_race_is_judged_by_the_runs_alone_that_enclose_its_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    def loss_alone(recipe: str, steps: int, seed: int) -> float:
+    def loss_alone(_: race.Race, steps: int, factor: float = 1.0) -> float:
         lengths.add(steps)
         return 4 - math.log2(steps / 100)
 
     lengths, two = set[int](), race.Race("two", "lan", "gpt", steps=1600)
     monkeypatch.setattr(race, "loss_alone", loss_alone)
     results = [
-        {"steps": 900, "began": 10.0, "ended": 110.0, "loss": 0.5},
-        {"steps": 700, "began": 10.1, "ended": 125.0, "loss": None},
+        {"steps": 900, "computed": 90.0, "began": 10.0, "ended": 110.0, "loss": 0.5},
+        {"steps": 700, "computed": 70.0, "began": 10.1, "ended": 125.0, "loss": None},
     ]
-    assert [row.median for row in race.rows_of(two, results)] == pytest.approx([1.6 / math.sqrt(2), 1.6, 0.5])
+    assert [row.median for row in race.rows_of(two, results)] == pytest.approx([1.6 / math.sqrt(2), 1.6, 0.5, 80])
     assert lengths == {800, 1600}
     bounds = [race.steps_alone(two, loss) for loss in (-5.0, 9.0, math.nan)]
     assert [(steps, note.startswith("a lower bound")) for steps, note in bounds] == [(3200, True), (0, True), (0, True)]
@@ -191,18 +194,56 @@ def test_a_recipe_learns(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_a_real_run_is_compared_with_the_lone_run_that_has_its_loss(monkeypatch):
-    monkeypatch.setattr(real, "alone", lambda job, steps, seed: real.Result(steps, 2.0 * steps, math.nan))
-    monkeypatch.setattr(real, "loss_alone", lambda job, seed, steps: 10 - math.log(steps))
+    monkeypatch.setattr(worth, "loss_alone", lambda job, seed, steps, factor: 10 - math.log(steps))
     contest = real.Contest("lora", 200, 20.0)
-    found = contest.figures(real.Result(200, 250.0, 10 - math.log(150)))
-    assert found == pytest.approx({"speed-up": 1.2, "throughput": 1.6, "worth": 0.75})
-    assert contest.figures(real.Result(real.FEW, 4.0 * real.FEW, 9.0)) == {"throughput": 0.5}
+    found = contest.figures(real.Result(200, 250.0, 10 - math.log(150), 200.0), step=2.0)
+    assert [found[what] for what in ("speed-up", "throughput", "worth")] == pytest.approx([1.2, 1.6, 0.75])
+    few = real.Result(real.FEW, 4.0 * real.FEW, 9.0, real.FEW)
+    assert contest.figures(few, step=2.0) == {"throughput": 0.5, "time on gradients": 25}
+
+
+def test_a_machine_that_slows_down_favours_no_rival(monkeypatch):
+    step = iter(range(10, 100))  # its seconds, at each run
+    monkeypatch.setattr(real, "trained_parameters", lambda job: 1)
+    monkeypatch.setattr(real, "worth_of", lambda *_: 1.0)
+    monkeypatch.setattr(real.Contest, "time_step", lambda _: next(step))
+    for rival in "with_offbeat", "with_ddp":
+        monkeypatch.setattr(real.Contest, rival, lambda *_: real.Result(40, 20 * next(step), 1.0, 1.0))
+    found = {row.what: row for row in real.measure(real.contests_of("lora-8", seeds=2))}
+    assert found["offbeat: throughput"].values == found["DDP: throughput"].values == (2, 2)
+    assert found["offbeat: time"].median == found["DDP: time"].median
+
+
+@pytest.mark.parametrize("crippled", [9.0, math.nan])
+def test_a_shorter_run_alone_gets_the_better_of_two_rates(crippled):
+    losses = {(400, 1.0): 2.0, (200, 1.0): crippled, (200, 0.5): 3.0}
+    assert needed_alone(400, 3.0, lambda *run: losses[run]) == (200, "")
+    assert needed_alone(400, 1.9, lambda *run: losses[run], is_capped=True) == (400, "")
+
+
+def test_ddp_divides_a_step_by_the_speeds_and_hides_a_short_exchange():
+    assert [share_of(rank, 8, (1.0, 0.5)) for rank in (0, 1)] == [range(6), range(6, 8)]
+    assert [derived_speed_up(8, 2, link) for link in (0.05, 7 / 12)] == pytest.approx([2, 1])
+
+
+def test_workers_train_a_job_that_accumulates_on_the_examples_of_one_machine(tmp_path, monkeypatch):
+    def tiny() -> Material:
+        rows = torch.utils.data.StackDataset(labels=torch.randint(5, (64, 3)))
+        return Material(Characters(5, 2), rows, rows)
+
+    monkeypatch.setitem(JOBS, "tiny", Job("tiny", tiny, 2, 1e-4, 4, micro_batches=4))
+    monkeypatch.setattr(worth, "kept", lambda *_: tmp_path / "loss.txt")
+    problem = worth.JobProblem("tiny", 0, workers=4, steps=4)
+    assert sorted(problem.number(worker, k) for worker in range(4) for k in range(4)) == list(range(16))
+    run = worth.Trial("tiny", 2, link=1e-3).run()
+    assert run.figures["loss"] == pytest.approx(worth.loss_alone("tiny", 0, 4), rel=1e-3)
 
 
 def test_all_scripts_exist_and_are_used() -> None:
     scripts = {automatic.SCRIPT, pace.SCRIPT, race.SCRIPT, real.TRAINER.name, real.LOOP.name, straggler.DDP.script}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
     shared = {"many_tensors.py", "finetuner.py", "stack.py", "starting_line.py", "torchft_manager.py"}
+    shared |= {"gradient_clock.py", race.ACCUMULATING_SCRIPT}
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}
 
 

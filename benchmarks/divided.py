@@ -1,0 +1,24 @@
+"""DDP with divided accumulation: the rival for jobs that accumulate. It takes exactly the steps of one machine."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+BACKWARD = 2 / 3
+"""The share of a micro-batch's time that its backward pass takes. DDP sends during the last one of a step."""
+
+
+def share_of(rank: int, micro_batches: int, speeds: Sequence[float]) -> range:
+    """The micro-batches of a step for one machine, if they are divided so that the slowest ends soonest. DDP needs at
+    least one on each machine."""
+    counts = [1] * len(speeds)
+    for _ in range(micro_batches - len(speeds)):
+        counts[min(range(len(speeds)), key=lambda k: (counts[k] + 1) / speeds[k])] += 1
+    return range(sum(counts[:rank]), sum(counts[: rank + 1]))
+
+
+def derived_speed_up(micro_batches: int, workers: int, link: float) -> float:
+    """The speed-up of equal workers with a perfect ring, if sending the model takes ``link`` steps."""
+    exchange = 2 * (workers - 1) / workers * link
+    return 1 / (math.ceil(micro_batches / workers) / micro_batches + max(0.0, exchange - BACKWARD / micro_batches))
