@@ -14,14 +14,12 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.predict import Fit, advise, calibrated, cluster_of, fit, predict
 from offbeat.predict.machines import estimated_throughput, recorded_recipe, useful_machines
-from offbeat.predict.scaling_map import nearest_cell
 from offbeat.runtime import meter
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.records import checked_load
 from offbeat.simulator.clock import Clock
 from offbeat.simulator.processors import Machine, Machines
 from offbeat.trace import Event, Incident, Load, Trace
-from tests import ROOT
 from tests.support.cases import matrix_except
 from tests.support.runs import ServerThread, run_workers
 
@@ -571,21 +569,6 @@ def test_workers_that_have_left_are_counted() -> None:
     trace = simulate_trace(ob.methods.ASGD(0.01), CLUSTER, 100)
     trace.note(Incident(trace[-1].seconds, 0, "left"))
     assert fit(trace).workers == 2
-
-
-def test_advice_quotes_the_stored_result_of_the_nearest_cluster() -> None:
-    rows = json.loads((ROOT / "docs/evidence/scaling-laptop.json").read_text())["rows"]
-    fits = {
-        spread: fit(
-            ob.simulate(ob.ASGD(), ob.tasks.TimeOnly(1000), ob.Cluster(2, ob.Fixed(times)), gradients=400).trace
-        )
-        for spread, times in (("even machines", (1.0, 1.0)), ("uneven machines", (0.5, 1.5)))
-    }
-    for row in rows:
-        spread, cost = row["label"].partition("; ")[2].split(", messages ")
-        record = replace(fits[spread], network=ob.Network(bandwidth=4400 / float(cost)))
-        cell = nearest_cell(record, row["workers"] + 1)
-        assert cell == (spread, float(cost), row["workers"], round(row["values"][0], 1))
 
 
 def test_the_replies_of_sparse_messages_saturate_the_wire_of_the_server(monkeypatch: pytest.MonkeyPatch) -> None:

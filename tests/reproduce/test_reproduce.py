@@ -288,7 +288,7 @@ def test_a_study_runs_on_the_device_that_is_named(
     assert "choose one that this machine has" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("paper", ["dana", "gap-aware", "gem", "slowmo", "jin"])
+@pytest.mark.parametrize("paper", ["dana", "gem", "slowmo", "jin"])
 def test_the_page_of_a_paper_names_the_commits_of_its_results(paper: str) -> None:
     from docs import evidence
 

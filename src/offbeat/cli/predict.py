@@ -18,7 +18,6 @@ from ..errors import Failure
 from ..names import load, method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
 from ..predict.machines import Preset, estimated_throughput, measured_speedups, recorded_recipe, useful_machines
-from ..predict.scaling_map import nearest_cell
 from ..simulator.presets import PRESETS
 from ..simulator.speedup import lengths
 from ..trace import Trace
@@ -143,13 +142,6 @@ class Advise(Command):
         out.print(
             "Measured speeds are those of the record, computed ones are simulated from it. How much a method learns "
             "from a gradient is a rule of thumb: try the first two or three, each with its own learning rate."
-        )
-        cell = nearest_cell(record, workers, preset)
-        out.print(
-            f"The nearest cluster of `offbeat reproduce scaling` has {cell.workers} {cell.spread}, and messages that "
-            f"take {cell.cost:g} times as long as a gradient. There, on a small task with one seed, all-reduce took "
-            f"{cell.speed_up:g} times as long to reach the same loss as the best asynchronous method.",
-            soft_wrap=True,
         )
         for note in record.notes:
             err.print(f"offbeat: {shown(note)}")

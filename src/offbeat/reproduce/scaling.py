@@ -12,7 +12,6 @@ from ..core.descent import SGD
 from ..core.method import Method
 from ..experiment import Grid, Key
 from ..methods import ASGD, EASGD, AllReduce, PullGossip
-from ..predict.scaling_map import COSTS, SPREADS, WORKERS
 from ..simulator.network import Network
 from ..simulator.speed import Gamma
 from ..tasks import Digits
@@ -21,6 +20,9 @@ from .study import Finding, Outcome, Scale, Study, ratio, runs
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+WORKERS = (4, 8, 16, 32, 64)
+COSTS = (0.02, 0.06, 0.2, 0.6, 2.0)
+SPREADS = {"even machines": 0.0, "uneven machines": 0.6}
 GRADIENT = 0.25
 """Mean seconds of a gradient."""
 PAPER_COSTS = COSTS[:3]
@@ -84,11 +86,11 @@ class Scaling(Study):
 
     def first(self, results: dict[Key, Outcome], kind: ClusterKind, workers: int) -> Finding:
         """The fastest asynchronous method, and how many times as long all-reduce takes. A run that never reaches the
-        loss counts with its whole length."""
+        loss has no ratio."""
 
         def times(method: str, lr: float) -> list[float]:
             outcomes = runs(results, kind.label(method, lr), workers)
-            return [min(o.seconds_to("loss", GOAL), o.figures.get("seconds", math.inf)) for o in outcomes]
+            return [o.seconds_to("loss", GOAL) for o in outcomes]
 
         best = {name: min((times(name, lr) for lr in rates), key=fmean) for name, rates in METHODS.items()}
         together = best.pop(SYNCHRONOUS)
