@@ -123,16 +123,20 @@ def invented_outcome(key: Key, failed: bool) -> Outcome:
     curve = [value + 1 / (1 + i) for i in range(100)]
     evaluations = [{"seconds": float(i), "loss": 1 / (1 + i), "accuracy": 1 - value / (1 + i)} for i in range(5)]
     curves = {"seconds": [float(i) for i in range(100)], "loss": curve, "gap": curve}
-    return Outcome(dict.fromkeys(figures, value), "", curves, evaluations)
+    evaluations = [each | {"validation_loss": each["loss"]} for each in evaluations]
+    controls = {"validation_loss": value, "trivial_loss": 2.0, "trivial_accuracy": 0.1}
+    return Outcome(dict.fromkeys(figures, value) | controls, "", curves, evaluations)
 
 
-@pytest.mark.parametrize("failed", [(), (1,), (0, 1)], ids=["none failed", "one seed failed", "all failed"])
+@pytest.mark.parametrize("failed", [(), (1,), (0, 1, 2)], ids=["none failed", "one seed failed", "all failed"])
 @pytest.mark.parametrize("study", STUDIES.values(), ids=lambda study: study.name)
 def test_a_study_has_a_table_and_a_picture_even_if_runs_failed(study: Study, failed: tuple[int, ...]) -> None:
-    keys = [key for grid in study.grids("laptop", (0, 1)) for key in grid.keys]
     if study.name in ("contention", "goodput") and failed:
         pytest.skip("time alone cannot diverge")
-    results = {key: invented_outcome(key, key.seed in failed) for key in keys}
+    results = study.complete(
+        "laptop", (0, 1, 2), lambda grids: {k: invented_outcome(k, k.seed in failed) for g in grids for k in g.keys}
+    )
+    assert not failed or {claim.verdict for claim in study.claims(results)} <= {"undecided"}
     rows = study.rows(results)
     assert rows
     assert all(len(row.texts()) == len(TITLES) for row in rows)
@@ -257,10 +261,11 @@ def test_the_evidence_page_matches_the_stored_findings() -> None:
 
 
 def test_dana_learns_but_momentum_at_the_server_fails() -> None:
-    """The order that the paper claims, with 16 workers and a sixteenth of the study's gradients."""
+    """The order that the paper claims, with 16 workers and a short run."""
     if not MnistMLP.data().present:
         pytest.skip("MNIST's files were not found: set OFFBEAT_DATA")
-    from offbeat.reproduce.dana import METHODS, at_rate
+    from offbeat.reproduce.ablation import at_rate
+    from offbeat.reproduce.dana import METHODS
 
     torch.set_num_threads(1)
     accuracy = {

@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -17,9 +18,10 @@ from tyro.conf import Positional, arg
 from .._base.json import dumps
 from .._base.provenance import checkout, hardware, versions
 from ..core.values import require, unknown
-from ..experiment import CellFailed, Key
+from ..experiment import CellFailed, Grid, Key
 from ..experiment.summaries import outcome
 from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce
+from ..reproduce.verdicts import verdict_table
 from ..tasks.recipe import OnDevice, Recipe
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import command_line, err, out, progress, shown, table
@@ -42,9 +44,8 @@ class Reproduce(Command):
     scale: Scale = "laptop"
     """laptop uses small models that train on two cores. paper uses the paper's model, data and run length, and is meant
     for --device cuda."""
-    seeds: int = 1
-    """Number of runs per configuration, with seeds 0, 1, ... Use several to see the spread. A later call adds only the
-    missing runs."""
+    seeds: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: 3 for verdicts, else 1)")] = None
+    """Number of runs per configuration, with seeds 0, 1, ... A later call adds only the missing runs."""
     jobs: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: one per available CPU)")] = None
     """Number of simulations to run in parallel. It does not affect the results."""
     device: str = "cpu"
@@ -56,7 +57,7 @@ class Reproduce(Command):
     """The folder for results, tables and plots. Runs that already have a result there are not repeated."""
 
     def __post_init__(self) -> None:
-        require(self, "seeds", self.seeds >= 1, "must be at least 1")
+        require(self, "seeds", self.seeds is None or self.seeds >= 1, "must be at least 1")
         require(self, "jobs", self.jobs is None or self.jobs >= 1, "must be at least 1")
 
     def run(self, argv: Sequence[str]) -> int:
@@ -82,11 +83,9 @@ class Reproduce(Command):
             err.print(f"offbeat: not finished, for the reasons above: {', '.join(failed)}", soft_wrap=True)
         return FAILED if failed else 0
 
-    def _reproduce(self, study: Study, results: Results, argv: Sequence[str]) -> None:
-        """Run the cells of a study that have no result yet. Print its table, and write table and picture."""
-        began, code = clocks(), versions() | checkout()
+    def _run_stage(self, name: str, results: Results, grids: list[Grid]) -> dict[Key, Outcome]:
+        """The results of ``grids``. Runs the cells that have none yet."""
         with usage_errors():
-            grids = study.grids(self.scale, range(self.seeds))
             if on_gpu := self.device != "cpu":
                 grids = [
                     replace(g, task=OnDevice(g.task, self.device)) if isinstance(g.task, Recipe) else g for g in grids
@@ -95,9 +94,7 @@ class Reproduce(Command):
         lengths = {key: grid.gradients for grid in grids for key in set(grid.keys) - set(results.of(grid))}
         done: list[Key] = []
         if lengths:  # the first may take many minutes
-            err.print(
-                f"{study.name}: {len(lengths)} runs to do, the longest first; progress is counted as each one ends"
-            )
+            err.print(f"{name}: {len(lengths)} runs to do, the longest first; progress is counted as each one ends")
         with progress(sum(lengths.values())) as show_progress, usage_errors():
 
             def watch(key: Key, result: Outcome) -> None:
@@ -105,13 +102,26 @@ class Reproduce(Command):
                 ended = f"{key}: {outcome(result.figures, result.failure)}"
                 show_progress(sum(lengths[k] for k in done), f", {len(done)} of {len(lengths)} runs; {ended}")
 
-            outcomes = reproduce(grids, results, self.jobs or (1 if on_gpu else None), watch, where)
+            return reproduce(grids, results, self.jobs or (1 if on_gpu else None), watch, where)
+
+    def _reproduce(self, study: Study, results: Results, argv: Sequence[str]) -> None:
+        """Complete a study. Print its table and verdicts, and write them and the picture."""
+        began = clocks()
+        code = versions() | checkout()
+        study = study.at(self.scale)
+        seeds = range(self.seeds or study.seeds)
+        with usage_errors():
+            outcomes = study.complete(self.scale, seeds, partial(self._run_stage, study.name, results))
         rows = study.rows(outcomes)
         out.print(f"{study.paper}\nclaim: {study.claim}\nhere:  {study.setting[self.scale]}", soft_wrap=True)
         (titles, *lines), remarks = study.table(outcomes), study.remarks(outcomes)
         out.print(table(titles, lines))
         for remark in remarks:
             out.print(shown(remark), soft_wrap=True)
+        claims = study.claims(outcomes)
+        verdicts = verdict_table(claims) if claims else []
+        if verdicts:
+            out.print(table(verdicts[0], verdicts[1:], right=()))
         stem = self.out / f"{study.name}-{self.scale}"
         spent = {name: now - began[name] for name, now in clocks().items()}
         with contextlib.suppress(OSError, ValueError):  # add the times of earlier calls, whose results are used here
@@ -128,6 +138,7 @@ class Reproduce(Command):
             "setting": study.setting[self.scale],
             "table": [titles, *lines],
             "remarks": remarks,
+            "verdicts": verdicts,
             "rows": [row._asdict() for row in rows],
         }
         stem.with_suffix(".json").write_text(dumps(content, indent=1) + "\n", encoding="utf-8")

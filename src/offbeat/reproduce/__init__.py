@@ -1,7 +1,8 @@
 """Studies: the claims of papers, checked by new runs, with the published numbers beside ours.
 
 `STUDIES` has them by name. `Study.grids` are the runs that a study needs, and `reproduce` does those that have no
-results yet. The study makes a table and a picture of all results.
+results yet. The study makes a table and a picture of all results. The five papers have a `PaperStudy` each, which
+also tunes its methods and computes verdicts.
 """
 
 from .ablation import Ablation
@@ -12,6 +13,7 @@ from .decoupled import Decoupled
 from .defaults import DefaultsStudy
 from .gap_aware import GapAwareStudy
 from .gem import Gem
+from .gem_figures import GemFigures
 from .goodput import Goodput
 from .outer_rate import OuterRate
 from .results import Results, reproduce
@@ -28,6 +30,7 @@ STUDIES: dict[str, Study] = {
         DanaOnCifar(),
         GapAwareStudy(),
         Gem(),
+        GemFigures(),
         SlowMoStudy(),
         Scaling(),
         Contention(),

@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar
 
 from ..core.master import Correction, Master, Uncorrected
+from ..core.method import Method
+from ..core.rates import with_rate
+from ..core.schedule import MultiStep, Warmup
 from ..experiment import Grid, Key
 from ..methods import ASGD, LWP, NAGASGD, AsyncAdam, DanaSlim, DanaZero, MultiASGD
 from ..methods.dc_asgd import AdaptiveDelayCompensation, DelayCompensation
 from ..methods.gap_aware import GapPenalty, GlobalGapPenalty
 from ..methods.staleness_aware import StalenessPenalty
 from ..tasks import Cifar10, DigitsMLP
-from .dana import at_rate
 from .study import Finding, Outcome, Scale, Study, as_they_are, over_seeds
 
 if TYPE_CHECKING:
@@ -42,6 +44,14 @@ WORKERS = (8, 32, 64)
 
 def label(mover: str, correction: str) -> str:
     return f"{mover}, correction: {correction}"
+
+
+def at_rate(method: Method, lr: float, gradients: int, workers: int) -> Method:
+    """``method`` with the learning rate of DANA's programs: it rises from ``lr / workers`` to ``lr`` in the first
+    32nd of the run, is a tenth of ``lr`` from one half on, and a hundredth from three quarters on."""
+    steps = method.horizon(gradients, workers)
+    rise = Warmup(max(1, round(5 / 160 * steps)), start=1 / workers)
+    return with_rate(method, lr * (rise * MultiStep((steps // 2, 3 * steps // 4))))
 
 
 class Ablation(Study):

@@ -1,204 +1,130 @@
-"""DANA: which methods still train well with momentum when there are many workers."""
+"""DANA: whether looking ahead lets many workers keep the momentum and the learning rate of one."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
-from itertools import product
-from statistics import fmean
-from typing import TYPE_CHECKING, Any, ClassVar
+from dataclasses import replace
+from typing import TYPE_CHECKING, ClassVar
 
-from ..core.descent import SGD
-from ..core.method import Method
+from ..core.method import Local, Method
 from ..core.problem import Problem
-from ..core.rates import with_rate
-from ..core.schedule import MultiStep, Warmup
-from ..experiment import Grid, Key
-from ..methods import ASGD, DCASGD, LWP, NAGASGD, AllReduce, DanaDC, DanaGA, DanaSlim, DanaZero, MultiASGD
-from ..simulator.speed import Gamma
-from ..tasks import Cifar10, MnistMLP
-from .study import (
-    Finding,
-    Outcome,
-    Scale,
-    Study,
-    as_they_are,
-    by_workers,
-    each,
-    enough,
-    over_seeds,
-    percent,
-    ratio,
-    runs,
+from ..methods import (
+    ASGD,
+    DCASGD,
+    NAGASGD,
+    DanaZero,
+    MultiASGD,
 )
+from ..simulator.cluster import Cluster
+from ..tasks import Cifar10
+from .arms import NESTEROV, Arm, Outcomes
+from .paper_study import ONE, PaperStudy, learnt_loss, seconds_to, unless_collapsed
+from .study import Outcome, Scale
+from .tasks import Controlled, SmallMnist
+from .verdicts import Claim, Criterion
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 DECAY = 1e-4
-WARMUP = 5 / 160
-"""The share of a run in which the learning rate rises: 5 of 160 epochs."""
+DANA = "DANA-Zero"
+PLAIN = "ASGD without momentum"
 METHODS: dict[str, Method] = {
+    ONE: Local(replace(NESTEROV, weight_decay=DECAY)),
+    PLAIN: ASGD(weight_decay=DECAY),
     "NAG-ASGD": NAGASGD(weight_decay=DECAY),
     "Multi-ASGD": MultiASGD(weight_decay=DECAY),
-    "LWP": LWP(weight_decay=DECAY),
     "DC-ASGD": DCASGD(weight_decay=DECAY, momentum=0.9),
-    "DANA-Zero": DanaZero(weight_decay=DECAY),
-    "DANA-Slim": DanaSlim(weight_decay=DECAY),
-    "DANA-DC": DanaDC(weight_decay=DECAY),
-    "DANA-GA": DanaGA(weight_decay=DECAY),
-    "SSGD": AllReduce(SGD(momentum=0.9, nesterov=True, weight_decay=DECAY)),
+    DANA: DanaZero(weight_decay=DECAY),
 }
-ALONE = METHODS["NAG-ASGD"]
-"""With one worker this is SGD with Nesterov momentum."""
-ONE, PLAIN = "one worker", "ASGD, no momentum"
-UNEVEN, LONGER = ", uneven machines", ", four times as long"
-DECISIVE = (1, 16, 32)
-"""Numbers of workers that have several seeds at laptop scale."""
-GAPS = (PLAIN, "NAG-ASGD", "Multi-ASGD", "DANA-Zero")
-"""Methods whose gaps are compared."""
+RIVALS = {16: ("NAG-ASGD", "Multi-ASGD", "DC-ASGD"), 32: ("DC-ASGD",), 64: ()}
+"""The earlier methods for each number of workers. Only the most robust one goes on to 32."""
+STEPS = 2000
+"""Steps of each worker. On CIFAR-10, the authors' programs give each of 32 workers 1,955."""
+WARMUPS = {1: 1955, 16: 122, 32: 61, 64: 390}
+"""Steps of each worker in five epochs: of CIFAR-10, and with 64 workers of ImageNet at a total batch of 16K."""
+GAPS = (PLAIN, "NAG-ASGD", DANA)
+"""Methods whose gaps are compared with 8 workers, which are few enough for all of them to train."""
+NEAR = 1.5
+"""Speed is the time to this multiple of one worker's final test loss."""
+SETTING = (
+    f"batches of 128, {STEPS:,} steps of each worker. As in the authors' programs, no method is tuned: all have the "
+    "learning rate 0.1, momentum 0.9 and weight decay 0.0001, and the rate falls to a tenth after one half and three "
+    "quarters of the run. It rises from 0.1 / workers over 122, 61 and 390 steps of each of 16, 32 and 64 workers. "
+    "Gaps are measured in shorter runs of 8 workers"
+)
 
 
-def at_rate(method: Method, lr: float, gradients: int, workers: int, warmup: float = WARMUP) -> Method:
-    """``method`` with the learning rate of the authors' programs: it rises from ``lr / workers`` to ``lr`` in the first
-    share ``warmup`` of the run, is a tenth of ``lr`` from one half on, and a hundredth from three quarters on."""
-    steps = method.horizon(gradients, workers)
-    rise = Warmup(max(1, round(warmup * steps)), start=1 / workers)
-    return with_rate(method, lr * (rise * MultiStep((steps // 2, 3 * steps // 4))))
+def inverse_accuracy(outcome: Outcome) -> float:
+    """1 / the test accuracy, so that lower is better; inf for a run that has collapsed."""
+    return 1 / outcome.figures["accuracy"] if learnt_loss(outcome) < math.inf else math.inf
 
 
-def timed(
-    methods: dict[str, Method],
-    task: Problem,
-    workers: int,
-    seeds: Sequence[int],
-    gradients: int,
-    lr: float = 0.1,
-    **settings: Any,
-) -> Grid:
-    """A grid of ``methods``, by label, each with `at_rate`. ``settings`` are other fields of the grid."""
-    rated = {label: at_rate(method, lr, gradients, workers) for label, method in methods.items()}
-    return as_they_are(rated, task, workers, seeds, gradients, **settings)
-
-
-def accuracies(results: dict[Key, Outcome]) -> list[Finding]:
-    """The rows of all methods, with labels that name their figure."""
-    return [row._replace(label=f"{row.label}: test accuracy") for row in over_seeds(results, "accuracy")]
-
-
-def draw_accuracy(axes: Any, rows: Sequence[Finding], labels: Collection[str]) -> None:
-    """Draw the accuracy of some methods over the number of workers, and that of one worker."""
-    from ..report import FAINT
-
-    rows = percent(rows)
-    by_workers(axes, [row for row in rows if row.label in labels], 10.0, ylabel="final test accuracy, %", ylim=(0, 103))
-    one = next(row.mean for row in rows if row.label == ONE)
-    axes.axhline(one, color=FAINT, lw=1, ls=(0, (4, 3)))
-    axes.annotate(ONE, (0.01, one), xycoords=("axes fraction", "data"), xytext=(0, 4), textcoords="offset points")
-
-
-class Dana(Study):
+class Dana(PaperStudy):
     name = "dana"
     paper = (
         "Hakimi, Barkai, Gabel, Schuster, 'Taming Momentum in a Distributed Asynchronous Environment', arXiv:1907.11612"
     )
-    claim = (
-        "asynchronous training with momentum gets worse as workers are added; DANA outperforms earlier methods, with "
-        "up to 64 workers"
-    )
+    claim = "DANA closes the gap that momentum opens, and outperforms earlier methods with up to 64 workers"
     setting: ClassVar[dict[Scale, str]] = {
-        "laptop": "MNIST, a perceptron with batch normalisation, batches of 128, 16,000 gradients in all, learning "
-        "rate 0.1, Nesterov momentum 0.9; further seeds are run only with 1, 16 and 32 workers",
-        "paper": "CIFAR-10, ResNet-20, batches of 128, 160 epochs, learning rate 0.1, Nesterov momentum 0.9",
+        "laptop": f"MNIST at 8 x 8 pixels, a perceptron 64-32-32-10 with batch normalisation, {SETTING}",
+        "paper": f"CIFAR-10, ResNet-20, {SETTING}",
     }
+    small_task: ClassVar[Problem] = SmallMnist()
 
-    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
-        task, gradients = (MnistMLP(), 16_000) if scale == "laptop" else (Cifar10(), 62_560)
-        many = (4, 8, 16, 24, 32, 64) if scale == "laptop" else (4, 8, 12, 16, 20, 24, 28, 32, 64)
+    def design(self) -> list[Arm]:
+        task = self.small_task if self.scale == "laptop" else Controlled(Cifar10())
 
-        def grid(methods: dict[str, Method], workers: int, lr: float = 0.1, long: int = 1, **settings: Any) -> Grid:
-            several = enough(scale, seeds, workers in DECISIVE)
-            return timed(methods, task, workers, several, long * gradients, lr, **settings)
-
-        def chosen(suffix: str, *names: str) -> dict[str, Method]:
-            return {name + suffix: METHODS[name] for name in names}
-
-        uneven = chosen(UNEVEN, "NAG-ASGD", "DANA-Zero", "SSGD")
-        more: list[Grid] = []
-        if scale == "laptop":
-            slowly = at_rate(METHODS["DANA-Zero"], 0.1, gradients, 64, warmup=0.5)
-            more = [
-                *(grid(chosen(LONGER, "DANA-Zero"), workers, long=4) for workers in (32, 64)),
-                as_they_are({"DANA-Zero, warm-up over half of the run": slowly}, task, 64, seeds[:1], gradients),
-            ]
-        return [
-            grid({ONE: ALONE}, 1),
-            *(grid(METHODS, workers) for workers in many),
-            grid({PLAIN: ASGD(weight_decay=DECAY)}, 16),
-            *(grid(uneven, workers, speed=Gamma(machine_cv=0.6)) for workers in (16, 32)),
-            *(grid(chosen(f", rate {lr}", "DANA-Zero"), n, lr) for n, lr in ((32, 0.05), (64, 0.05), (64, 0.025))),
-            *more,
-        ]
-
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
-        gaps = {key: o for key, o in results.items() if key.workers == 16 and key.label in GAPS}
-        sooner = [
-            ratio(
-                f"DANA-Zero{suffix}: throughput relative to SSGD",
-                workers,
-                each(results, f"SSGD{suffix}", workers, "seconds"),
-                each(results, f"DANA-Zero{suffix}", workers, "seconds"),
+        def arm(label: str, n: int, steps: int = STEPS) -> Arm:
+            return Arm(
+                label, METHODS[label], task, Cluster(n), n * steps, 0.1, warmup=WARMUPS[n] / steps, evaluations=25
             )
-            for workers, suffix in product((16, 32), ("", UNEVEN))
-        ]
-        mean_gaps = [row._replace(label=f"{row.label}: mean gap") for row in over_seeds(gaps, "mean_gap")]
-        return [*accuracies(results), *mean_gaps, *sooner]
 
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
-        from ..report import canvas, label_ends, styles
-
-        figure = canvas(13, 4.8)
-        final, gaps = figure.subplots(1, 2, width_ratios=(1.4, 1))
-        draw_accuracy(final, over_seeds(results, "accuracy"), METHODS)
-        looks = styles([*METHODS, PLAIN])
-        ends: dict[str, tuple[float, float]] = {}
-        for label in GAPS:
-            curves = [outcome.curves["gap"] for outcome in runs(results, label, 16) if not outcome.failure]
-            mean = [fmean(values) for values in zip(*curves, strict=True)] or [math.nan]
-            gaps.plot(range(len(mean)), mean, color=looks[label].color, lw=1.6)
-            if math.isfinite(mean[-1]):
-                ends[label] = len(mean) - 1, mean[-1]
-        gaps.set(yscale="log" if ends else "linear", xlabel="part of the run, %", ylabel="gap with 16 workers")
-        label_ends(gaps, ends, looks)
-        return figure
-
-
-class DanaOnCifar(Study):
-    name = "dana-cifar"
-    paper = Dana.paper
-    claim = "on CIFAR-10, DANA still trains with a number of workers at which a single momentum at the server fails"
-    setting: ClassVar[dict[Scale, str]] = {
-        "laptop": "CIFAR-10, a convolutional network of 25,114 parameters, batches of 128, 8,000 gradients in all, "
-        "learning rate 0.1, Nesterov momentum 0.9",
-        "paper": Dana.setting["paper"],
-    }
-
-    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
-        task, gradients = (Cifar10("convnet"), 8_000) if scale == "laptop" else (Cifar10(), 62_560)
-        methods = {name: METHODS[name] for name in ("NAG-ASGD", "DANA-Zero", "DANA-DC")}
-        slower = {"DANA-Zero, rate 0.025": METHODS["DANA-Zero"]}
         return [
-            timed({ONE: ALONE}, task, 1, seeds, gradients),
-            *(timed(methods, task, workers, seeds, gradients) for workers in (8, 16, 32)),
-            *(timed(slower, task, workers, seeds, gradients, 0.025) for workers in (16, 32)),
+            arm(ONE, 1, 16 * STEPS),
+            *(
+                Arm(label, METHODS[label], task, Cluster(8), 4000, 0.1, warmup=0.25, measures_gap=True)
+                for label in GAPS
+            ),
+            *(arm(label, n) for n, rivals in RIVALS.items() for label in (*rivals, DANA)),
         ]
 
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
-        return accuracies(results)
+    def criteria(self, results: Outcomes) -> list[Claim]:
+        def gaps(one: str, other: str, bound: float) -> Criterion:
+            return self.ratio(results, one, other, 8, "mean gap", unless_collapsed("mean_gap"), bound)
 
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
+        claims = [
+            Claim("Momentum widens the gap", [gaps(PLAIN, "NAG-ASGD", 0.5)]),
+            Claim("DANA closes it", [gaps(DANA, "NAG-ASGD", 0.5), gaps(DANA, PLAIN, 1.5)]),
+        ]
+        alone = self.arms[ONE, 1].values(results, inverse_accuracy)
+        for n in RIVALS:
+            ours = self.arms[DANA, n].values(results, inverse_accuracy)
+            near = Criterion(f"test accuracy: {ONE} / {DANA}", ours, alone, 1.01)
+            claims.append(Claim(f"{n} workers reach nearly one worker's accuracy", [near]))
+        goal = NEAR * self.found(results, ONE, 1).mean
+        for n in (16, 32):
+            better = [self.ratio(results, DANA, rival, n) for rival in RIVALS[n]]
+            title = f"time to a loss of {goal:.3f}"
+            faster = [self.ratio(results, DANA, rival, n, title, seconds_to(goal)) for rival in RIVALS[n]]
+            claims.append(Claim(f"With {n} workers, DANA ends better than earlier methods", better))
+            claims.append(Claim(f"With {n} workers, it converges faster", faster))
+        return claims
+
+    def draw(self, results: Outcomes) -> Figure:
         from ..report import canvas
 
-        figure, rows = canvas(9, 4.4), over_seeds(results, "accuracy")
-        draw_accuracy(figure.subplots(), rows, {row.label for row in rows} - {ONE})
+        figure = canvas(9, 4.2)
+        axes = figure.subplots()
+        self.draw_seeds(axes, results, [cell for cell, arm in self.arms.items() if not arm.measures_gap], "accuracy")
         return figure
+
+
+class DanaOnCifar(Dana):
+    name = "dana-cifar"
+    claim = f"on CIFAR-10, {Dana.claim}"
+    setting: ClassVar[dict[Scale, str]] = {
+        "laptop": f"CIFAR-10, a convolutional network of 25,114 parameters, {SETTING}",
+        "paper": Dana.setting["paper"],
+    }
+    small_task = Controlled(Cifar10("convnet"))

@@ -2,79 +2,75 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar
 
-from ..core.method import Method
-from ..experiment import Grid, Key
-from ..methods import AsyncAdam, GapAware, GapAwareAdam, StalenessAware, StalenessPenalty
-from ..tasks import Cifar10, MnistMLP, TinyShakespeare, WikiText103
-from .dana import DECAY, timed
-from .study import Finding, Outcome, Scale, Study, by_workers, enough, over_seeds, percent, texts
+from ..core.descent import Adam
+from ..core.method import Local, Method
+from ..core.server_optimizer import ServerOptimizer
+from ..methods import (
+    GapAware,
+    StalenessAware,
+)
+from ..simulator.cluster import Cluster
+from ..tasks import Cifar10
+from .arms import NESTEROV, Arm, Outcomes
+from .paper_study import ONE, PaperStudy
+from .study import Scale
+from .tasks import Controlled, Letters
+from .verdicts import Claim
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-DECISIVE = (32, 64)
-"""Numbers of workers that have several seeds at laptop scale."""
-IMAGES: dict[str, Method] = {
-    "Gap-Aware": GapAware(weight_decay=DECAY),
-    "Staleness-Aware": StalenessAware(weight_decay=DECAY),
-    "Gap-Aware, no momentum": GapAware(momentum=0.0, weight_decay=DECAY),
+WORKERS = 32
+EQUAL = ", equal rate"
+METHODS: dict[str, tuple[Method, float]] = {
+    "gap": (GapAware(), 0.2),
+    "lag": (StalenessAware(), 0.8),
+    "gap without momentum": (GapAware(momentum=0.0), 1.6),
+    # The second moment is that of uncorrected gradients. In `AsyncAdam`, it would cancel a steady penalty.
+    "gap with Adam": (ServerOptimizer(GapAware(), Adam()), 0.04),
+    "lag with Adam": (ServerOptimizer(StalenessAware(), Adam()), 0.16),
 }
-TEXT: dict[str, Method] = {
-    "Gap-Aware Adam": GapAwareAdam(),
-    "Staleness-Aware Adam": AsyncAdam(correction=StalenessPenalty()),
-}
+"""Each method, and the learning rate at which its search begins."""
+SETTING = (
+    f"{WORKERS} workers, momentum 0.9. The learning rate rises over a 32nd of the run, and falls to a tenth after one "
+    "half and three quarters. The equal rate is 0.1, as in the programs of the authors' group"
+)
 
 
-class GapAwareStudy(Study):
+class GapAwareStudy(PaperStudy):
     name = "gap-aware"
     paper = "Barkai, Hakimi, Schuster, 'Gap-Aware Mitigation of Gradient Staleness', arXiv:1909.10802"
-    claim = (
-        "it is better to divide gradients by their gap than by their lag, with momentum and with Adam; with the gap, "
-        "momentum helps"
-    )
+    claim = "it is better to divide gradients by their gap than by their lag; with the gap, momentum helps"
     setting: ClassVar[dict[Scale, str]] = {
-        "laptop": "MNIST, a perceptron with batch normalisation, batches of 128, 16,000 gradients in all, learning "
-        "rate 0.1; and Tiny Shakespeare, a transformer of two blocks, 4,000 gradients in all, Adam with learning rate "
-        "0.002; further seeds are run only with 32 and 64 workers",
-        "paper": "CIFAR-10, ResNet-20, 160 epochs, learning rate 0.1; and WikiText-103, a transformer, 100,000 "
-        "gradients, learning rate 0.00025",
+        "laptop": f"the next letter of Tiny Shakespeare, a perceptron of 3,721 parameters, batches of 32, {SETTING}",
+        "paper": f"CIFAR-10, ResNet-20, batches of 128, 160 epochs, {SETTING}",
     }
 
-    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
-        small = scale == "laptop"
-        image, text = (MnistMLP(), TinyShakespeare(dim=64, layers=2)) if small else (Cifar10(), WikiText103())
-        parts = [
-            (IMAGES, image, 16_000 if small else 62_560, 0.1),
-            (TEXT, text, 4000 if small else 100_000, 0.002 if small else 0.00025),
+    def design(self) -> list[Arm]:
+        task, gradients = (Letters(), 16_000) if self.scale == "laptop" else (Controlled(Cifar10()), 62_560)
+        tuned = [
+            Arm(label, method, task, Cluster(WORKERS), gradients, lr, is_tuned=True)
+            for label, (method, lr) in METHODS.items()
         ]
-        return [
-            timed(methods, task, n, enough(scale, seeds, n in DECISIVE), gradients, lr)
-            for methods, task, gradients, lr in parts
-            for n in (8, 16, 32, 64)
-        ]
+        equal = [replace(arm.at(0.1), label=arm.label + EQUAL) for arm in tuned if "Adam" not in arm.label]
+        return [Arm(ONE, Local(NESTEROV), task, Cluster(1), gradients, 0.025, is_tuned=True), *equal, *tuned]
 
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
-        of = [{key: r for key, r in results.items() if key.label in methods} for methods in (IMAGES, TEXT)]
-        return [*over_seeds(of[0], "accuracy"), *over_seeds(of[1], "loss")]
+    def criteria(self, results: Outcomes) -> list[Claim]:
+        pairs = {
+            "With SGD, the gap beats the lag at an equal rate": ("gap" + EQUAL, "lag" + EQUAL),
+            "With SGD, the gap beats the lag at tuned rates": ("gap", "lag"),
+            "With Adam, the gap beats the lag at tuned rates": ("gap with Adam", "lag with Adam"),
+            "Momentum helps at an equal rate": ("gap" + EQUAL, "gap without momentum" + EQUAL),
+            "Momentum helps at tuned rates": ("gap", "gap without momentum"),
+        }
+        return [Claim(text, [self.ratio(results, *pair, WORKERS)]) for text, pair in pairs.items()]
 
-    def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
-        return texts([row._replace(label=f"{row.label}: test {row.figure}") for row in self.rows(results)])
-
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
+    def draw(self, results: Outcomes) -> Figure:
         from ..report import canvas
 
-        figure = canvas(12, 4.6)
-        images, text = figure.subplots(1, 2)
-        rows = self.rows(results)
-        by_workers(
-            images,
-            percent(r for r in rows if r.label in IMAGES),
-            10.0,
-            ylabel="final test accuracy, %",
-            title="images",
-        )
-        by_workers(text, [r for r in rows if r.label in TEXT], 4.2, ylabel="final test loss", title="text")
+        figure = canvas(9, 4.2)
+        self.draw_seeds(figure.subplots(), results, list(self.arms))
         return figure

@@ -69,7 +69,7 @@ def about(grid: Grid, key: Key) -> dict[str, Any]:
         "gradients": grid.gradients,
         "evaluations": grid.evaluations,
         "seed": key.seed,
-    }
+    } | ({} if type(grid) is Grid else {"grid": type(grid).__name__})
 
 
 def curves(trace: Trace) -> dict[str, list[float]]:

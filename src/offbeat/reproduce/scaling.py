@@ -1,58 +1,58 @@
-"""Jin et al.: which method reaches a loss first, by number of workers, cost of messages and spread of speeds."""
+"""Jin et al.: which method reaches a loss first, by the number of nodes, and with slow or failing ones."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
 from itertools import product
-from statistics import fmean
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar
 
-from ..core.descent import SGD
-from ..core.method import Method
-from ..experiment import Grid, Key
-from ..methods import ASGD, EASGD, AllReduce, PullGossip
+from ..core.method import Local, Method
+from ..methods import (
+    ASGD,
+    EAMSGD,
+    AllReduce,
+    PullGossip,
+)
+from ..simulator.cluster import Cluster
+from ..simulator.faults import Crashes, Straggler
 from ..simulator.network import Network
-from ..simulator.speed import Gamma
-from ..tasks import Digits
-from .study import Finding, Outcome, Scale, Study, ratio, runs
+from ..tasks import Cifar10, TimeOnly
+from .arms import NESTEROV, Arm, Outcomes
+from .paper_study import ONE, Measure, PaperStudy, seconds_to
+from .study import Scale
+from .tasks import Controlled, Letters
+from .verdicts import Claim, Criterion
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-WORKERS = (4, 8, 16, 32, 64)
-COSTS = (0.02, 0.06, 0.2, 0.6, 2.0)
-SPREADS = {"even machines": 0.0, "uneven machines": 0.6}
-GRADIENT = 0.25
-"""Mean seconds of a gradient."""
-PAPER_COSTS = COSTS[:3]
-"""Our estimate for the paper's even machines: ResNet-18 has 46.8 MB, which take 7 to 37 ms at 56 to 10 Gbit/s, and we
-assume 0.2 to 0.35 s for a gradient of 32 images on a K20X or K80."""
-SIZE = 4 * 9610
-"""Bytes of the model."""
-GOAL = 0.12
-"""The test loss to reach; it starts near 2.3."""
+WORKERS = (8, 32, 100)
+STEPS = 500
+"""Steps of each worker at laptop scale."""
+MESSAGE = 0.06
+"""The time to send the model, in steps. It is our estimate for the paper's cluster: ResNet-18 has 46.8 MB, which take 7
+to 37 ms at 56 to 10 Gbit/s, and we assume 0.2 to 0.35 s for a gradient of 32 images."""
+GOALS: dict[Scale, tuple[float, float]] = {"laptop": (2.45, 2.35), "paper": (1.0, 0.6)}
+"""An early and a late test loss. The late one chooses learning rates and decides the claims."""
 SYNCHRONOUS = "all-reduce"
-METHODS: dict[str, dict[float, Method]] = {
-    SYNCHRONOUS: {lr: AllReduce(SGD(lr)) for lr in (0.2, 0.4, 0.8)},
-    "server": {lr: ASGD(lr) for lr in (0.0125, 0.025, 0.05, 0.1, 0.2)},
-    "elastic": {lr: EASGD(lr) for lr in (0.1, 0.2, 0.4)},
-    "gossip": {lr: PullGossip(SGD(lr)) for lr in (0.2, 0.4, 0.8)},
+ELASTIC = "elastic averaging"
+GOSSIP = "gossip"
+SERVER = "server"
+METHODS: dict[str, tuple[Method, tuple[float, ...]]] = {
+    SYNCHRONOUS: (AllReduce(NESTEROV), (0.4, 0.8, 0.8)),
+    ELASTIC: (EAMSGD(period=10), (0.4, 0.4, 0.2)),
+    GOSSIP: (PullGossip(NESTEROV), (0.4, 0.4, 0.4)),
 }
-"""Each method at its candidate rates, which are a factor of 2 apart."""
+"""Each method, and for each number of workers the learning rate at which its search begins."""
+FAULTS = {"a slow node": Straggler(0, 4.0), "failing nodes": Crashes(1 / 200, 10.0)}
+SETTING = (
+    "batches of 32, Nesterov momentum 0.9, and a constant learning rate after a warm-up over a 32nd of the run. Equal "
+    f"machines take a second for a step, give or take a tenth, and {MESSAGE} to send the model. Gossip pulls at each "
+    "step, and elastic averaging exchanges at every tenth. A slow node takes four times as long. A failing node "
+    "crashes once in 200 steps, and returns after 10"
+)
 
 
-class ClusterKind(NamedTuple):
-    """A kind of cluster in the picture."""
-
-    spread: str
-    cost: float
-
-    def label(self, method: str, lr: float) -> str:
-        return f"{method}, rate {lr:g}, {self.spread}, messages {self.cost:g}"
-
-
-class Scaling(Study):
+class Scaling(PaperStudy):
     name = "scaling"
     paper = "Jin, Yuan, Iandola, Keutzer, 'How to scale distributed deep learning?', arXiv:1611.04581"
     claim = (
@@ -60,85 +60,65 @@ class Scaling(Study):
         "about 100, synchronous SGD does"
     )
     setting: ClassVar[dict[Scale, str]] = {
-        "laptop": "scikit-learn's digits, a 64-128-10 network, batches of 2, 6,000 gradients in all; the figure is the "
-        f"time of all-reduce to a test loss of {GOAL}, over that of the best asynchronous method, each at its best "
-        "learning rate; above 1, the asynchronous method is faster",
-        "paper": "as at laptop scale",
+        "laptop": f"the next letter of Tiny Shakespeare, a perceptron of 3,721 parameters, {SETTING}",
+        "paper": f"CIFAR-10, ResNet-20, {SETTING}",
     }
 
-    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
+    @property
+    def columns(self) -> dict[str, Measure]:  # type: ignore[override]
+        return {f"seconds to {goal}": seconds_to(goal) for goal in GOALS[self.scale]}
+
+    def design(self) -> list[Arm]:
+        is_small = self.scale == "laptop"
+        task, parameters = (Letters(), 3721) if is_small else (Controlled(Cifar10(batch=32)), 269_722)
+        steps = STEPS if is_small else 10 * STEPS
+        network = Network(1e-4, 4 * parameters / MESSAGE)
+        goal = GOALS[self.scale][-1]
+
+        def arm(label: str, method: Method, cluster: Cluster, lr: float) -> Arm:
+            gradients = max(WORKERS[0], cluster.workers) * steps
+            return Arm(label, method, task, cluster, gradients, lr, is_tuned=True, decays=(), evaluations=25, goal=goal)
+
+        arms = [arm(ONE, Local(NESTEROV), Cluster(1), 0.025)]
+        for k, n in enumerate(WORKERS):
+            cluster = Cluster(n, network=network)
+            arms += [arm(label, method, cluster, rates[k]) for label, (method, rates) in METHODS.items()]
+            arms.append(Arm(SERVER, ASGD(), TimeOnly(parameters), cluster, 100 * n, 0.1))
+        for (name, fault), label in product(FAULTS.items(), (SYNCHRONOUS, GOSSIP)):
+            method, rates = METHODS[label]
+            arms.append(arm(f"{label} with {name}", method, Cluster(8, network=network, faults=(fault,)), rates[0]))
+        return arms
+
+    def criteria(self, results: Outcomes) -> list[Claim]:
+        title, measure = list(self.columns.items())[-1]
+
+        def sooner(one: str, other: str, workers: int, bound: float = 1.0) -> Criterion:
+            return self.ratio(results, one, other, workers, title, measure, bound)
+
+        few, many = (self.arms[SERVER, n].values(results, "seconds") for n in (8, 100))
         return [
-            Grid(
-                tuple((kind.label(name, lr), m) for name, rates in METHODS.items() for lr, m in rates.items()),
-                Digits(batch=2),
-                WORKERS,
-                tuple(seeds),
-                6000,
-                lr=None,
-                momentum=None,
-                warmup=0.0,
-                evaluations=100,
-                speed=Gamma(GRADIENT, 0.1, SPREADS[kind.spread]),
-                network=Network(30e-6, SIZE / (kind.cost * GRADIENT)),
-            )
-            for kind in map(ClusterKind._make, product(SPREADS, COSTS))
+            Claim("Contention slows a server", [Criterion("time of a step: 8 workers / 100", few, many, 0.5)]),
+            *(
+                Claim(f"{label.capitalize()} leads up to 32 nodes", [sooner(label, SYNCHRONOUS, n) for n in (8, 32)])
+                for label in (ELASTIC, GOSSIP)
+            ),
+            Claim("All-reduce leads with 100", [sooner(SYNCHRONOUS, label, 100) for label in (ELASTIC, GOSSIP)]),
+            *(Claim(f"Gossip bears {name}", [sooner(f"{GOSSIP} with {name}", GOSSIP, 8, 1.5)]) for name in FAULTS),
         ]
 
-    def first(self, results: dict[Key, Outcome], kind: ClusterKind, workers: int) -> Finding:
-        """The fastest asynchronous method, and how many times as long all-reduce takes. A run that never reaches the
-        loss has no ratio."""
+    def draw(self, results: Outcomes) -> Figure:
+        from ..report import FAINT, canvas, styles
 
-        def times(method: str, lr: float) -> list[float]:
-            outcomes = runs(results, kind.label(method, lr), workers)
-            return [o.seconds_to("loss", GOAL) for o in outcomes]
-
-        best = {name: min((times(name, lr) for lr in rates), key=fmean) for name, rates in METHODS.items()}
-        together = best.pop(SYNCHRONOUS)
-        method = min(best, key=lambda name: fmean(best[name]))
-        return ratio(method, workers, together, best[method])
-
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
-        return [
-            first._replace(label=f"{first.label}; {kind.spread}, messages {kind.cost:g}")
-            for kind in map(ClusterKind._make, product(SPREADS, COSTS))
-            for first in [self.first(results, kind, n) for n in WORKERS]
-        ]
-
-    def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
-        lines = [["cluster", *(f"{n} workers" for n in WORKERS)]]
-        for kind in map(ClusterKind._make, product(SPREADS, COSTS)):
-            firsts = [self.first(results, kind, n) for n in WORKERS]
-            cells = [f"{first.label} {first.texts()[2]}" for first in firsts]
-            lines.append([f"{kind.spread}, a message takes {kind.cost:g} steps", *cells])
-        return lines
-
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
-        from matplotlib.colors import LinearSegmentedColormap, TwoSlopeNorm
-        from matplotlib.patches import Rectangle
-
-        from ..report import COLOURS, PAPER, canvas
-
-        figure = canvas(11.5, 4.6)
-        late, soon = COLOURS[1], COLOURS[0]
-        colours = LinearSegmentedColormap.from_list("ahead", [late, PAPER, soon])
-        for axes, spread in zip(figure.subplots(1, len(SPREADS), sharey=True), SPREADS, strict=True):
-            first = [[self.first(results, ClusterKind(spread, cost), n) for cost in COSTS] for n in WORKERS]
-            ahead = [[math.log2(f.mean) if f.values else 0.0 for f in row] for row in first]
-            axes.imshow(ahead, cmap=colours, norm=TwoSlopeNorm(0, -2, 2), origin="lower", aspect="auto")
-            for i, row in enumerate(first):
-                for j, f in enumerate(row):
-                    text = f"{f.label}\n{f.mean:.2g}" if f.values else "none"
-                    axes.text(j, i, text, ha="center", va="center", fontsize=9)
-            axes.set(title=spread, xlabel="time of a message / time of a gradient")
-            axes.set_xticks(range(len(COSTS)), [f"{cost:g}" for cost in COSTS])
-            axes.set_yticks(range(len(WORKERS)), map(str, WORKERS))
-        even = figure.axes[0]
-        even.add_patch(
-            Rectangle((-0.46, 0.54), len(PAPER_COSTS) - 0.08, len(WORKERS) - 1.08, fill=False, ls="--", lw=1.4)
-        )
-        even.set(ylabel="workers", title="even machines (dashed: the paper's cluster, by our estimate)")
-        figure.suptitle(
-            "The best asynchronous method, and how much sooner than all-reduce it is there (below 1: later)",
-            fontsize=11,
-        )
+        figure = canvas(11, 3.8)
+        looks = styles(METHODS)
+        early, late = GOALS[self.scale]
+        for axes, n in zip(figure.subplots(1, len(WORKERS), sharey=True), WORKERS, strict=True):
+            for label, look in looks.items():
+                for k, outcome in enumerate(self.arms[label, n].outcomes(results)):
+                    x, y = ([each[name] for each in outcome.evaluations] for name in ("seconds", "loss"))
+                    axes.plot(x, y, color=look.color, lw=1.3, label=None if k else label)
+            axes.axhline(late, color=FAINT, lw=1, ls="--", label="goal")
+            axes.set(title=f"{n} nodes", xlabel="virtual seconds", ylim=(3 * late - 2 * early, early + 0.6))
+        figure.axes[0].set_ylabel("test loss of each seed")
+        figure.axes[0].legend(frameon=False)
         return figure

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
 
 from ..core.method import Method
 from ..core.problem import Problem
 from ..experiment import Grid, Key
 from ..experiment.summaries import show
+from .verdicts import Claim
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -37,11 +38,11 @@ class Outcome(NamedTuple):
 
         A loss must fall to the goal, any other figure must rise to it.
         """
-        sign = -1 if figure == "loss" else 1
+        sign = -1 if figure.endswith("loss") else 1
         before = None
         for now in self.evaluations:
             if sign * now[figure] >= sign * goal:
-                if before is None:
+                if before is None or not math.isfinite(before[figure]):
                     return now["seconds"]
                 part = (goal - before[figure]) / (now[figure] - before[figure])
                 return before["seconds"] + part * (now["seconds"] - before["seconds"])
@@ -78,11 +79,16 @@ class Finding(NamedTuple):
         """The sample standard deviation; None with fewer than two seeds."""
         return stdev(self.values) if len(self.values) > 1 else None
 
+    def text(self, miss: str = "failed") -> str:
+        """The mean and its spread, and the number of seeds that are not in it, with the word ``miss``."""
+        parts = [show(self.figure, self.mean, self.spread)] if self.values else []
+        if self.failed:
+            parts.append(f"{self.failed} of {self.failed + len(self.values)} {miss}")
+        return ", ".join(parts)
+
     def texts(self) -> list[str]:
         """The cells of its row in a table."""
-        ours = show(self.figure, self.mean, self.spread) if self.values else ""
-        if self.failed:  # these are not in the mean
-            ours = ", ".join(filter(None, (ours, f"{self.failed} of {self.failed + len(self.values)} failed")))
+        ours = self.text()
         if self.published is None:
             return [self.label, str(self.workers), ours, "", "", ""]
         published = self.published.value
@@ -156,6 +162,29 @@ class Study(ABC):
     """The claim of the paper, in our words."""
     setting: ClassVar[dict[Scale, str]]
     """The task, length and cluster of its runs."""
+    seeds: ClassVar[int] = 1
+    """The default number of seeds."""
+
+    def at(self, scale: Scale) -> Self:
+        """The study that reads the results of this scale."""
+        return self
+
+    def further(self, results: dict[Key, Outcome], seeds: Sequence[int]) -> list[Grid]:
+        """The runs that follow from the ``results`` so far, such as those at a chosen learning rate."""
+        return []
+
+    def complete(
+        self, scale: Scale, seeds: Sequence[int], run: Callable[[list[Grid]], dict[Key, Outcome]]
+    ) -> dict[Key, Outcome]:
+        """The results of its `grids` and of all `further` ones. ``run`` does the runs of each stage."""
+        results = run(self.grids(scale, seeds))
+        while grids := self.at(scale).further(results, seeds):
+            results |= run(grids)
+        return results
+
+    def claims(self, results: dict[Key, Outcome]) -> list[Claim]:
+        """The claims that get a verdict. A study without any only reports figures."""
+        return []
 
     @abstractmethod
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:

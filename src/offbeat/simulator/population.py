@@ -26,6 +26,7 @@ class Population(ABC):
     def __init__(self, method: Method, x0: Tensor) -> None:
         self.method = method
         self.gap = GapTracker(x0)
+        self.is_measured = True  # whether events get gaps and the metrics of `measure`
 
     @abstractmethod
     def x(self) -> Tensor:
@@ -175,6 +176,8 @@ class PeerPopulation(Population):
         return {}
 
     def changed(self, node: Node) -> None:
+        if not self.is_measured:
+            return
         new = self.method.params(node.state)
         if new is not self.models.get(node.id, new):  # a peer that is left out of its round has none
             self._count(node, new)

@@ -46,7 +46,9 @@ class Recorder:
         lag = population.lag(worker.node) + worker.visits
         transit = sum(transits) / len(transits) if transits else 0.0
         gap, normalised, extra = 0.0, 0.0, {}
-        if not self.timing_only:
+        if not population.is_measured:
+            gap = normalised = math.nan
+        elif not self.timing_only:
             model = population.mean()
             gap, normalised = population.gap.measure(model, computed.x)
             extra = population.measure(worker.node, push)

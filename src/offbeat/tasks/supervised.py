@@ -107,6 +107,8 @@ class Supervised(OldNames):
     BLEU. It is called without gradients. None: return the means."""
     chunk: int | None = None
     """Examples per forward pass of an evaluation, at least 1; None: 250. Choose fewer if they need much memory."""
+    validation: tuple[Any, Any] | Dataset[Any] | None = field(default=None, repr=False)
+    """Data on which to choose settings, given like ``train``. `evaluate` then also returns ``validation_loss``."""
 
     def __post_init__(self) -> None:
         if isinstance(self.model, nn.Module):
@@ -119,6 +121,8 @@ class Supervised(OldNames):
             refuse(self, "metrics", list(self.metrics or {}), "'loss' is always there: choose another name")
         size = self._size("train")
         self._size("test")
+        if self.validation is not None:
+            self._size("validation")
         fits = isinstance(self.batch, int) and 1 <= self.batch <= size
         require(self, "batch", fits, f"choose 1 to {size}, the size of the training set")
         require(self, "seed", isinstance(self.seed, int), "choose an integer")
@@ -204,7 +208,9 @@ class Supervised(OldNames):
             built.module.eval()
             try:
                 built.measure_statistics(self.seed)
-                means = self._measure(built)
+                means = self._measure(built, built.test)
+                if self.validation is not None:
+                    means["validation_loss"] = self._measure(built, self._validation)["loss"]
                 return means if self.finish is None else self.finish(built.module, means)
             finally:
                 built.module.train()
@@ -224,6 +230,11 @@ class Supervised(OldNames):
             with all_seeded((torch.default_generator,), derive(INIT, self.seed)):  # an item may draw random numbers
                 train, test = self._examples("train", device), self._examples("test", device)
             return TaskModule(module, flat, self.loss, Minibatches(train, self.batch, self.augment, device), test)
+
+    @cached_property
+    def _validation(self) -> Examples:
+        with all_seeded((torch.default_generator,), derive(INIT, self.seed)):
+            return self._examples("validation", self._built.device)
 
     @cached_property
     def _start(self) -> Tensor:
@@ -265,12 +276,12 @@ class Supervised(OldNames):
         inputs, targets = default_collate([data[i] for i in range(len(data))])
         return TensorExamples(cast(inputs), cast(targets))
 
-    def _measure(self, built: TaskModule) -> dict[str, float]:
+    def _measure(self, built: TaskModule, examples: Examples) -> dict[str, float]:
         sums: dict[str, float] = {}
-        size, chunk = len(built.test), self.chunk or CHUNK
+        size, chunk = len(examples), self.chunk or CHUNK
         for start in range(0, size, chunk):
             index = torch.arange(start, min(start + chunk, size), dtype=torch.int32, device=built.device)
-            inputs, targets = built.test.take(index)
+            inputs, targets = examples.take(index)
             outputs = built.module(inputs)
             metrics = self.metrics if self.metrics is not None else _default_metrics(outputs, targets)
             for name, figure in {"loss": self.loss, **metrics}.items():

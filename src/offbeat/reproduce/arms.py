@@ -1,0 +1,164 @@
+"""The arms of a study: a method on a cluster, and the search that chooses its learning rate."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, replace
+
+from torch import Tensor
+
+from ..core.descent import SGD
+from ..core.method import Method
+from ..core.problem import Problem
+from ..core.rates import with_rate
+from ..core.schedule import Schedule
+from ..experiment import Grid, Key
+from ..simulator.cluster import Cluster
+from ..simulator.gradients import Count
+from ..simulator.simulation import Simulation
+from .study import Outcome, runs
+from .tasks import Letters, SmallMnist
+
+Outcomes = Mapping[Key, Outcome]
+
+NESTEROV = SGD(momentum=0.9, nesterov=True)
+"""The rule of most papers. An arm sets its learning rate."""
+MOST_RATES = 7
+"""Learning rates after which a search ends, even if the best one is at its edge."""
+
+
+@dataclass(frozen=True)
+class _StepDecay(Schedule):
+    """``peak * Warmup(rise, start) * MultiStep(milestones)`` in floats. Tensors cost more than a tiny net's gradient."""
+
+    peak: float
+    rise: int
+    start: float
+    milestones: tuple[int, ...]
+
+    def at(self, step: Tensor) -> Tensor:
+        now = float(step)
+        risen = self.start + (1 - self.start) * min(1.0, (now + 1) / self.rise)
+        return self.peak * risen * 0.1 ** sum(now >= m for m in self.milestones)  # type: ignore[return-value]  # as `Dial`
+
+
+class LeanGrid(Grid):
+    """A grid that measures no gaps, which would take a third of the time with a tiny network."""
+
+    def simulation(self, key: Key, batched: int = 1) -> Simulation:
+        simulation = super().simulation(key, batched)
+        simulation.population.is_measured = False
+        return simulation
+
+    def batch_sizes(self, batched: Count) -> dict[int, int]:
+        if isinstance(self.task, Letters | SmallMnist):  # without a trial by the clock, a study is repeatable
+            return {workers: 1 if workers == 1 else 48 for workers in self.workers}
+        return super().batch_sizes(batched)
+
+
+@dataclass(frozen=True)
+class Arm:
+    """A method with its task, cluster and schedule. It has a run for each seed.
+
+    All tuned arms get the same search, with the first seed and on validation data only: ``lr``, half and twice that,
+    and further factors of 2 until the best rate has a worse one on each side.
+    """
+
+    label: str
+    method: Method
+    task: Problem
+    cluster: Cluster
+    gradients: int
+    """Gradients of all workers together."""
+    lr: float
+    """The highest learning rate of the schedule. A tuned arm begins its search there."""
+    _: KW_ONLY
+    is_tuned: bool = False
+    warmup: float = 5 / 160
+    """The share of the run in which the learning rate rises from ``lr / workers``, as in the programs of DANA."""
+    decays: tuple[float, ...] = (0.5, 0.75)
+    """The shares of the run after which the learning rate falls to a tenth."""
+    evaluations: int = 1
+    goal: float | None = None
+    """The search prefers the rate that reaches this validation loss first; None: the lowest final one."""
+    measures_gap: bool = False
+
+    @property
+    def workers(self) -> int:
+        return self.cluster.workers
+
+    def at(self, lr: float) -> Arm:
+        """The arm with this learning rate, and without a search."""
+        return replace(self, lr=lr, is_tuned=False)
+
+    def scheduled(self) -> Method:
+        """The method with its schedule."""
+        steps = self.method.horizon(self.gradients, self.workers)
+        rise = max(1, round(self.warmup * steps))
+        milestones = tuple(int(share * steps) for share in self.decays)
+        return with_rate(self.method, _StepDecay(self.lr, rise, 1 / self.workers, milestones))
+
+    def tried(self, results: Outcomes) -> dict[float, Outcome]:
+        """The first seed's outcome at each learning rate of the search so far, from the lowest rate on."""
+        found = {self.lr: runs(results, self._run_label, self.workers)}
+        for factor in (0.5, 2.0) if self.is_tuned else ():
+            lr = self.lr * factor
+            while outcomes := self.at(lr).outcomes(results):
+                found[lr] = outcomes
+                lr *= factor
+        return {lr: found[lr][0] for lr in sorted(found) if found[lr]}
+
+    def chosen(self, results: Outcomes) -> float:
+        """The best learning rate so far. If all runs have diverged, it is the lowest."""
+        tried = self.tried(results)
+        return min(tried, key=lambda lr: self._score(tried[lr]), default=self.lr)
+
+    def is_at_edge(self, results: Outcomes) -> bool:
+        """Whether a better learning rate may lie beyond those that the search has tried."""
+        return self.is_tuned and self.chosen(results) not in list(self.tried(results))[1:-1]
+
+    def outcomes(self, results: Outcomes) -> list[Outcome]:
+        """The outcome of each seed at the chosen learning rate."""
+        return runs(results, self.at(self.chosen(results))._run_label, self.workers)
+
+    def values(self, results: Outcomes, figure: str | Callable[[Outcome], float]) -> list[float]:
+        """A figure for each seed; nan if its run has diverged."""
+        outcomes = self.outcomes(results)
+        return [o.figures.get(figure, math.nan) if isinstance(figure, str) else figure(o) for o in outcomes]
+
+    def missing(self, results: Outcomes, seeds: Sequence[int]) -> list[Grid]:
+        """The runs to do next: those of the search, then the other seeds, and then none."""
+        tried = self.tried(results)
+        best = self.chosen(results)
+        if self.is_at_edge(results) and len(tried) < MOST_RATES:
+            return [self.at(lr)._grid(seeds[:1]) for lr in (best / 2, best, best * 2) if lr not in tried]
+        arm = self.at(best)
+        left = [seed for seed in seeds if Key(arm._run_label, self.workers, seed) not in results]
+        return [arm._grid(left)] if left else []
+
+    @property
+    def _run_label(self) -> str:
+        return f"{self.label}, rate {self.lr:g}"
+
+    def _score(self, outcome: Outcome) -> tuple[float, float]:
+        loss = outcome.figures.get("validation_loss", math.nan)
+        if not math.isfinite(loss):
+            return math.inf, math.inf
+        return 0.0 if self.goal is None else outcome.seconds_to("validation_loss", self.goal), loss
+
+    def _grid(self, seeds: Sequence[int]) -> Grid:
+        return (Grid if self.measures_gap else LeanGrid)(
+            ((self._run_label, self.scheduled()),),
+            self.task,
+            (self.workers,),
+            tuple(seeds),
+            self.gradients,
+            lr=None,
+            momentum=None,
+            warmup=0.0,
+            evaluations=self.evaluations,
+            speed=self.cluster.speed,
+            network=self.cluster.network,
+            faults=self.cluster.faults,
+        )

@@ -1,0 +1,153 @@
+"""The rules that keep the study of a paper from flattering it: controls, equal tuning, and computed verdicts."""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import permutations
+from typing import Any, ClassVar, Self
+
+from ..experiment import Grid
+from .arms import Arm, Outcomes
+from .study import Finding, Outcome, Scale, Study, finding
+from .verdicts import HOLDS, SEEDS, Claim, Criterion
+
+ONE = "one worker"
+TRIVIAL = "trivial predictor"
+APART = 0.99
+"""A loss is clearly lower than another if their ratio is below this."""
+
+Measure = Callable[[Outcome], float]
+
+
+def learnt_loss(outcome: Outcome) -> float:
+    """The final test loss; inf if the run has collapsed, which means that it does not beat the trivial predictor."""
+    figures = outcome.figures
+    return figures["loss"] if figures and figures["loss"] < APART * figures["trivial_loss"] else math.inf
+
+
+def unless_collapsed(figure: str) -> Measure:
+    """Measures ``figure``; inf for a run that has collapsed."""
+    return lambda outcome: outcome.figures[figure] if learnt_loss(outcome) < math.inf else math.inf
+
+
+def seconds_to(goal: float) -> Measure:
+    """Measures the time to this test loss; inf for a run that misses it, or collapses later."""
+    return lambda outcome: outcome.seconds_to("loss", goal) if learnt_loss(outcome) < math.inf else math.inf
+
+
+@dataclass(frozen=True)
+class PaperStudy(Study):
+    """A study that consists of arms. One of them has the label `ONE`, and their task has a trivial predictor."""
+
+    scale: Scale = "laptop"
+    seeds = SEEDS
+    columns: ClassVar[dict[str, Measure]] = {}
+    """Further figures for the table, by title."""
+
+    @abstractmethod
+    def design(self) -> list[Arm]:
+        """The arms at this scale."""
+
+    @abstractmethod
+    def criteria(self, results: Outcomes) -> list[Claim]:
+        """The paper's claims, each with the criteria that decide it."""
+
+    @cached_property
+    def arms(self) -> dict[tuple[str, int], Arm]:
+        """The arms by their label and number of workers."""
+        return {(arm.label, arm.workers): arm for arm in self.design()}
+
+    def at(self, scale: Scale) -> Self:
+        return replace(self, scale=scale)
+
+    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
+        return self.at(scale).further({}, seeds)
+
+    def further(self, results: Outcomes, seeds: Sequence[int]) -> list[Grid]:
+        return [grid for arm in self.arms.values() for grid in arm.missing(results, seeds)]
+
+    def ratio(
+        self,
+        results: Outcomes,
+        one: str,
+        other: str,
+        workers: int,
+        title: str = "test loss",
+        measure: Measure = learnt_loss,
+        bound: float = 1.0,
+    ) -> Criterion:
+        """The criterion that a figure of the arm ``one`` is below ``bound`` times that of ``other``."""
+        mine, theirs = (self.arms[label, workers].values(results, measure) for label in (one, other))
+        return Criterion(f"{title}, {workers} workers: {one} / {other}", mine, theirs, bound)
+
+    def claims(self, results: Outcomes) -> list[Claim]:
+        doubt = self._doubt(results)
+        return [claim._replace(doubt=doubt) for claim in self.criteria(results)]
+
+    def _doubt(self, results: Outcomes) -> str:
+        """Why these runs can decide no claim; empty if they can."""
+        alone = self.arms[ONE, 1].values(results, learnt_loss)
+        if len(alone) < SEEDS:
+            return f"fewer than {SEEDS} seeds"
+        if math.inf in alone:
+            return "one worker does not beat the trivial predictor"
+        if any(arm.is_at_edge(results) for arm in self.arms.values()):
+            return "a search has not found its best learning rate"
+        is_telling = any(
+            self.ratio(results, one.label, other.label, one.workers, bound=APART).verdict == HOLDS
+            for one, other in permutations(self._learners, 2)
+            if (one.cluster, one.gradients) == (other.cluster, other.gradients)
+        )
+        return "" if is_telling else "the task does not tell the methods apart"
+
+    @property
+    def _learners(self) -> list[Arm]:
+        """The arms that train the study's task. Others only measure times."""
+        return [arm for arm in self.arms.values() if arm.task == self.arms[ONE, 1].task]
+
+    def found(self, results: Outcomes, label: str, workers: int, measure: str | Measure = "loss") -> Finding:
+        """A figure of an arm over its seeds."""
+        name = measure if isinstance(measure, str) else ""
+        return finding(label, workers, name, self.arms[label, workers].values(results, measure))
+
+    def trivial(self, results: Outcomes, figure: str) -> Finding:
+        """The loss or the accuracy of the trivial predictor, which does not depend on the seed."""
+        return finding(TRIVIAL, 0, figure, self.found(results, ONE, 1, f"trivial_{figure}").values[:1])
+
+    def rows(self, results: Outcomes) -> list[Finding]:
+        return [self.found(results, arm.label, arm.workers) for arm in self._learners]
+
+    def table(self, results: Outcomes) -> list[list[str]]:
+        titles = ["method", "workers", "steps each", "rate", "test loss", "test accuracy", "collapsed", *self.columns]
+        trivial = [self.trivial(results, figure).text() for figure in ("loss", "accuracy")]
+        lines = [titles, [TRIVIAL, "", "", "", *trivial, "", *("" for _ in self.columns)]]
+        for arm in self._learners:
+            rates = list(arm.tried(results))
+            rate = f"{arm.chosen(results):g}" + (f" of {rates[0]:g} to {rates[-1]:g}" if arm.is_tuned else "")
+            losses = arm.values(results, learnt_loss)
+            collapsed = f"{losses.count(math.inf)} of {len(losses)}" if math.inf in losses else ""
+            tests = [self.found(results, arm.label, arm.workers, f).text("diverged") for f in ("loss", "accuracy")]
+            more = [self.found(results, arm.label, arm.workers, m).text("missed") for m in self.columns.values()]
+            steps = f"{arm.gradients // arm.workers:,}"
+            lines.append([arm.label, str(arm.workers), steps, rate, *tests, collapsed, *more])
+        return lines
+
+    def draw_seeds(self, axes: Any, results: Outcomes, cells: Sequence[tuple[str, int]], figure: str = "loss") -> None:
+        """Draw a line for each of the arms ``cells`` with a dot for each seed, and the trivial predictor."""
+        from ..report import FAINT, styles
+
+        looks = styles(dict.fromkeys(label for label, _ in cells))
+        for y, (label, workers) in enumerate(cells):
+            row = self.found(results, label, workers, figure)
+            axes.plot(row.values, [y] * len(row.values), "o", color=looks[label].color, alpha=0.7, ms=7)
+            if row.failed:
+                place = axes.get_yaxis_transform()
+                axes.text(0.5, y, f"{row.failed} diverged", transform=place, color=looks[label].color, va="center")
+        axes.axvline(self.trivial(results, figure).mean, color=FAINT, lw=1, ls="--")
+        axes.set_yticks(range(len(cells)), [label if n == 1 else f"{label}, {n} workers" for label, n in cells])
+        axes.set(ylim=(len(cells) - 0.5, -0.5), xlabel=f"final test {figure} of each seed (dashed: {TRIVIAL})")
+        axes.grid(axis="y")
