@@ -28,7 +28,7 @@ from .core.topology import (
 )
 from .core.values import ByWorkers
 from .errors import Deadlock, Diverged, Failure, LinkLost, WorkerLost
-from .experiment import Comparison, Grid, compare, rerun
+from .experiment import Comparison, Grid, compare, rerun, tune
 from .replica.first import main_process_first
 from .replica.replica import Replica
 from .simulator import presets
@@ -130,4 +130,5 @@ __all__ = [
     "rerun",
     "simulate",
     "tasks",
+    "tune",
 ]

@@ -295,7 +295,7 @@ def test_without_matplotlib_only_the_page_is_missing(
 def test_report_writes_the_page_of_a_comparison_again(capsys: pytest.CaptureFixture[str]) -> None:
     argv = ["compare", *QUICK, "--methods", "asgd", "asgd(lr=1e30)", "--workers", "1", "2"]
     text = output(capsys, *argv, "--seeds", "3", "--jobs", "1", "--out", "x")
-    assert "method workers loss distance train loss lag gap seconds speed-up failed" in text
+    assert "method workers loss distance train loss lag gap seconds throughput failed" in text
     assert "asgd(lr=1e30) 2 - - - - - - - Diverged 1 of 1" in text
     comparison = Comparison.read("x")
     assert [len(comparison.cells), comparison.header["command"][:15]] == [4, "offbeat compare"]

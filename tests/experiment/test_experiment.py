@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -124,6 +124,34 @@ def test_settings_of_a_grid_apply_to_each_method_that_has_them_unless_its_entry_
         "local-sgd": ob.methods.LocalSGD(ob.Local(ob.SGD(0.2, momentum=0.7, nesterov=True, weight_decay=0.01))),
         "async-adam(lr=0.001)": ob.methods.AsyncAdam(lr=0.001, weight_decay=0.01),
     }
+
+
+def test_a_typed_setting_is_kept_although_it_equals_the_default() -> None:
+    @dataclass(frozen=True)
+    class _Mine(ob.ASGD):
+        lr: float = 0.25
+
+    methods = ob.GEM(lr=0.01), ob.DanaZero(0.05), _Mine(lr=0.25), ("untyped", _Mine()), ("copy", replace(ob.GEM()))
+    assert [method.lr for method in Grid(methods, lr=0.5).lineup.values()] == [0.01, 0.05, 0.25, 0.5, 0.5]
+
+
+def test_adam_gets_the_rate_of_a_grid_only_if_that_was_typed() -> None:
+    assert [method.lr for method in Grid(("gap-aware-adam", "gem")).lineup.values()] == [0.001, 0.05]
+    assert Grid(("gap-aware-adam",), lr=0.05).lineup["gap-aware-adam"].lr == 0.05
+
+
+def test_tuning_finds_the_best_rate_on_validation_data_from_either_side() -> None:
+    class Short(Quadratic):
+        def evaluate(self, x):
+            return super().evaluate(x) | {"validation_loss": float((x - self.optimum / 4).norm())}
+
+    methods = ("low", ob.ASGD(1 / 32)), ("high", ob.ASGD(1.0)), ("far", ob.ASGD(64.0))
+    grid = Grid(methods, Short(condition=1.0, noise=0.0), workers=(1,), gradients=1, warmup=0.0)
+    assert list(ob.tune(grid, jobs=1).lineup) == ["low, rate 0.25", "high, rate 0.25", "far, rate 2 or less"]
+    with pytest.raises(ValueError, match="no validation_loss"):
+        ob.tune(replace(grid, task=Quadratic()))
+    with pytest.raises(ValueError, match="tune a grid for each number"):
+        ob.tune(replace(grid, workers=(1, 2)))
 
 
 def test_without_settings_of_the_grid_every_method_keeps_its_defaults() -> None:

@@ -912,6 +912,17 @@ def test_without_elasticity_workers_are_independent(cls: type[EASGD], hyper: dic
         assert same(path, optimise(SGD, steps=len(path), worker=i, **hyper))
 
 
+def test_elastic_averaging_steps_by_its_rule_and_conserves_worker_plus_centre() -> None:
+    rule, x, g = ob.Adam(0.1), torch.zeros(3, dtype=torch.float64), torch.arange(3, dtype=torch.float64)
+    method = EASGD(beta=0.5).for_rule(rule)
+    s, own, start = method.admit(method.init_server(x))
+    w, stepped = method.local(method.init(start), g), rule.step(rule.init(x), x, g)[1]
+    s, _, reply = method.serve(s, own, method.push(w))
+    assert same(s.x, stepped / 2)
+    assert same(method.pull(w, reply).x, stepped / 2)
+    assert EASGD(lr=0.3).for_rule(rule) is None  # it would replace a typed rate
+
+
 def test_easgd_in_round_robin() -> None:
     """arXiv:1412.6651, three workers in turn with period 2, written out in full."""
     lr, alpha = 0.05, 0.9 / 3

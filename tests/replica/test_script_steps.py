@@ -31,7 +31,7 @@ from tests.support.virtual_runs import Clock
         ),
         (ob.methods.LocalSGD(period=2), False, r"LocalSGD steps by a rule of its own: pass optimizer=... to Replica"),
         (ob.methods.DanaZero(), False, r"DanaZero takes the steps: leave optimizer\.step\(\) out"),
-        (ob.methods.EASGD(), False, r"EASGD takes the steps: leave optimizer\.step\(\) out"),
+        (ob.methods.EASGD(0.1), False, r"EASGD takes the steps: leave optimizer\.step\(\) out"),
     ],
     ids=["its own", "another", "gradients", "a rate"],
 )

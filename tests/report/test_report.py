@@ -18,8 +18,8 @@ import offbeat as ob
 from offbeat.experiment import Comparison, Grid, compare
 from offbeat.experiment.comparison import NEEDED
 from offbeat.experiment.summaries import entries
-from offbeat.report import COLOURS, DASHES, Single, load, page
-from offbeat.report.drawing import spread_ticks
+from offbeat.report import COLOURS, DASHES, Single, comparison_pictures, load, page
+from offbeat.report.drawing import spread_ticks, step_seconds
 from offbeat.report.run_pictures import method_figures
 from offbeat.tasks import Digits, Quadratic
 from tests.support.cases import matrix_except
@@ -237,7 +237,7 @@ def test_a_timing_only_simulation_has_no_loss(tmp_path: Path) -> None:
     assert {"mean lag", "gradients per second"} <= table.keys()
     grid = Grid(("asgd", "all-reduce"), ob.tasks.TimeOnly(1000), workers=(1, 2), seeds=(0,), gradients=30)
     comparison = compare(grid, jobs=1)
-    assert comparison.table()[0] == ["method", "workers", "lag", "seconds", "speed-up"]
+    assert comparison.table()[0] == ["method", "workers", "lag", "seconds", "throughput"]
     folder = tmp_path / "compared"
     assert "Gradients per second over the number of workers" in check_page(page(comparison, folder))
     assert {path.stem for path in folder.glob("*.png")} == {"speed-over-workers", "staleness"}
@@ -367,3 +367,26 @@ def test_a_comparison_may_have_cells_without_the_figures_of_work(comparison: Com
     earlier = replace(second, figures={n: v for n, v in second.figures.items() if n != "relative_work"})
     assert "relative_work" in comparison.rows()[0].mean
     assert Comparison(comparison.header, [first, earlier, *others]).table() == comparison.table()
+
+
+def test_points_stand_at_their_workers_and_a_collapse_has_a_cross() -> None:
+    result = compare(Grid(("asgd", "gem"), Quadratic(), workers=(1, 2), seeds=(0,), gradients=8), jobs=1)
+    *others, last = result.cells
+    result = replace(result, cells=[*others, replace(last, figures=last.figures | {"failed": 1.0})])
+    lines = comparison_pictures.over_workers(result, "loss").axes[0].lines
+    assert {float(x) for line in lines for x in line.get_xdata()} == {0, 1}
+    assert [list(line.get_xdata()) for line in lines if line.get_marker() == "x"] == [[1]]
+
+
+def test_a_page_names_functions_without_their_addresses(tmp_path: Path) -> None:
+    trace = ob.Trace({"problem": f"Supervised(model={check_page!r}, loss={Path!r})"})
+    text = page(Single(trace, {"figures": {}, "message": "", "command": ""}), tmp_path).read_text("utf-8")
+    assert "Supervised(model=check_page, loss=Path)" in text
+
+
+def test_the_steps_of_one_report_are_drawn_at_their_own_times() -> None:
+    trace = ob.Trace({"engine": "runtime"})
+    for worker in (0, 1):
+        for step in range(3):
+            trace.add(ob.Event(9.0, worker, step, 0, 0.0, 0.0, 1.0, compute=1.0 + worker))
+    assert list(step_seconds(trace)) == [7, 8, 9, 5, 7, 9]

@@ -71,6 +71,11 @@ def test_drawn_schedules_are_as_alone(first):
     assert not {seed: found for seed in range(first, first + CHUNK) if (found := play(Schedule.drawn(seed)))}
 
 
+@pytest.mark.parametrize("seed", matrix_except_every(7, range(24)))
+def test_drawn_schedules_of_peers_are_as_alone(seed):
+    assert not play(Schedule.drawn_for_peers(seed))
+
+
 @pytest.mark.parametrize("name", RARE)
 def test_a_rare_draw_is_as_alone(name):
     assert not play(Schedule.drawn(RARE[name]))

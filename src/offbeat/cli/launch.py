@@ -16,7 +16,7 @@ from tyro.conf import arg
 
 from .._base.log import STAMPED, Lines, lines_to
 from .._base.token import read_token
-from ..core.values import refuse, require, require_count
+from ..core.values import brief, refuse, require, require_count
 from ..experiment import warmed
 from ..names import load, method_of
 from ..runtime.host.model_file import MODEL, unite_files
@@ -283,6 +283,8 @@ class LaunchCommand(Command):
         if self.out is None and folder != default:
             reason = "it has the latest run" if self.resume else "the folders before it contain earlier runs"
             err.print(f"offbeat: the run's folder is {shown(folder)}: {reason}")
+        if self.method is not None:
+            err.print(f"offbeat: the method is {shown(brief(self.settings))}")
         hosts = max(self.shards, self.ranks)
         counts: list[int] = []  # the run's gradients in the first and in the last status
         with (

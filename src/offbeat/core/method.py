@@ -60,6 +60,9 @@ class Method(OldNames, ABC):
     def __init_subclass__(cls, name: str = "", **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         cls.name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "-", cls.__name__).lower()
+        for field, default in list(vars(cls).items()):
+            if type(default) is float:  # equal literals of one file are one object, and `Grid` must tell them apart
+                setattr(cls, field, default * 1.0)
         for fact, (handlers, otherwise) in _DECLARED.items():
             declarer = next((base for base in cls.__mro__ if fact in vars(base)), cls)
             if any(getattr(cls, handler, None) is not getattr(declarer, handler, None) for handler in handlers):
@@ -75,6 +78,10 @@ class Method(OldNames, ABC):
     def for_model(self, d: int, shapes: Shapes) -> Self:
         """The method, set up for a model [d] with tensors of ``shapes``. Raises ``ValueError`` if it does not fit."""
         return self
+
+    def for_rule(self, rule: Rule) -> Method | None:
+        """A method with the same messages whose workers step by ``rule``, for one that has no field for a rule; or None."""
+        return None
 
     def moved(self, w: Any, x: Tensor, begins: bool) -> Any | None:
         """The worker's state after its script has set the parameters to ``x`` [d], for example to load or clip weights.
@@ -465,6 +472,10 @@ class GradientServer(ServerMethod):
 
     def pull(self, w: Oracle, reply: Tensor) -> Oracle:
         return Oracle(reply, unused(reply))  # the old gradient is no longer needed, and its memory becomes free
+
+    def caveat(self, rule: Rule) -> str:
+        """What the user of an optimizer with the settings of ``rule`` should be warned of; usually nothing."""
+        return ""
 
     def for_optimizer(self, rule: Grouped) -> GradientServer:
         """The method that `ServerOptimizer` runs with the settings of ``rule``; usually this one.

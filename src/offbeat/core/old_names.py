@@ -113,6 +113,7 @@ VALUES = {("--transport", "gloo"): "tcp", ("--batched", "None"): "1", ("--thread
 """Values of flags."""
 DEFAULTS = {
     "alpha=None": "alpha=0.0",
+    "buffering=None": "buffering='reset'",
     "outer_lr=None": "outer_lr=0.4",
     "outer_momentum=None": "outer_momentum=0.6",
     r"ByWorkers\(([\d.]+), [\d.]+\)": r"\1",

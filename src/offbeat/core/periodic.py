@@ -120,7 +120,7 @@ class OuterMethod(PeriodicMethod):
     _: KW_ONLY
     period: int = 12
     """Steps of ``inner`` between two averages (tau, H), at least 1."""
-    buffering: Literal["maintain", "reset", "average"] = "maintain"
+    buffering: Literal["maintain", "reset", "average"] | None = "maintain"
     """What an average does to the inner optimizer's state (momentum): keep it, reset it, or average it too."""
     seconds: float | None = None
     """Seconds between two averages, above 0, instead of ``period``; None: average every ``period`` steps. A round lasts
@@ -155,7 +155,9 @@ class OuterMethod(PeriodicMethod):
             )
         require_count(self, "period")
         known = ("maintain", "reset", "average")
-        require(self, "buffering", self.buffering in known, f"must be one of {', '.join(known)}")
+        require(
+            self, "buffering", self.buffering in (*known, type(self).buffering), f"must be one of {', '.join(known)}"
+        )
         require(
             self, "inner", not is_timed(self.inner), "its rounds cannot be nested: give seconds to the outer method"
         )
@@ -203,6 +205,11 @@ class OuterMethod(PeriodicMethod):
     @property
     def passes_gradient(self) -> bool | None:  # type: ignore[override]
         return self.inner.passes_gradient
+
+    @property
+    def resets_slots(self) -> bool:
+        """Whether an average empties the inner optimizer's state."""
+        return self.buffering == "reset"
 
     def check(self, n: int) -> None:
         if not isinstance(self.inner, Local):  # which by itself accepts only one worker
@@ -256,7 +263,7 @@ class OuterMethod(PeriodicMethod):
         inner = self.inner.shift(w.inner, x) if mean is None else self.inner.load(w.inner, x)
         if slots:
             inner = self.inner.with_slots(inner, tuple(slots))
-        elif self.buffering == "reset":
+        elif self.resets_slots:
             inner = self.inner.restart(inner)
         return Nested(inner, slow)
 

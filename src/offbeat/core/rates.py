@@ -87,7 +87,7 @@ def with_rule(method: Method, rule: Rule) -> Method | None:
         if isinstance(part, Method):
             inner = with_rule(part, rule)
             return None if inner is None else replace(method, **{f.name: inner})
-    return None
+    return method.for_rule(rule)
 
 
 def among(method: M, workers: int) -> M:

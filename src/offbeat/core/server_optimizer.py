@@ -231,10 +231,11 @@ def with_server_rule(method: M, rule: Rule) -> M:
             return replace(method, **{f.name: rule})
         if isinstance(part, Method) and not isinstance(method, GradientServer):
             return replace(method, **{f.name: with_server_rule(part, rule)})
-    if not only_sends_gradients(method):
+    if not only_sends_gradients(method.for_optimizer(grouped(rule)) if isinstance(method, Master) else method):
         raise ValueError(
             f"{type(method).__name__} has its own update rule at the workers and takes no optimizer: take "
-            "DanaGA or GapAware, whose servers use its settings, or LocalSGD, whose workers step with it"
+            "DanaGA or GapAware, whose servers use its settings, or LocalSGD, whose workers step with it. EASGD "
+            "does too, unless it is given a learning rate, momentum or weight decay"
         )
     assert isinstance(method, GradientServer)
     wrapped = ServerOptimizer(method, rule)

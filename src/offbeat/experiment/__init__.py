@@ -13,6 +13,7 @@ from .comparison import Cell, Comparison, ComparisonRow, Key
 from .grid import Grid, warmed
 from .processes import CellFailed, compare, run_grids
 from .reruns import rerun
+from .tuning import tune
 
 if not TYPE_CHECKING:  # which would accept any name
     __getattr__ = partial(old_class, __name__)
@@ -27,5 +28,6 @@ __all__ = [
     "compare",
     "rerun",
     "run_grids",
+    "tune",
     "warmed",
 ]

@@ -35,10 +35,11 @@ NEEDED = (
 """Entries that the header of a comparison must have."""
 TITLES = {
     "train_loss": "train loss",
+    "validation_loss": "validation loss",
     "mean_lag": "lag",
     "mean_gap": "gap",
     "mean_consensus": "consensus",
-    "speedup": "speed-up",
+    "throughput": "throughput",
 }
 """Column titles of figures, if they differ from the figure's name."""
 
@@ -82,6 +83,11 @@ class ComparisonRow(NamedTuple):
     def failed(self) -> list[Cell]:
         return [cell for cell in self.cells if cell.failure]
 
+    @property
+    def collapsed(self) -> list[Cell]:
+        """The cells that have `failed`, and those that ran to their end although the watchdog found them failed."""
+        return [cell for cell in self.cells if cell.failure or "failed" in cell.figures]
+
 
 @dataclass(frozen=True)
 class Comparison:
@@ -108,14 +114,19 @@ class Comparison:
     def rows(self) -> list[ComparisonRow]:
         """The cells averaged over seeds, in the order of the grid.
 
-        ``speedup`` is the number of gradients per second, relative to the cell of the same method with one worker. If
-        the grid has no such cell, it is relative to a single worker that never waits.
+        ``throughput`` is the number of gradients per second, relative to the cell of the same method with one worker. If
+        the grid has no such cell, it is relative to a single worker that never waits. It says nothing about the loss.
+        ``speedup`` is its name in earlier releases.
         """
         done = {cell.key: cell for cell in self.cells}
         rows = []
         for label, workers in product(self.header["methods"], self.header["workers"]):
             cells = [done[key] for s in self.header["seeds"] if (key := Key(label, workers, s)) in done]
-            figures = [cell.figures | {"speedup": self._speedup(cell, done)} for cell in cells if not cell.failure]
+            figures = [
+                cell.figures | dict.fromkeys(("throughput", "speedup"), self._throughput(cell, done))
+                for cell in cells
+                if not cell.failure
+            ]
             columns = {
                 name: torch.tensor([f[name] for f in figures], dtype=torch.float64)
                 for name in (figures[0] if figures else ())
@@ -127,7 +138,7 @@ class Comparison:
             rows.append(ComparisonRow(label, workers, cells, mean, spread))
         return [row for row in rows if row.cells]
 
-    def _speedup(self, cell: Cell, done: Mapping[Key, Cell]) -> float:
+    def _throughput(self, cell: Cell, done: Mapping[Key, Cell]) -> float:
         one = done.get(cell.key._replace(workers=1))
         alone = one.figures["gradients_per_second"] if one and one.figures else self.header["alone"][str(cell.key.seed)]
         return cell.figures["gradients_per_second"] / float(alone)
@@ -135,7 +146,7 @@ class Comparison:
     def table(self) -> list[list[str]]:
         """The rows as text, the titles first. A spread follows a plus-minus sign."""
         rows = self.rows()
-        columns = [*self.figures, "train_loss", "mean_lag", "mean_gap", "mean_consensus", "seconds", "speedup"]
+        columns = [*self.figures, "train_loss", "mean_lag", "mean_gap", "mean_consensus", "seconds", "throughput"]
         columns = [
             n for n in columns if n not in TITLES or any(row.mean.get(n) for row in rows)
         ]  # drop those that are 0 everywhere
@@ -143,7 +154,7 @@ class Comparison:
         for row in rows:
             spread = {name: row.spread[name] for name in (*self.figures, "train_loss") if name in row.spread}
             texts = [show(name, row.mean[name], spread.get(name)) if row.mean else "-" for name in columns]
-            failures = [cell.failure or WATCHDOG for cell in row.cells if cell.failure or "failed" in cell.figures]
+            failures = [cell.failure or WATCHDOG for cell in row.collapsed]
             failed = f"{' '.join(sorted(set(failures)))} {len(failures)} of {len(row.cells)}" if failures else ""
             lines.append([row.label, str(row.workers), *texts, failed])
         return lines if any(line[-1] for line in lines[1:]) else [line[:-1] for line in lines]

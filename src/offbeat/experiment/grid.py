@@ -13,9 +13,11 @@ from ..core.descent import Rule
 from ..core.method import Method
 from ..core.old_names import OldNames
 from ..core.problem import Point, Problem, is_batched
+from ..core.rates import local_rule
 from ..core.schedule import Rate, Warmup
+from ..core.server_optimizer import server_rule
 from ..core.values import refuse, require, require_count
-from ..methods import find
+from ..methods import AsyncAdam, find
 from ..names import names, read
 from ..simulator.cluster import Cluster
 from ..simulator.faults import Fault
@@ -46,6 +48,12 @@ def _changed(value: Any, name: str, change: Callable[[Any], Any], fixed: Collect
     return replace(value, **{part: _changed(inner, name, change) for part, inner in parts.items()})
 
 
+def _is_adaptive(method: Method) -> bool:
+    """Whether ``method`` steps like Adam, whose learning rates are far below those of SGD."""
+    rule = local_rule(method) or server_rule(method)
+    return isinstance(method, AsyncAdam) or (rule is not None and rule.adaptive)
+
+
 def _set_to(name: str, value: Any) -> Callable[[Any], Any]:
     """A change to ``value``, for `_changed`. A method without momentum stays without it."""
     return lambda old: old if name == "momentum" and not old else value
@@ -56,8 +64,8 @@ class Grid(OldNames):
     """Every method with every number of workers and every seed: one cell each, all with the same number of gradients.
 
     ``lr``, ``momentum`` and ``weight_decay`` apply to each method that has such a field, also in its rule or its inner
-    method. An entry of ``methods`` can override them: a string does so by naming the field, and a method object by
-    differing from the default of its class.
+    method. A setting that an entry of ``methods`` names is kept, even if it equals the default of its class. The default
+    ``lr`` suits SGD, so methods with Adam keep their own unless you give one.
 
     Examples:
         >>> grid = ob.Grid(("asgd", "dana-zero"), ob.tasks.Quadratic(), workers=(2, 4), seeds=(0,), gradients=40)
@@ -134,8 +142,9 @@ class Grid(OldNames):
             if label in methods:
                 refuse(self, "methods", label, "it is listed twice: leave one out")
             method = cls(**given)
+            kept = {*given, "lr"} if self.lr is Grid.lr and _is_adaptive(method) else given
             for name, value in shared.items():
-                if value is not None and name not in given:
+                if value is not None and name not in kept:
                     method = _changed(method, name, _set_to(name, value), fixed=given)
             methods[label] = method
         return methods
@@ -211,8 +220,10 @@ def _entry(entry: str | Method | tuple[str, Method]) -> tuple[str, type[Method],
         return label, *_entry(value)[1:]
     if isinstance(entry, Method):
         cls = type(entry)
-        given = {f.name: getattr(entry, f.name) for f in fields(entry) if getattr(entry, f.name) != f.default}
-        own = ", ".join(f"{name}={value!r}" for name, value in given.items())
+        # a value that was typed is another object than the default, even if they are equal
+        defaults = {f.name: f.default for f in fields(entry)}
+        given = {name: getattr(entry, name) for name in defaults if getattr(entry, name) is not defaults[name]}
+        own = ", ".join(f"{name}={value!r}" for name, value in given.items() if value != defaults[name])
         return f"{cls.name}({own})" if own else cls.name, cls, given
     name, bracket, rest = entry.strip().partition("(")
     cls = find(name.strip())

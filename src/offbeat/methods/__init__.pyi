@@ -31,6 +31,7 @@ from .diloco import DiLoCo as DiLoCo
 from .downpour import Downpour as Downpour
 from .easgd import EAMSGD as EAMSGD
 from .easgd import EASGD as EASGD
+from .easgd import ElasticAveraging as ElasticAveraging
 from .fragmentations import Balanced as Balanced
 from .fragmentations import EmbeddingsApart as EmbeddingsApart
 from .fragmentations import Strided as Strided
@@ -101,6 +102,7 @@ __all__ = [
     "DyLU",
     "EAMSGD",
     "EASGD",
+    "ElasticAveraging",
     "EmbeddingsApart",
     "FedBuff",
     "GEM",

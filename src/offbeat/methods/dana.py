@@ -14,8 +14,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ..core.descent import axpy
+from ..core.descent import Rule, axpy
+from ..core.groups import Grouped
 from ..core.master import Correction, Master, MasterState, Number, WorkerState
+from ..core.method import GradientServer
 from ..core.schedule import Rate, rate
 from ..core.tree import unused
 from ..core.values import ByWorkers
@@ -104,6 +106,7 @@ class DanaSlim(Master):
     Weight decay acts on the worker's parameters, inside its gradient. Evaluation uses Theta, which includes the
     look-ahead, because the server's model without it is not known anywhere. A `Correction` acts on the message, because
     the server receives no gradient. When a worker leaves, the look-ahead of its momentum stays in Theta.
+    With a script's optimizer it runs as `DanaZero`, because the server then applies that optimizer's settings.
     """
 
     takes_model = True
@@ -111,6 +114,16 @@ class DanaSlim(Master):
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
     """Nesterov momentum (gamma) of each worker, in [0, 1)."""
+
+    def for_optimizer(self, rule: Grouped) -> GradientServer:
+        super().for_optimizer(rule)
+        return DanaZero(correction=self.correction) if type(self) is DanaSlim else self
+
+    def caveat(self, rule: Rule) -> str:
+        return (
+            "with a script's optimizer, DANA-Slim runs as DANA-Zero, whose server keeps a momentum for each worker: to "
+            "keep them at the workers, leave out optimizer="
+        )
 
     # worker
 

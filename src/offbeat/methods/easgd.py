@@ -8,15 +8,15 @@ local step of EAMSGD:    z = x_i + delta v_i;   v_i <- delta v_i - eta (g(z) + w
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from ..core.descent import axpy, count
-from ..core.method import ServerMethod
+from ..core.descent import SGD, Rule, axpy, count
+from ..core.method import Descending, ServerMethod
 from ..core.schedule import Rate, rate, require_rate
-from ..core.values import require, require_count, require_nonnegative
+from ..core.values import require, require_count, require_kind, require_nonnegative
 
 
 class ElasticWorker(NamedTuple):
@@ -32,8 +32,38 @@ class CentreState(NamedTuple):
     workers: Tensor  # workers present (p), 0-dim
 
 
+class _Centre(ServerMethod):
+    """The server of elastic averaging."""
+
+    beta: float
+    """Moving rate of all workers together. Each subclass has it as a field."""
+
+    def __post_init__(self) -> None:
+        require(self, "beta", 0 <= self.beta <= 1, "must be in [0, 1]: above 1 the centre overshoots")
+        require_count(self, "period")
+
+    def init_server(self, x: Tensor) -> CentreState:
+        return CentreState(x, count(x), count(x))
+
+    def admit(self, s: CentreState) -> tuple[CentreState, tuple[()], tuple[Tensor, Tensor]]:
+        return s._replace(workers=s.workers + 1), (), (s.x, s.step)
+
+    def leave(self, s: CentreState, own: tuple[()]) -> CentreState:
+        return s._replace(workers=s.workers - 1)
+
+    def serve(
+        self, s: CentreState, own: tuple[()], msg: Tensor
+    ) -> tuple[CentreState, tuple[()], tuple[Tensor, Tensor]]:
+        d = self.beta / s.workers * (msg - s.x)
+        step = s.step + self.period
+        return s._replace(x=s.x + d, step=step), own, (d, step)
+
+    def master(self, s: CentreState) -> Tensor:
+        return s.x
+
+
 @dataclass(frozen=True)
-class EASGD(ServerMethod):
+class EASGD(_Centre):
     """Asynchronous elastic averaging SGD. With p workers, the moving rate of an exchange is alpha = beta / p.
 
     Zhang, Choromanska, LeCun. Deep learning with Elastic Averaging SGD. NIPS 2015. arXiv:1412.6651.
@@ -44,6 +74,7 @@ class EASGD(ServerMethod):
     Weight decay acts at the point of the gradient. Evaluation uses the centre. When a worker leaves, the centre keeps
     what it has received, and the rest of the worker's progress is lost. A newcomer starts at the centre. alpha adapts
     to the number of workers.
+    With a script's optimizer it runs as `ElasticAveraging`, unless it was given settings for its own steps.
     """
 
     lr: Rate = 0.05
@@ -58,8 +89,7 @@ class EASGD(ServerMethod):
 
     def __post_init__(self) -> None:
         require_rate(self, "lr")
-        require(self, "beta", 0 <= self.beta <= 1, "must be in [0, 1]: above 1 the centre overshoots")
-        require_count(self, "period")
+        super().__post_init__()
         require_nonnegative(self, "weight_decay")
 
     def init(self, start: tuple[Tensor, Tensor]) -> ElasticWorker:
@@ -84,24 +114,10 @@ class EASGD(ServerMethod):
         d, step = reply
         return w._replace(x=w.x - d, step=step)
 
-    def init_server(self, x: Tensor) -> CentreState:
-        return CentreState(x, count(x), count(x))
-
-    def admit(self, s: CentreState) -> tuple[CentreState, tuple[()], tuple[Tensor, Tensor]]:
-        return s._replace(workers=s.workers + 1), (), (s.x, s.step)
-
-    def leave(self, s: CentreState, own: tuple[()]) -> CentreState:
-        return s._replace(workers=s.workers - 1)
-
-    def serve(
-        self, s: CentreState, own: tuple[()], msg: Tensor
-    ) -> tuple[CentreState, tuple[()], tuple[Tensor, Tensor]]:
-        d = self.beta / s.workers * (msg - s.x)
-        step = s.step + self.period
-        return s._replace(x=s.x + d, step=step), own, (d, step)
-
-    def master(self, s: CentreState) -> Tensor:
-        return s.x
+    def for_rule(self, rule: Rule) -> ElasticAveraging | None:
+        exchange: dict[str, Any] = {"beta": self.beta, "period": self.period}
+        has_own_steps = self not in (EASGD(**exchange), EAMSGD(**exchange))
+        return None if has_own_steps else ElasticAveraging(rule, **exchange)
 
 
 @dataclass(frozen=True)
@@ -132,3 +148,49 @@ class EAMSGD(EASGD):
 
     def moved(self, w: ElasticWorker, x: Tensor, begins: bool) -> ElasticWorker:
         return w._replace(x=axpy(-self.momentum, w.v, x))
+
+
+@dataclass(frozen=True)
+class ElasticAveraging(_Centre):
+    """EASGD whose workers step by any rule, such as a script's optimizer.
+
+    Zhang, Choromanska, LeCun. Deep learning with Elastic Averaging SGD. NIPS 2015. arXiv:1412.6651.
+    Differences from the paper: those of `EASGD`, except that d is computed from the parameters after the last local
+    step. So a worker needs no second copy of them.
+    Weight decay is part of the rule, whose state stays at the worker. Evaluation uses the centre. A newcomer starts
+    there, with an empty state.
+    """
+
+    in_place = passes_gradient = True
+    rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
+    """The descent rule of the local steps. Its schedules count the gradients of all workers together."""
+    _: KW_ONLY
+    beta: float = 0.9
+    """Moving rate of all workers together (beta = alpha p), in [0, 1]."""
+    period: int = 4  # type: ignore[misc]
+    """Local gradients between two exchanges (tau), at least 1."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require_kind(self, "rule", Rule, "SGD(0.05)")
+
+    def init(self, start: tuple[Tensor, Tensor]) -> Descending:
+        x, step = start
+        return Descending(x, self.rule.init(x)._replace(step=step))
+
+    def params(self, w: Descending) -> Tensor:
+        return w.x
+
+    def local(self, w: Descending, g: Tensor) -> Descending:
+        rule, x = self.rule.step(w.rule, w.x, g)
+        return Descending(x, rule)
+
+    def moved(self, w: Descending, x: Tensor, begins: bool) -> Descending:
+        return w._replace(x=x)
+
+    def push(self, w: Descending) -> Tensor:
+        return w.x
+
+    def pull(self, w: Descending, reply: tuple[Tensor, Tensor]) -> Descending:
+        d, step = reply
+        return Descending(w.x - d, w.rule._replace(step=step))

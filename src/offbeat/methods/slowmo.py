@@ -20,6 +20,7 @@ from torch import Tensor
 from ..core.descent import axpy
 from ..core.method import Message
 from ..core.periodic import Nested, OuterMethod
+from ..core.rates import local_rule
 from ..core.values import require
 
 
@@ -42,9 +43,7 @@ class SlowMo(OuterMethod, name="slowmo"):
     if the learning rate is constant. The learning rate may therefore change within a period, and a warm-up may start
     near 0. (With the learning rate of the first step, u would be the period's update divided by almost 0, and the next
     period at a normal learning rate would throw all workers far off.) A period whose learning rates are all 0 changes
-    no model and adds nothing to u. By default each average resets the inner optimizer's state, as the paper does for
-    SGD bases. For Adam the paper keeps it: use ``SlowMo(Local(Adam()), buffering="maintain")``. After a reset of the
-    second moment, the first steps of a period are as large as the learning rate in each coordinate.
+    no model and adds nothing to u.
     Weight decay is that of the base. Evaluation uses the mean of all models. u and x_0 are the same at all workers. A
     newcomer gets them, with an empty inner optimizer state. If a worker crashes, its steps since the last average are
     lost.
@@ -54,13 +53,21 @@ class SlowMo(OuterMethod, name="slowmo"):
     """Slow learning rate, above 0."""
     beta: float = 0.6
     """Slow momentum, in [0, 1). The paper's best values are mostly 0.4 to 0.8, and rise with the number of nodes."""
-    buffering: Literal["maintain", "reset", "average"] = "reset"
-    """What an average does to the inner optimizer's state (momentum): keep it, reset it, or average it too."""
+    buffering: Literal["maintain", "reset", "average"] | None = None
+    """What an average does to the inner optimizer's state (momentum): keep it, reset it, or average it too. None: as in
+    the paper, reset that of SGD, and keep that of an adaptive optimizer such as Adam."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         require(self, "alpha", 0 < self.alpha < math.inf, "must be a finite number above 0")
         require(self, "beta", 0 <= self.beta < 1, "must be in [0, 1)")
+
+    @property
+    def resets_slots(self) -> bool:
+        if self.buffering is not None:
+            return super().resets_slots
+        rule = local_rule(self)
+        return rule is None or not rule.adaptive
 
     def begin(self, x: Tensor, inner: Any) -> SlowState:
         return SlowState(x, torch.zeros_like(x), *self.inner.pace(inner))

@@ -13,6 +13,7 @@ from .._base.log import WORKER, show_by_default
 from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method
+from ..core.server_optimizer import ServerOptimizer
 from ..launcher.hosting import host
 from ..names import launched_method, load, read
 from ..runtime.rendezvous import Rendezvous
@@ -22,6 +23,7 @@ from ..runtime.worker.entry import enter
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
 from .exit import ExitGuard, failed, interrupted, was_done
+from .optim.lockstep import OptimizerLockstep
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding
 from .seeds import seed_streams
@@ -92,13 +94,25 @@ def join_run(
             on_spoilt=binding.clear_state,
             may_stand_by=not rendezvous.use_all and ranks.size == 1,
             is_stopped=lambda: ranks.any(guard.terminating()),
+            lockstep=OptimizerLockstep(binding),
         ),
     )
     guard.joined(worker, owner, membership(rendezvous))
     if frozen is not None:
         frozen.joined(ranks)
         seed_streams(worker.terms.seed, worker.terms.worker, worker.terms.step, ranks.rank)
+    _warn_of_optimizer(worker)
     return worker
+
+
+def _warn_of_optimizer(worker: Driver) -> None:
+    """Let worker 0 tell the terminal if the run's method does not suit the script's optimizer."""
+    served = worker.terms.method
+    if worker.terms.worker or not isinstance(served, ServerOptimizer):
+        return
+    if caveat := served.method.caveat(served.rule):
+        WORKER.warning(caveat)
+        worker.report.warnings.append(caveat)
 
 
 def membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:

@@ -7,13 +7,11 @@ nearly as well. Nothing can replace an average, so that is also written from tim
 
 from __future__ import annotations
 
-import copy
 import pickle
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
 from torch.optim.swa_utils import AveragedModel
 
 from .._base import formats
@@ -21,10 +19,9 @@ from .._base.files import remove, whole_file
 from ..runtime.worker.driver import Driver
 from .average import RunDecay
 from .optim.optimizer import OptimizerBinding
+from .optim.state import counting_entries, load_state
 
 OPTIMIZER, AVERAGE = "optimizer.pt", "average.pt"
-SETTINGS = {"params", "param_names", "lr", "initial_lr", "momentum", "betas", "weight_decay"}
-"""Entries of a parameter group that belong to the script, even if they change: its schedulers set them."""
 SHORTEST, LONGEST, AGE_SHARE, TIME_SHARE = 30.0, 600.0, 0.1, 0.01
 """An average is written after `AGE_SHARE` of the worker's time so far, but within these seconds, and so seldom that it
 takes at most `TIME_SHARE` of the time."""
@@ -35,7 +32,7 @@ class WorkerFiles:
 
     def __init__(self, folder: Path, worker: Driver, binding: OptimizerBinding) -> None:
         self._folder, self._worker, self._binding = folder, worker, binding
-        self._first_groups = [[_entries(group) for group in one.param_groups] for one in self._optimizers]
+        self._first_groups = [[counting_entries(group) for group in one.param_groups] for one in self._optimizers]
         self._average: tuple[AveragedModel, RunDecay] | None = None
         self._began = self._worker.now()
         self._due = self._began + SHORTEST
@@ -57,7 +54,7 @@ class WorkerFiles:
             self._warn(OPTIMIZER, "is of another optimizer", "the optimizer's state begins anew")
             return None
         for optimizer, state, first in zip(self._optimizers, content["states"], content["first_groups"], strict=True):
-            _load(optimizer, state, first)
+            load_state(optimizer, state, first)
         for masters, places in zip(self._binding.masters, content["masters"], strict=True):
             masters.places.update(places)
             masters.follow()
@@ -149,30 +146,3 @@ class WorkerFiles:
 
 def _shapes(state: dict[str, Any]) -> dict[str, Any]:
     return {key: getattr(value, "shape", None) for key, value in state.items()}
-
-
-def _entries(group: dict[str, Any]) -> dict[str, Any]:
-    """The entries of a parameter group in which an optimizer may count, as Prodigy does."""
-    return {key: copy.deepcopy(value) for key, value in group.items() if key not in SETTINGS}
-
-
-def _load(optimizer: Any, saved: dict[str, Any], first_groups: list[dict[str, Any]]) -> None:
-    """``load_state_dict``, except that the groups stay the script's. Of their entries, only those are restored that had
-    changed since they were the ``first_groups``."""
-    groups = optimizer.param_groups
-    own = [dict(group) for group in groups]
-    # these two decide the device on which torch puts the step counts, and the script may have a GPU now
-    kernels = [{key: group[key] for key in ("fused", "capturable") if key in group} for group in groups]
-    if len(saved.get("param_groups", ())) == len(groups):
-        saved = saved | {"param_groups": [a | b for a, b in zip(saved["param_groups"], kernels, strict=True)]}
-    optimizer.load_state_dict(saved)
-    for group, before, loaded, first in zip(groups, own, optimizer.param_groups, first_groups, strict=True):
-        counted = {key: value for key, value in _entries(loaded).items() if repr(value) != repr(first.get(key))}
-        group.update(before | counted)
-    optimizer.param_groups = groups
-    parameters = [p for group in groups for p in group["params"]]
-    for number, state in saved.get("state", {}).items():  # torch casts them to the dtype of their parameter
-        for key, value in state.items() if isinstance(number, int) and isinstance(state, dict) else ():
-            loaded = optimizer.state[parameters[number]].get(key)
-            if isinstance(value, Tensor) and isinstance(loaded, Tensor) and loaded.dtype != value.dtype:
-                optimizer.state[parameters[number]][key] = value.to(loaded.device)

@@ -38,15 +38,13 @@ def over_workers(comparison: Comparison, name: str) -> Figure:
     ends: dict[str, tuple[float, float]] = {}
     for i, (label, look) in enumerate(looks.items()):
         rows = [row for row in all_rows if row.label == label]
-        shift = 0.4 * ((i + 0.5) / len(looks) - 0.5)
+        height = CROSS * (1 + 0.4 * i)  # so that no cross hides another
         for row in rows:
-            if row.failed:
-                x = workers.index(row.workers) + shift
-                axes.plot(x, CROSS, "x", color=look.color, ms=8, mew=2, transform=axes.get_xaxis_transform(), zorder=4)
+            if row.collapsed:
+                x = workers.index(row.workers)
+                axes.plot(x, height, "x", color=look.color, ms=8, mew=2, transform=axes.get_xaxis_transform(), zorder=4)
                 ends[label] = x, -math.inf
-        points = [
-            (workers.index(row.workers) + shift, row.mean[name], row.spread.get(name, 0.0)) for row in rows if row.mean
-        ]
+        points = [(workers.index(row.workers), row.mean[name], row.spread.get(name, 0.0)) for row in rows if row.mean]
         if points:
             x, y, spread = np.array(points).T
             spread[(y > ceiling) | ~np.isfinite(spread)] = 0
@@ -55,7 +53,7 @@ def over_workers(comparison: Comparison, name: str) -> Figure:
             low = np.where((y > 0) & (name != "accuracy"), np.minimum(spread, 0.8 * y), spread)
             style = {"color": look.color, "ls": look.linestyle, "marker": look.marker}
             axes.errorbar(x, y, (low, spread), ms=6, lw=1.8, elinewidth=1.2, **style)
-            if ends.get(label, (-1.0, 0.0))[0] < x[-1]:
+            if ends.get(label, (-1.0, 0.0))[0] <= x[-1]:
                 ends[label] = x[-1], y[-1]
     axes.set_xticks(range(len(workers)), [str(n) for n in workers])
     axes.set(xlabel="workers", ylabel=escaped(final_name(name).lower()), xlim=(-0.35, len(workers) - 0.65))
@@ -102,7 +100,7 @@ def losses(comparison: Comparison) -> Figure:
         for line, column in enumerate(("seconds", "gradients")):
             axes = grid[line][workers.index(row.workers)]
             curves = {cell.key: smoothed(cell.trace, column) for cell in row.cells if len(cell.trace)}
-            for cell in row.failed:
+            for cell in row.collapsed:
                 if cell.key in curves:
                     x, y = curves.pop(cell.key)
                     axes.plot(x, y, color=look.color, ls=look.linestyle, lw=0.8, alpha=0.8)

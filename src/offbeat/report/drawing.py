@@ -80,13 +80,30 @@ def clipped(name: str, values: Any) -> Array:
     return np.where(np.isfinite(values), np.clip(values, *limits), np.nan)
 
 
+def step_seconds(trace: Trace) -> Array:
+    """When each step ended. A real run records the steps of one report at one time, so these are counted back."""
+    seconds = column_values(trace, "seconds")
+    if trace.header.get("engine") != "runtime":
+        return seconds
+    workers = column_values(trace, "worker")
+    lengths = np.nan_to_num(column_values(trace, "compute") + column_values(trace, "waited"))
+    later: dict[tuple[float, float], float] = {}  # for each report, the length of its steps after this one
+    for k in reversed(range(len(seconds))):
+        report = workers[k], seconds[k]
+        seconds[k] = max(0.0, seconds[k] - later.setdefault(report, 0.0))
+        later[report] += lengths[k]
+    return seconds
+
+
 def smoothed(trace: Trace, over: str, name: str = "loss") -> tuple[Array, Array]:
-    """A running mean of the column ``name``, over the column ``over`` or over ``"gradients"``.
+    """A running mean of the column ``name``, over ``"seconds"`` or over ``"gradients"``.
 
     The window is a fortieth of all events, and shorter at the start.
     """
     values = column_values(trace, name)
-    x = np.arange(1.0, len(values) + 1) if over == "gradients" else column_values(trace, over)
+    x = np.arange(1.0, len(values) + 1) if over == "gradients" else step_seconds(trace)
+    order = np.argsort(x, kind="stable")
+    x, values = x[order], values[order]
     x, values = x[np.isfinite(values)], values[np.isfinite(values)]
     if not len(values):
         return x, values

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -105,7 +106,7 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
     if not learnt:
         del pictures["loss"]
     facts = {
-        "task": header["task"],
+        "task": _readable(header["task"]),
         "parameters": f"{header['parameters']:,}",
         "gradients": f"{header['gradients']:,} in each run, all workers together",
         "seconds per gradient": header["speed"],
@@ -128,8 +129,9 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
         *others,
         "<h2>All metrics</h2>",
         table(comparison.table(), _best_rows(comparison.rows(), main_figure)),
-        "<p>Means over the seeds that finished, ± the sample standard deviation. Speed-up: "
-        "gradients per second, relative to one worker. Bold: the best mean for each number of workers.</p>",
+        "<p>Means over the seeds that finished, ± the sample standard deviation. Throughput: "
+        "gradients per second, relative to one worker, whatever the loss. Bold: the best mean without a failed run, "
+        "for each number of workers.</p>",
         bullets("Failures", failed),
         bullets("Settings", header["methods"].values()),
     ]
@@ -146,7 +148,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
     main = {"optimizer": header.get("optimizer"), **_results(Path(folder))}
     setting = {
         "method": method_text(header),
-        "task": header.get("problem"),
+        "task": _readable(header.get("problem") or ""),
         "cluster": header.get("cluster"),
         "workers": "" if header.get("cluster") else len(throughput.workers) or "",
         "parameters": f"{header['parameters']:,}" if header.get("parameters") else "",
@@ -192,6 +194,11 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         f" on {task or workers_text(len(throughput.workers))}" if task or throughput.workers else ""
     )
     return write_page(folder, title, body, {**header, "command": summary["command"]})
+
+
+def _readable(task: str) -> str:
+    """The ``repr`` of a task, with only the names of its functions and classes."""
+    return re.sub(r"<function (?:\S+\.)?(\S+) at 0x\w+>|<class '(?:\S+\.)?(\w+)'>", r"\1\2", task)
 
 
 def _facts(facts: dict[str, Any]) -> str:
@@ -246,6 +253,8 @@ def _best_rows(rows: Sequence[ComparisonRow], name: str) -> set[int]:
     best: dict[int, int] = {}
     sign = 1 if name in ("accuracy", "gradients_per_second") else -1
     for line, row in enumerate(rows, start=1):
+        if row.collapsed:
+            continue
         holder = best.get(row.workers)
         if name in row.mean and (holder is None or sign * row.mean[name] > sign * rows[holder - 1].mean[name]):
             best[row.workers] = line

@@ -29,6 +29,7 @@ from .drawing import (
     set_scale,
     smoothed,
     spread_ticks,
+    step_seconds,
 )
 from .theme import COLOURS, FAINT, INK, canvas
 
@@ -160,7 +161,7 @@ def _shares(trace: Trace, mark: str) -> tuple[Array, Array]:
 
 def _loss(axes: Axes, trace: Trace, tests: list[tuple[float, Array]]) -> None:
     if learns(trace):
-        seconds, loss = column_values(trace, "seconds"), column_values(trace, "loss")
+        seconds, loss = step_seconds(trace), column_values(trace, "loss")
         every = max(1, len(loss) // 4000)
         axes.plot(seconds[::every], loss[::every], ".", ms=2, alpha=0.25, color=COLOURS[0], mew=0)
         axes.plot(*smoothed(trace, "seconds"), color=COLOURS[0], lw=2, label="minibatches, running mean")

@@ -93,7 +93,7 @@ class Ablation(Study):
 
         figure = canvas(15, 4.2)
         colours = LinearSegmentedColormap.from_list("accuracy", [PAPER, COLOURS[0]])
-        found = {(row.label, row.workers): 100 * row.mean for row in self.rows(results)}
+        found = {(row.label, row.workers): float("nan") if row.failed else 100 * row.mean for row in self.rows(results)}
         for axes, n in zip(figure.subplots(1, len(WORKERS), sharey=True), WORKERS, strict=True):
             accuracy = [[found[label(mover, name), n] for mover in MOVERS] for name in CORRECTIONS]
             axes.imshow(accuracy, cmap=colours, vmin=10, vmax=130, aspect="auto")

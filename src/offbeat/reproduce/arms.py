@@ -14,6 +14,7 @@ from ..core.problem import Problem
 from ..core.rates import with_rate
 from ..core.schedule import Schedule
 from ..experiment import Grid, Key
+from ..experiment.tuning import untried
 from ..simulator.cluster import Cluster
 from ..simulator.gradients import Count
 from ..simulator.simulation import Simulation
@@ -24,8 +25,6 @@ Outcomes = Mapping[Key, Outcome]
 
 NESTEROV = SGD(momentum=0.9, nesterov=True)
 """The rule of most papers. An arm sets its learning rate."""
-MOST_RATES = 7
-"""Learning rates after which a search ends, even if the best one is at its edge."""
 
 
 @dataclass(frozen=True)
@@ -129,10 +128,9 @@ class Arm:
 
     def missing(self, results: Outcomes, seeds: Sequence[int]) -> list[Grid]:
         """The runs to do next: those of the search, then the other seeds, and then none."""
-        tried = self.tried(results)
         best = self.chosen(results)
-        if self.is_at_edge(results) and len(tried) < MOST_RATES:
-            return [self.at(lr)._grid(seeds[:1]) for lr in (best / 2, best, best * 2) if lr not in tried]
+        if self.is_tuned and (rates := untried(best, self.tried(results))):
+            return [self.at(lr)._grid(seeds[:1]) for lr in rates]
         arm = self.at(best)
         left = [seed for seed in seeds if Key(arm._run_label, self.workers, seed) not in results]
         return [arm._grid(left)] if left else []

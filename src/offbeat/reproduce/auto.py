@@ -56,7 +56,7 @@ METHODS: dict[str, Callable[[Rule], Method]] = {
     "DANA-Zero": lambda rule: with_server_rule(DanaZero(), with_momentum(rule)),
     "DANA-GA": lambda rule: with_server_rule(DanaGA(), with_momentum(rule)),
     "GEM": lambda rule: with_server_rule(GEM(), with_momentum(rule)),
-    "SlowMo": lambda rule: SlowMo(Local(rule), buffering="maintain" if rule.adaptive else "reset"),
+    "SlowMo": lambda rule: SlowMo(Local(rule)),
 }
 """Each method with the rule of a recipe."""
 

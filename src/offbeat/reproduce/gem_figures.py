@@ -40,6 +40,8 @@ SECONDS = {1: 38.0, 2: 13.5, 4: 7.0, 8: 5.5, 16: 4.5}
 
 def until(outcome: Outcome) -> float:
     """Seconds until the training loss first reaches `GOAL`, to a hundredth of the run; inf: never."""
+    if outcome.failure:
+        return math.inf
     return next(
         (t for t, loss in zip(outcome.curves["seconds"], outcome.curves["loss"], strict=True) if loss <= GOAL), math.inf
     )

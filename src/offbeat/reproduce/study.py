@@ -36,11 +36,11 @@ class Outcome(NamedTuple):
     def seconds_to(self, figure: str, goal: float) -> float:
         """The time at which ``figure`` first reached ``goal``, interpolated between two evaluations; inf: never.
 
-        A loss must fall to the goal, any other figure must rise to it.
+        A loss must fall to the goal, any other figure must rise to it. A run that diverges later has no time.
         """
         sign = -1 if figure.endswith("loss") else 1
         before = None
-        for now in self.evaluations:
+        for now in () if self.failure else self.evaluations:
             if sign * now[figure] >= sign * goal:
                 if before is None or not math.isfinite(before[figure]):
                     return now["seconds"]

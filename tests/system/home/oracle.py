@@ -62,6 +62,24 @@ def differences(home: Home, is_disturbed: bool, resumes: int) -> list[str]:
     return found
 
 
+def differences_of_peers(home: Home, is_disturbed: bool) -> list[str]:
+    """A peer that crashes takes its last steps with it, so only an undisturbed run has each minibatch exactly once."""
+    folder = home.launcher.pc.folder / "run"
+    if not (folder / "model.pt").exists():
+        return [f"there is no model: {home.launcher.supervisor.why}", *_errors(home)]
+    model = marks_of(torch.load(folder / "model.pt")["w"])
+    right = alone(replace(home.traits, read_ahead=0, scaler=False, reduce=True, dtype=torch.float32))
+    may_estimate = is_disturbed or isinstance(home.config.method, ob.PeriodicMethod)  # its peers cannot wait for a sum
+    found = [*_errors(home), *_rates(home, right, model), *_sums(home, right, may_estimate)]
+    if verdict := ob.Trace.read(folder / "trace.jsonl").verdict:
+        found.append(f"the run has failed: {verdict}")
+    if not is_disturbed:
+        found += _minibatches(home, right, "model.pt", model)
+    if apart := [step for (step, _), each in home.diary.models.items() if not all(map(each[0].equal, each))]:
+        found.append(f"the peers have different models after round {apart[0]}")
+    return found
+
+
 def _errors(home: Home):
     for process in home.world.processes:
         error = process.error or process.result

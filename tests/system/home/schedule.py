@@ -6,7 +6,7 @@ import contextlib
 import logging
 import tempfile
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from unittest import mock
@@ -31,6 +31,8 @@ METHODS = {
     "short rounds": ob.AddedMoves(seconds=2.0, bits=32, overlap=True),
     "gradients": ob.ASGD(),
 }
+PEERS = {"all-reduce": ob.AllReduce(), "slowmo": ob.SlowMo(period=3), "gossip": ob.PullGossip()}
+OF_PEERS = "cut", "restart", "error", "pause", "leave for good", "host crash", "resume", "power cut"
 EVENTS = (
     "cut", "restart", "error", "memory", "refusal", "bad card", "stand by", "pause", "pause to the end", "leave for good",
     "rollback", "host crash", "resume", "power cut", "takeover",
@@ -69,6 +71,15 @@ class Schedule:
         others = rng.choice([0.0, 10.0]), begun, leftovers, rng.random() < 0.1, rng.choice([5.0, 10.0, 600.0])
         return cls(traits, tuple(events), paces, joins, method, *others, seed)
 
+    @classmethod
+    def drawn_for_peers(cls, seed: int) -> Schedule:
+        """A schedule without a server. Its script has momentum, and keeps no files or other weights of its own."""
+        rng, usual = Random(f"{seed}, peers"), cls.drawn(seed)
+        traits = replace(usual.traits, momentum=0.5, every=False, ema=False, checkpoints=False)
+        events = tuple((at, rng.choice(OF_PEERS), pc) for at, _, pc in usual.events)
+        method = rng.choice([*PEERS, "all-reduce"])
+        return replace(usual, traits=traits, events=events, method=method, begun=0, leftovers=False)
+
 
 class Play:
     """One schedule as it happens."""
@@ -78,7 +89,7 @@ class Play:
         self.world = World(schedule.seed, as_bytes=schedule.in_blocks)
         self.world.latency = 0.1
         config = RunConfig(
-            METHODS[schedule.method],
+            (METHODS | PEERS)[schedule.method],
             timeout=TIMEOUT,
             beat=3.0,
             every=schedule.snapshots,
@@ -255,4 +266,6 @@ def play(schedule: Schedule, log=None) -> list[str]:
         if not played.run():
             return [f"the run has not ended after {played.world.now:.0f} s: {played.home.lines[-2:]}"]
         is_disturbed = bool(schedule.events) or schedule.leftovers
+        if schedule.method in PEERS:
+            return oracle.differences_of_peers(played.home, is_disturbed)
         return oracle.differences(played.home, is_disturbed, played.resumes)

@@ -35,6 +35,7 @@ class Traits:
     ema: bool = False  # whether it validates other weights after each epoch
     checkpoints: bool = False  # whether it saves one after each epoch, and continues from the one that it finds
     dtype: torch.dtype = torch.float32
+    momentum: float = 0.0
 
     @classmethod
     def drawn(cls, rng: Random) -> Traits:
@@ -78,6 +79,7 @@ class Diary:
     files: list[File] = field(default_factory=list)  # in the order in which they were written
     wrong_weights: int = 0  # minibatches of a validation that have seen other weights than the script had loaded
     failures: int = 0  # gradients that were not finite
+    models: dict[tuple, list[torch.Tensor]] = field(default_factory=dict)  # of all-reduce, by round and marks
     progress: Callable[[], int] = lambda: 0
 
 
@@ -127,7 +129,9 @@ class Script:
     def __init__(self, traits, diary, machine, method, rendezvous=None, stop_after=None):
         self.traits, self.diary, self.machine, self.stop_after = traits, diary, machine, stop_after
         self.model = torch.nn.ParameterDict({"w": torch.zeros(MARKS, dtype=traits.dtype)})
-        self.optimizer = (torch.optim.SGD if isinstance(method, ob.ASGD) else Tight)(self.model.parameters(), 1.0)
+        self.optimizer = (torch.optim.SGD if isinstance(method, ob.ASGD) else Tight)(
+            self.model.parameters(), 1.0, traits.momentum
+        )
         self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, traits.rate) if traits.scheduler else None
         self.scaler = torch.amp.GradScaler("cpu", 4.0, enabled=traits.scaler)
         self.checkpoint = machine.folder / "checkpoint.pt"
@@ -184,6 +188,9 @@ class Script:
         except torch.OutOfMemoryError:
             self.optimizer.zero_grad()
             return 0
+        if self.replica.worker.terms.method.has_one_model:
+            w = self.model["w"].detach().clone()
+            self.diary.models.setdefault((self.replica.worker.node.step, marks_of(w)), []).append(w)
         self.scaler.update()
         if self.scheduler is not None:
             self.scheduler.step()

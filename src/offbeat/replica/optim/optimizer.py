@@ -92,7 +92,7 @@ class OptimizerBinding:
         self._is_automatic, self._text = is_automatic, ""  # the ``repr`` of the last method
         self.masters = [MasterWeights(one) for one in self.all_given if may_have_masters(one)]
         """Made before the worker joins, when they still equal the model."""
-        self._dial: Dial | None = None  # None: the method has no rate, or a schedule
+        self.dial: Dial | None = None  # None: the method has no rate, or a schedule
 
     def as_text(self) -> str:
         """See `Hello.optimizer`."""
@@ -123,8 +123,8 @@ class OptimizerBinding:
                     WORKER.warning(self.optional.explain_unused(method, str(error)))
         if math.isnan(self.lr) and (lr := rate_of(method)) is not None:
             self.lr = float(lr(0)) if isinstance(lr, Schedule) else float(lr)
-            self._dial = dial_of(method)
-        return with_fused_rule(method if self._dial is None else with_rate(method, self._dial), self.flat)
+            self.dial = dial_of(method)
+        return with_fused_rule(method if self.dial is None else with_rate(method, self.dial), self.flat)
 
     def _served_by(self, method: Method) -> Rule:
         """The rule by which the server of ``method`` steps. Raises ``ValueError`` unless it is the optimizer's."""
@@ -170,14 +170,14 @@ class OptimizerBinding:
                 f"lr = {lr:g} in param_groups: {type(method).__name__} has no field `lr` that a script or its scheduler "
                 "could set; name its learning rate `lr`, or do not set it in the script"
             )
-        if self._dial is None:
+        if self.dial is None:
             raise ValueError(
                 f"lr = {lr:g} in param_groups: the learning rate of {type(method).__name__} follows its own schedule; "
                 "give the method a constant lr, or do not set it in the script"
             )
         if not 0 <= lr < math.inf:
             raise ValueError(f"lr = {lr} in param_groups: must be a finite number, at least 0")
-        self._dial.value = self.lr = lr
+        self.dial.value = self.lr = lr
         return True
 
     @property

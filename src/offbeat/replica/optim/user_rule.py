@@ -251,7 +251,7 @@ def rule_state(w: Any) -> UserRuleState:
 
 def takes_rule(method: Method) -> bool:
     """Whether the workers of ``method`` take local steps, by a rule that can be replaced."""
-    return local_rule(method) is not None
+    return local_rule(method) is not None or with_rule(method, UserRule()) is not None
 
 
 def with_user_optimizer(

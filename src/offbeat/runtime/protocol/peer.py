@@ -28,12 +28,13 @@ from ...core.loops import Ask, Begin, EndRound, Gradient, Inbox, Loop, Node, Rec
 from ...core.method import Message, Method
 from ...core.periodic import is_timed
 from ...core.rounds import StepTimes
-from ...core.tree import finite
+from ...core.tree import finite, leaves
 from ...kernels.vector import Vector
 from .accounts.minibatches import Lease
 from .accounts.requests import Handback, HostRequest, LeaseRequest, Response
 from .accounts.shared_rates import SharedRates
 from .peers.delivery import Delivery, Identity
+from .peers.lockstep import Lockstep
 from .peers.mailbox import Forms, Mailbox
 from .peers.reduce import IncarnationLost, Reducer
 from .tensors.parcel import Payload
@@ -106,10 +107,12 @@ class PeerMachine:
         x0: Tensor,
         now: float,
         cut: Callable[[Message], Message] | None = None,
+        lockstep: Lockstep | None = None,
     ) -> None:
         self.worker, self.incarnation, self.method, self.cut = welcome.worker, welcome.incarnation, method, cut
         self.device = None if isinstance(x0, Vector) else x0.device  # of the state; None: it is in blocks
-        self.forms = Forms.of(method, x0)
+        self.lockstep = lockstep if method.has_one_model else None
+        self.forms = Forms.of(method, x0, self.lockstep)
         self._effects: list[Effect] = []
         emit = self._effects.append
         self.delivery = Delivery(self.worker, self.incarnation, emit, welcome.timeout)
@@ -406,7 +409,7 @@ class PeerMachine:
             self.newcomers += proceed.newcomers
         newcomers, self.newcomers = self.newcomers, []
         for worker, incarnation in newcomers if self._round_over is None else ():  # else they have another donor
-            self.mailbox.send_first_state(worker, incarnation)
+            self.mailbox.send_first_state(worker, incarnation, self.lockstep)
         self._add_report()
 
     def _leave(self, done: bool) -> Steps[None]:
@@ -448,17 +451,11 @@ class PeerMachine:
             case Inbox():
                 return self.mailbox.take_all()
             case Reduce(msg, members, round):
-                part = msg if self.cut is None else self.cut(msg)
-                self._check_finite(part, "its contribution to an average")
-                mean = yield from self.reducer.mean(part, members, round or 0)
-                self._log_operation("averaged", mean.group, mean.workers)
-                if self.cut is None:
-                    return mean.message
-                self.average_part = mean.message
-                while self._joined_average is None:
-                    yield
-                whole, self._joined_average, self.average_part = self._joined_average, None, None
-                return whole
+                if self.lockstep is None:
+                    return (yield from self._average(msg, members, round))
+                mean, settings = yield from self._average((msg, self.lockstep.settings(leaves(msg)[0])), members, round)
+                self.lockstep.agree(settings)
+                return mean
             case StepFits():
                 self._step_times.add(self.now - self._step_began)
                 rest = self._round_began + (self._round_seconds or 0.0) - self.now
@@ -466,6 +463,20 @@ class PeerMachine:
             case EndRound():
                 return (yield from self._end_round())
         raise TypeError(f"{request!r} cannot be answered")
+
+    def _average(self, msg: Message, members: tuple[int, ...], round: int | None) -> Steps[Message]:
+        """Returns the mean of ``msg`` over the ``members``."""
+        part = msg if self.cut is None else self.cut(msg)
+        self._check_finite(part, "its contribution to an average")
+        mean = yield from self.reducer.mean(part, members, round or 0)
+        self._log_operation("averaged", mean.group, mean.workers)
+        if self.cut is None:
+            return mean.message
+        self.average_part = mean.message
+        while self._joined_average is None:
+            yield
+        whole, self._joined_average, self.average_part = self._joined_average, None, None
+        return whole
 
     def _agreed(self, answer: T) -> Steps[T]:
         """Returns the ``answer`` of the worker's first rank."""
@@ -494,7 +505,7 @@ class PeerMachine:
         return members
 
     def _check_finite(self, msg: Message, name: str) -> None:
-        if msg is not self._known_finite() and not finite(msg):
+        if not finite([t for t in leaves(msg) if t is not self._known_finite()]):
             raise PeerDiverged(f"{name} is not finite")
 
     def _view(self, step: int) -> tuple[int, ...]:

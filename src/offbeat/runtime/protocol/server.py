@@ -227,7 +227,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         return WorkerSession(link, is_local, self.now)
 
     def _prepare_welcome(self, session: WorkerSession, hello: f.Hello) -> dict[str, Any]:
-        method, admission = self.admission.method, self.admission
+        method, admission = self.admission.served, self.admission
         assert isinstance(method, ServerMethod)
         try:
             session.forms = forms(method, admission.fragments(), admission.dtype, hello.description.dtypes)
@@ -570,8 +570,7 @@ class ServerMachine(HostMachine[WorkerSession]):
 
     def _send_reply(self, session: WorkerSession, reply: Message, known: Sequence[int] = ()) -> None:
         """``known``: see `Form.pack`."""
-        method, server = self.admission.method, self.started
-        assert isinstance(method, ServerMethod)
+        method, server = self.started.method, self.started
         lengths = vector_lengths(reply) if method.differences else []
         form = session.reply_form.with_lengths(lengths) if lengths else session.reply_form
         payload, session.point = form.pack(reply, known), None

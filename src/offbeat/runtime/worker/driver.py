@@ -26,6 +26,7 @@ from ..protocol.accounts.done import Tally
 from ..protocol.accounts.minibatches import TASK, Lease, Opening, RunRound, remedy
 from ..protocol.accounts.requests import A, Bulletin, CheckIn, Grant, HostRequest, LeaseRequest
 from ..protocol.accounts.shared_rates import SharedRates, newer
+from ..protocol.peers.lockstep import Lockstep
 from ..protocol.tensors.values import Values
 from ..protocol.wire.frames import Progress
 from .host_link import HostLink
@@ -80,6 +81,8 @@ class Conduct(NamedTuple):
     is_stopped: Callable[[], bool] = lambda: False
     """Returns whether the worker has been asked to stop."""
     system: System = SYSTEM
+    lockstep: Lockstep | None = None
+    """The script's optimizer, for a peer of all-reduce."""
 
 
 class Remarks(NamedTuple):

@@ -98,6 +98,7 @@ class Peer(Driver):
         with self.ranks:
             self._wait(lambda: machine.state == PeerState.COMPUTING)
         self._follow_node()
+        self._adopt_optimizer()
         if isinstance(machine.method, PairGossipMethod):  # other peers visit this one, and wait for its answer
             self.network.hurry()
         self._begin_anew()
@@ -108,6 +109,13 @@ class Peer(Driver):
         )
         self.joins += 1
         self._phase_start = self.now()
+
+    def _adopt_optimizer(self) -> None:
+        """Take the donor's optimizer state. A run that goes on from its checkpoint has none, so no peer may keep one."""
+        mailbox, lockstep = self.machine.mailbox, self.machine.lockstep
+        if lockstep is not None and (mailbox.optimizer_state is not None or self.joins):
+            lockstep.adopt(mailbox.optimizer_state)
+        mailbox.optimizer_state = None
 
     def _follow_node(self) -> None:
         """Take over the node with which the machine has begun. Raises `LinkLost` unless all ranks are in one round."""
@@ -151,7 +159,9 @@ class Peer(Driver):
                 if welcome.relay:
                     self.listener.close()
                 self.actor.coordinator = host.address
-                self.actor.machine = PeerMachine(host.link, welcome, method, x0, self.network.now(), cut)
+                self.actor.machine = PeerMachine(
+                    host.link, welcome, method, x0, self.network.now(), cut, self.conduct.lockstep
+                )
                 self.machine.reducer.backend_device = self.model.device
                 self.machine.reducer.narrow = str(torch.bfloat16) in hello.description.dtypes
                 host.hand_over(self.actor)
@@ -231,6 +241,8 @@ class Peer(Driver):
         self.span_minibatches += len(self.book.stepped)
         g = self._finite_or_zero(g, is_finite)
         machine, self.request = self.machine, spent(self.request)
+        if machine.lockstep is not None:
+            machine.lockstep.begin_step()
         try:
             with self.ranks:
                 if isinstance(g, Vector) and isinstance(machine.method, PeriodicMethod):
@@ -244,6 +256,9 @@ class Peer(Driver):
             self._share_leases()
         except LinkLost as lost:
             self._rejoin(lost)
+        finally:
+            if machine.lockstep is not None:
+                machine.lockstep.end_step()
         self._begin_gradient()
 
     def _send_requested_model(self) -> None:

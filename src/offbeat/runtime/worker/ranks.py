@@ -76,7 +76,7 @@ class RankGroup:
         """This rank's part of a message that all ranks have."""
         if self.size == 1:
             return message
-        return rebuild(message, [t[self.part(len(t))] if t.dim() else t for t in leaves(message)])
+        return rebuild(message, [t[self.part(len(t))] if t.dim() == 1 else t for t in leaves(message)])
 
     def join(self, message: Message, parameters: int) -> Message:
         """The whole message, of which each rank passes its part. Its vectors have ``parameters`` elements."""
@@ -89,7 +89,7 @@ class RankGroup:
             return message
 
         def whole(t: Tensor) -> Tensor:
-            if t.dim():
+            if t.dim() == 1:
                 return unite(self._gathered(t, lengths)) if self.whole else t
             number = t.detach().clone().to(self.device)
             dist.broadcast(number, group_src=0, group=self.group)

@@ -19,6 +19,7 @@ from ..wire import frames as f
 from ..wire.events import Effect, Link, Received, Steps, Store, Transmit
 from ..wire.form import Form
 from .delivery import Delivery, Identity, PendingFrame, RemotePeer
+from .lockstep import Lockstep
 from .reduce import Reducer
 
 Offer = f.PeerMessage | f.FirstState | f.Inherit | f.PeerVisit
@@ -27,6 +28,8 @@ MAX_INBOX = 4
 """Pushed messages of one peer that may wait to be used. Further ones are declined and return to their sender."""
 MAX_EARLY = 64
 """Frames of one connection that may wait for the `PeerList` or `Donor` that they depend on."""
+MAX_SLOTS, MAX_FRAMING = 32, 1 << 26
+"""An optimizer's state may be `MAX_SLOTS` times as large as the method's, and `MAX_FRAMING` bytes more."""
 
 
 class Forms(NamedTuple):
@@ -39,13 +42,15 @@ class Forms(NamedTuple):
     """The most bytes that are averaged at once."""
 
     @classmethod
-    def of(cls, method: Method, x: Tensor) -> Forms:
+    def of(cls, method: Method, x: Tensor, lockstep: Lockstep | None = None) -> Forms:
         """The forms for a method and a model like ``x`` [d]."""
         x = Vector.full(len(x), 0.0, x.dtype) if is_large(len(x)) else torch.zeros(len(x), dtype=x.dtype)
         inner, state = method, method.init(x)
         w, average = state, 0
         while isinstance(inner, PeriodicMethod):
             contribution = inner.contribute(w)
+            if lockstep is not None:
+                contribution = contribution, lockstep.settings(x)
             average = max(average, 0 if contribution is None else Form.of(contribution).bytes)
             if not isinstance(inner, OuterMethod):
                 break
@@ -60,6 +65,11 @@ class Forms(NamedTuple):
             message = inner.offer(w)
             answer = inner.meet(w, message)[1]
         return cls(Form.of(message), Form.of(answer), Form.of(state), average)
+
+    def of_first_state(self, frame: f.FirstState) -> Form:
+        """The form of the frame's payload: the method's state, and the bytes of the optimizer's if there are any."""
+        extra = [torch.empty(frame.optimizer, dtype=torch.uint8, device="meta")] if frame.optimizer else []
+        return Form((self.state.like, *extra))
 
 
 class InboxEntry(NamedTuple):
@@ -96,6 +106,7 @@ class Mailbox:
         self.node: Node  # once it `has_begun`
         self.has_begun = False
         self.first_state: tuple[Any, int] | None = None  # the method's first state, and the round in which it begins
+        self.optimizer_state: Tensor | None = None  # the `Lockstep.state` that has come with it from a donor
         self.donor: Identity | None = None  # the peer that sends that state: worker and incarnation
         self.donor_lost = False  # whether the donor has left, and the coordinator has not named another one
         self.inbox: list[InboxEntry] = []
@@ -124,8 +135,8 @@ class Mailbox:
                 return self.forms.message.bytes
             case f.Answer() if visits:
                 return self.forms.answer.bytes
-            case f.FirstState():
-                return self.forms.state.bytes
+            case f.FirstState() if frame.optimizer <= MAX_SLOTS * self.forms.state.bytes + MAX_FRAMING:
+                return self.forms.of_first_state(frame).bytes
             case f.Inherit() if isinstance(self.method, GossipMethod):
                 return self.forms.state.bytes
             case f.AveragePart() | f.Mean():
@@ -206,7 +217,9 @@ class Mailbox:
             else:
                 self._emit(Transmit(link, answer))
             return
-        form = self.forms.state if isinstance(frame, f.FirstState | f.Inherit) else self.forms.message
+        form = self.forms.state if isinstance(frame, f.Inherit) else self.forms.message
+        if isinstance(frame, f.FirstState):
+            form = self.forms.of_first_state(frame)
         message = form.unpack(payload, self.device)
         if not finite(message):
             raise f.Corrupt(f"worker {sender[0]} sent numbers that are not finite")
@@ -216,7 +229,8 @@ class Mailbox:
                 if self.first_state is not None or sender != self.donor:  # it has another state, or another donor
                     answer = f.Declined(number)
                 else:
-                    self.first_state = message, step
+                    self.first_state = message[0], step
+                    self.optimizer_state = message[1] if frame.optimizer else torch.empty(0, dtype=torch.uint8)
                     self._log_operation("born", key)
             case f.Inherit() if self.has_begun and not self.closing:
                 assert isinstance(self.method, GossipMethod)
@@ -332,7 +346,7 @@ class Mailbox:
         remote = self.delivery.alive.get(source)
         return remote is not None and remote.info.status == "in" and (round is None or remote.info.first_round <= round)
 
-    def send_first_state(self, worker: int, incarnation: int) -> None:
+    def send_first_state(self, worker: int, incarnation: int, lockstep: Lockstep | None) -> None:
         """Send a newcomer its first state.
 
         If the newcomer has left or has another state already, what this peer gave away returns to its own state.
@@ -344,9 +358,10 @@ class Mailbox:
         gave_away = not self.has_rounds and self.node.state is not before  # else nothing has to return
         number = self._next_number()
         self._log_operation("welcomed", number)
-        self._deliver(
-            worker, f.FirstState(number, self.node.step), self.forms.state, state, state if gave_away else None
-        )
+        optimizer = () if lockstep is None else lockstep.state()
+        frame = f.FirstState(number, self.node.step, len(optimizer))
+        message = (state, optimizer) if frame.optimizer else (state,)
+        self._deliver(worker, frame, self.forms.of_first_state(frame), message, state if gave_away else None)
 
     def hand_over(self) -> Steps[None]:
         """Merge unused messages into the state, and hand it over to the first peer that accepts it.

@@ -196,7 +196,7 @@ class Reducer:
         means = {}
         for dtype, tensors in by_dtype.items():
             flat = torch.cat([t.flatten() for t in tensors]) if len(tensors) > 1 else tensors[0].flatten()
-            flat = yield from self._vector_mean(flat, group, any(t.dim() for t in tensors))
+            flat = yield from self._vector_mean(flat, group, any(t.dim() == 1 for t in tensors))
             means[dtype] = iter(torch.split(flat, [t.numel() for t in tensors]) if len(tensors) > 1 else (flat,))
         results = (
             large[k] if k in large else next(means[t.dtype]).view(t.shape) for k, t in enumerate(leaves(message))

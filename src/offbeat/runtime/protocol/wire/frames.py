@@ -558,6 +558,8 @@ class FirstState(Frame, tag=35):
     number: Count
     step: Count
     """The newcomer's first step."""
+    optimizer: Count = 0
+    """The bytes of `Lockstep.state`, which follow the method's state in the payload."""
 
 
 class Inherit(Frame, tag=36):

@@ -1,0 +1,38 @@
+"""Loads a state into an optimizer, without changing the settings that its script has given it."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+from torch import Tensor
+
+SETTINGS = {"params", "param_names", "lr", "initial_lr", "momentum", "betas", "weight_decay"}
+"""Entries of a parameter group that belong to the script, even if they change: its schedulers set them."""
+
+
+def counting_entries(group: dict[str, Any]) -> dict[str, Any]:
+    """The entries of a parameter group in which an optimizer may count, as Prodigy does."""
+    return {key: copy.deepcopy(value) for key, value in group.items() if key not in SETTINGS}
+
+
+def load_state(optimizer: Any, saved: dict[str, Any], first_groups: list[dict[str, Any]]) -> None:
+    """``load_state_dict``, except that the groups stay the script's. Of their entries, only those are restored that had
+    changed since they were the ``first_groups``."""
+    groups = optimizer.param_groups
+    own = [dict(group) for group in groups]
+    # these two decide the device on which torch puts the step counts, and the script may have a GPU now
+    kernels = [{key: group[key] for key in ("fused", "capturable") if key in group} for group in groups]
+    if len(saved.get("param_groups", ())) == len(groups):
+        saved = saved | {"param_groups": [a | b for a, b in zip(saved["param_groups"], kernels, strict=True)]}
+    optimizer.load_state_dict(saved)
+    for group, before, loaded, first in zip(groups, own, optimizer.param_groups, first_groups, strict=True):
+        counted = {key: value for key, value in counting_entries(loaded).items() if repr(value) != repr(first.get(key))}
+        group.update(before | counted)
+    optimizer.param_groups = groups
+    parameters = [p for group in groups for p in group["params"]]
+    for number, state in saved.get("state", {}).items():  # torch casts them to the dtype of their parameter
+        for key, value in state.items() if isinstance(number, int) and isinstance(state, dict) else ():
+            loaded = optimizer.state[parameters[number]].get(key)
+            if isinstance(value, Tensor) and isinstance(loaded, Tensor) and loaded.dtype != value.dtype:
+                optimizer.state[parameters[number]][key] = value.to(loaded.device)
