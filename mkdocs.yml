@@ -77,6 +77,7 @@ nav:
       - guide/environment.md
       - watching.md
       - guide/simulate.md
+      - guide/compare.md
       - guide/own-method.md
       - predict.md
       - troubleshooting.md

@@ -252,12 +252,13 @@ def test_every_gradient_of_the_recurrent_recipe_is_clipped() -> None:
 def test_the_evidence_page_matches_the_stored_findings() -> None:
     from docs import evidence
 
-    stored = {path: path.read_text("utf-8") for path in evidence.RESULTS.glob("*.md")}
-    assert stored == evidence.pages(), "run python -m docs.evidence"
-    verdicts = evidence.PAGE.read_text("utf-8")
-    for path in stored:
-        assert f"](evidence/{path.name})" in verdicts
-        assert f"](images/evidence-{path.stem}.png)" in verdicts
+    papers = (evidence.DOCS / "papers").glob("*.md")
+    paths = [*evidence.RESULTS.glob("*.md"), *(p for p in papers if "there is no verdict" not in p.read_text("utf-8"))]
+    assert {path: path.read_text("utf-8") for path in paths} == evidence.pages(), "run python -m docs.evidence"
+    for path in evidence.RESULTS.glob("*.md"):
+        text = evidence.home_of(path).read_text("utf-8")
+        assert f"evidence/{path.name})" in text
+        assert f"images/evidence-{path.stem}.png)" in text
 
 
 def test_dana_learns_but_momentum_at_the_server_fails() -> None:
@@ -291,14 +292,3 @@ def test_a_study_runs_on_the_device_that_is_named(
     assert len(list((tmp_path / "results").iterdir())) == 2 * 8
     assert main([*command, "cuda:99"]) == 2
     assert "choose one that this machine has" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("paper", ["dana", "gem", "slowmo", "jin"])
-def test_the_page_of_a_paper_names_the_commits_of_its_results(paper: str) -> None:
-    from docs import evidence
-
-    page = (evidence.DOCS / "papers" / f"{paper}.md").read_text("utf-8")
-    results = [evidence.RESULTS / f"{name}.json" for name in re.findall(r"\(\.\./evidence/([\w-]+)\.md\)", page)]
-    commits = {json.loads(path.read_text("utf-8"))["versions"]["commit"] for path in results}
-    assert commits
-    assert set(re.findall(r"commit (\w+)", page)) == commits
