@@ -11,6 +11,7 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.core.periodic import PeriodicMethod
+from offbeat.core.rates import with_rule
 from offbeat.replica.optim.user_rule import _passes_gradient, takes_rule
 
 m = ob.methods
@@ -29,7 +30,7 @@ METHODS = [
 def test_declarations_are_true(method: ob.Method) -> None:
     x = torch.ones(24)
     if takes_rule(method):
-        assert method.passes_gradient == _passes_gradient(method)
+        assert with_rule(method, ob.SGD()).passes_gradient == _passes_gradient(method)
     if isinstance(method, PeriodicMethod):
         members = tuple(range(8))
         averages = method.contribute(method.init(x)) is not None and method.group(0, members) == members

@@ -127,7 +127,7 @@ def test_the_methods_that_declare_in_place_are_those_that_can_step_so() -> None:
                 w = spoiled.local(rebuild(w, [t.clone() for t in leaves(w)]), torch.ones(8))
                 if isinstance(spoiled, ob.methods.AllReduce):
                     w = spoiled.absorb(w, spoiled.contribute(w))
-            assert finite(w) == method.in_place, method
+            assert finite(w) == spoiled.in_place, method
 
 
 def test_an_optimizer_that_cannot_take_the_steps_is_refused() -> None:

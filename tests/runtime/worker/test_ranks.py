@@ -154,6 +154,7 @@ CASES += [("DDP", f"ob.methods.Rounded({LOSSLESS.format('ob.ASGD(0.05)')})", "no
 SUMS = "ob.DanaZero(0.05, correction=ob.methods.GlobalGapPenalty())"  # its look-ahead is a gap even for one worker
 CASES += [(wrapper, method, "none") for wrapper in ("DDP", "FSDP2") for method in (SUMS, LOSSLESS.format(SUMS))]
 CASES += [("DDP", f"ob.methods.Overlap({SUMS})", "none")]
+CASES += [("FSDP2", "ob.AllReduce()", "AdamW")]
 IN_BLOCKS = [
     ("DDP", LOSSLESS.format(STREAMING), "AdamW"),
     ("DDP", DECOUPLED, "none"),
@@ -213,7 +214,7 @@ KILLED += [
 ]
 KILLED += [(wrapper, STREAMING, "") for wrapper in ("DDP", "FSDP2")]
 KILLED += [("DDP", "ob.methods.Compressed(ob.DecoupledDiLoCo(ob.SGD(0.02), period=4, fragments=4, quorum=2))", "")]
-KILLED += [("DDP", SUMS, "")]
+KILLED += [("DDP", SUMS, ""), ("DDP", "ob.AllReduce()", "")]
 
 
 @pytest.mark.parametrize(("wrapper", "method", "backend"), matrix_except(KILLED, KILLED[0], KILLED[4]))

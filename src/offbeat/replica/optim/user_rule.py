@@ -262,6 +262,7 @@ def with_user_optimizer(
     The method `takes_rule`. Raises ``ValueError`` if the optimizer has other parameters than the model.
     """
     require_parameters(optimizer, flat.tensors)
+    method = with_rule(method, UserRule()) or method  # it may be another one: see `Method.for_rule`
     rule = UserRule(
         optimizer=optimizer,
         flat=flat,

@@ -112,7 +112,7 @@ def test_all_reduce_fails_if_the_optimizers_of_its_peers_take_different_steps(cl
     def prepare(replica):
         def step(_):
             replica.step()
-            replica.param_groups[0]["weight_decay"] = 1.0 * differs * replica.id  # at the start it would be corrected
+            replica.param_groups[0]["maximize"] = differs and replica.id == 1  # rates and decays would be averaged
 
         return step
 
