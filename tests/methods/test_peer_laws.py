@@ -22,6 +22,7 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.core.loops import Ask, Begin, Gradient, Inbox, Node, Recv, Reduce, Send, loop
+from offbeat.core.old_names import with_earlier_defaults
 from offbeat.core.periodic import OuterMethod
 from offbeat.core.seeds import derive
 from offbeat.core.topology import (
@@ -383,7 +384,8 @@ def test_a_newcomer_steps_like_the_others_if_buffers_are_averaged() -> None:
 
 
 def test_only_slowmo_resets_buffers_by_default() -> None:
-    assert SlowMo().buffering == "reset"
+    assert SlowMo().resets_slots
+    assert with_earlier_defaults(repr(SlowMo())) == repr(SlowMo(buffering="reset"))  # as stored runs have it
     assert {LocalSGD().buffering, DiLoCo().buffering, BMUF().buffering} == {"maintain"}
 
 

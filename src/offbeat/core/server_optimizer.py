@@ -231,7 +231,10 @@ def with_server_rule(method: M, rule: Rule) -> M:
             return replace(method, **{f.name: rule})
         if isinstance(part, Method) and not isinstance(method, GradientServer):
             return replace(method, **{f.name: with_server_rule(part, rule)})
-    if not only_sends_gradients(method.for_optimizer(grouped(rule)) if isinstance(method, Master) else method):
+    runs: Method = method
+    if isinstance(method, Master) and "for_optimizer" in vars(type(method)):  # a subclass may have other equations
+        runs = method.for_optimizer(grouped(rule))
+    if not only_sends_gradients(runs):
         raise ValueError(
             f"{type(method).__name__} has its own update rule at the workers and takes no optimizer: take "
             "DanaGA or GapAware, whose servers use its settings, or LocalSGD, whose workers step with it. EASGD "

@@ -117,7 +117,7 @@ class DanaSlim(Master):
 
     def for_optimizer(self, rule: Grouped) -> GradientServer:
         super().for_optimizer(rule)
-        return DanaZero(correction=self.correction) if type(self) is DanaSlim else self
+        return DanaZero(correction=self.correction)
 
     def caveat(self, rule: Rule) -> str:
         return (
