@@ -56,4 +56,4 @@ def show(name: str, value: float, spread: float | None = None) -> str:
     if not math.isfinite(value):
         return "-" if math.isnan(value) else f"{value:g}"
     text = f"{value:,.0f}" if 100 <= abs(value) < 1e9 else f"{value:.3g}"
-    return text if spread is None else f"{text} ± {spread:.1g}"
+    return text if spread is None else f"{text} ± {float(f'{spread:.1g}'):,g}"
