@@ -36,7 +36,7 @@ BASES: dict[str, tuple[Local | SGP, int, float]] = {
 """Each inner method, the paper's period for it, and the learning rate at which its searches begin."""
 SPECIAL: dict[str, Method] = {
     "BMUF": BMUF(Local(SGD()), block_momentum=BETA),
-    "SlowMo on plain SGD": SlowMo(Local(SGD()), beta=BETA),
+    "SlowMo on plain SGD": SlowMo(Local(SGD()), beta=BETA, buffering="reset"),
 }
 """Two methods that should be equal at a constant learning rate."""
 MESSAGE = 0.3
