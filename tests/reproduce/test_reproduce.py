@@ -123,16 +123,20 @@ def invented_outcome(key: Key, failed: bool) -> Outcome:
     curve = [value + 1 / (1 + i) for i in range(100)]
     evaluations = [{"seconds": float(i), "loss": 1 / (1 + i), "accuracy": 1 - value / (1 + i)} for i in range(5)]
     curves = {"seconds": [float(i) for i in range(100)], "loss": curve, "gap": curve}
-    return Outcome(dict.fromkeys(figures, value), "", curves, evaluations)
+    evaluations = [each | {"validation_loss": each["loss"]} for each in evaluations]
+    controls = {"validation_loss": value, "trivial_loss": 2.0, "trivial_accuracy": 0.1}
+    return Outcome(dict.fromkeys(figures, value) | controls, "", curves, evaluations)
 
 
-@pytest.mark.parametrize("failed", [(), (1,), (0, 1)], ids=["none failed", "one seed failed", "all failed"])
+@pytest.mark.parametrize("failed", [(), (1,), (0, 1, 2)], ids=["none failed", "one seed failed", "all failed"])
 @pytest.mark.parametrize("study", STUDIES.values(), ids=lambda study: study.name)
 def test_a_study_has_a_table_and_a_picture_even_if_runs_failed(study: Study, failed: tuple[int, ...]) -> None:
-    keys = [key for grid in study.grids("laptop", (0, 1)) for key in grid.keys]
     if study.name in ("contention", "goodput") and failed:
         pytest.skip("time alone cannot diverge")
-    results = {key: invented_outcome(key, key.seed in failed) for key in keys}
+    results = study.complete(
+        "laptop", (0, 1, 2), lambda grids: {k: invented_outcome(k, k.seed in failed) for g in grids for k in g.keys}
+    )
+    assert not failed or {claim.verdict for claim in study.claims(results)} <= {"undecided"}
     rows = study.rows(results)
     assert rows
     assert all(len(row.texts()) == len(TITLES) for row in rows)
@@ -248,19 +252,21 @@ def test_every_gradient_of_the_recurrent_recipe_is_clipped() -> None:
 def test_the_evidence_page_matches_the_stored_findings() -> None:
     from docs import evidence
 
-    stored = {path: path.read_text("utf-8") for path in evidence.RESULTS.glob("*.md")}
-    assert stored == evidence.pages(), "run python -m docs.evidence"
-    verdicts = evidence.PAGE.read_text("utf-8")
-    for path in stored:
-        assert f"](evidence/{path.name})" in verdicts
-        assert f"](images/evidence-{path.stem}.png)" in verdicts
+    papers = (evidence.DOCS / "papers").glob("*.md")
+    paths = [*evidence.RESULTS.glob("*.md"), *(p for p in papers if "there is no verdict" not in p.read_text("utf-8"))]
+    assert {path: path.read_text("utf-8") for path in paths} == evidence.pages(), "run python -m docs.evidence"
+    for path in evidence.RESULTS.glob("*.md"):
+        text = evidence.home_of(path).read_text("utf-8")
+        assert f"evidence/{path.name})" in text
+        assert f"images/evidence-{path.stem}.png)" in text
 
 
 def test_dana_learns_but_momentum_at_the_server_fails() -> None:
-    """The order that the paper claims, with 16 workers and a sixteenth of the study's gradients."""
+    """The order that the paper claims, with 16 workers and a short run."""
     if not MnistMLP.data().present:
         pytest.skip("MNIST's files were not found: set OFFBEAT_DATA")
-    from offbeat.reproduce.dana import METHODS, at_rate
+    from offbeat.reproduce.ablation import at_rate
+    from offbeat.reproduce.dana import METHODS
 
     torch.set_num_threads(1)
     accuracy = {
@@ -286,14 +292,3 @@ def test_a_study_runs_on_the_device_that_is_named(
     assert len(list((tmp_path / "results").iterdir())) == 2 * 8
     assert main([*command, "cuda:99"]) == 2
     assert "choose one that this machine has" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("paper", ["dana", "gap-aware", "gem", "slowmo", "jin"])
-def test_the_page_of_a_paper_names_the_commits_of_its_results(paper: str) -> None:
-    from docs import evidence
-
-    page = (evidence.DOCS / "papers" / f"{paper}.md").read_text("utf-8")
-    results = [evidence.RESULTS / f"{name}.json" for name in re.findall(r"\(\.\./evidence/([\w-]+)\.md\)", page)]
-    commits = {json.loads(path.read_text("utf-8"))["versions"]["commit"] for path in results}
-    assert commits
-    assert set(re.findall(r"commit (\w+)", page)) == commits

@@ -251,7 +251,7 @@ def rule_state(w: Any) -> UserRuleState:
 
 def takes_rule(method: Method) -> bool:
     """Whether the workers of ``method`` take local steps, by a rule that can be replaced."""
-    return local_rule(method) is not None
+    return local_rule(method) is not None or with_rule(method, UserRule()) is not None
 
 
 def with_user_optimizer(
@@ -262,6 +262,7 @@ def with_user_optimizer(
     The method `takes_rule`. Raises ``ValueError`` if the optimizer has other parameters than the model.
     """
     require_parameters(optimizer, flat.tensors)
+    method = with_rule(method, UserRule()) or method  # it may be another one: see `Method.for_rule`
     rule = UserRule(
         optimizer=optimizer,
         flat=flat,
