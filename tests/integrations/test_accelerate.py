@@ -181,7 +181,7 @@ def other_worker(run, worker, stop):
             other = ob.Replica(model := net(), rendezvous=run.rendezvous(worker))
             for epoch in range(math.ceil(stop / 4)):
                 for step in Steps(Harness(other), DataLoader(X, 2), epoch, 3, PassPlan(stop=stop)):
-                    loss_of(model, step[0]).backward()
+                    loss_of(model, step.all[0]).backward()
                     other.step()
             other.leave()
 

@@ -381,7 +381,7 @@ def test_a_slow_worker_0_evaluates_and_saves_the_result(name: str, serve: Serve,
     def overtake() -> None:
         other = ob.Replica(model, rendezvous=run.rendezvous(1))
         for step in Steps(Harness(other), loader, 0, 2, PassPlan(stop=10)):
-            model(**step[0])["loss"].backward()
+            model(**step.all[0])["loss"].backward()
             other.step()
         other.leave()
 
@@ -407,7 +407,7 @@ def test_logs_and_checkpoints_are_those_of_the_run(serve: Serve, tmp_path: Path)
         other = ob.Replica(model, rendezvous=run.rendezvous(1))
         steps = Steps(Harness(other), loader, 0, 1, PassPlan(stop=22))
         for step in islice(steps, 13):
-            model(**step[0])["loss"].backward()
+            model(**step.all[0])["loss"].backward()
             other.worker.report.work.append((7.0, 0.0))
             other.step(100.0)
         steps.close()
@@ -447,7 +447,7 @@ def test_a_worker_0_that_comes_after_the_last_step_logs_and_saves_the_end(serve:
     begin_and_go(run, Net(), ours.get_train_dataloader(), 2, 12)
     with ob.Replica(model, rendezvous=run.rendezvous(1)) as other:
         for step in Steps(Harness(other), ours.get_train_dataloader(), 0, 2, PassPlan(stop=12)):
-            model(**step[0])["loss"].backward()
+            model(**step.all[0])["loss"].backward()
             other.step(3.0)
     assert distribute(ours, rendezvous=run.rendezvous(0)).train().training_loss == 3.0
     assert [(line["step"], line["loss"]) for line in figures(ours) if "loss" in line] == [(4, 3.0), (8, 3.0), (12, 3.0)]
@@ -487,7 +487,7 @@ def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serv
         other = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.01), rendezvous=run.rendezvous(1))
         for epoch in range(8):
             for step in Steps(Harness(other), loader, epoch, 2, PassPlan()):
-                model(**step[0])["loss"].backward()
+                model(**step.all[0])["loss"].backward()
                 time.sleep(0.02)
                 other.step()
         other.leave()

@@ -188,7 +188,7 @@ def test_missed_checkpoints_are_named_and_not_written(clock: Clock, tmp_path: Pa
         other = ob.Replica(model := Net(), rendezvous=run.rendezvous(1))
         steps = Steps(Harness(other), trainer(out, **USUAL | args).get_train_dataloader(), 0, 1, PassPlan(stop=100))
         for step in islice(steps, 72):
-            model(**step[0])["loss"].backward()
+            model(**step.all[0])["loss"].backward()
             other.step()
         steps.close()
         other.leave(done=False)

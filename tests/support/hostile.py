@@ -36,6 +36,7 @@ EXAMPLES = (
     f.AskRelay(0, "it", 1, 1), f.Call(1, 1), f.TakeCall(0, "it", 1, 1), f.Relayed(),
     f.Guest("pc", 1, Program("1.0", "train.py", "digest", options_of(["--lr", "1"]))), f.News("pc", 1, 30.0, "{}"), f.AskResult(0),
     f.ResultPart(b"part"), f.SetValues(True), f.Outline(b"entries", 1),
+    f.HelperJoined(1, False), f.HelperLeft(1), f.Jobs({}, False), f.JobDone(1, True, 0.1), f.JobDropped(1, 1),
 )  # fmt: skip
 """One valid frame of each kind."""
 assert [type(frame) for frame in EXAMPLES] == list(f.KINDS)

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.harness import Harness
-from ..replica.sharing.micro_batches import MicroBatches
 
 IRREGULAR = "the script does not call accelerator.backward once for each micro-batch, inside of accelerator.accumulate"
 OWN_LOSS = (

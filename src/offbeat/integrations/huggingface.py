@@ -29,11 +29,11 @@ from .._base.json import dumps, dumps_note
 from ..core.method import Method
 from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
+from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.data.sources import inner_loader
 from ..replica.first import main_process_first
 from ..replica.joining import ONE_MODEL
 from ..replica.replica import Replica
-from ..replica.sharing.micro_batches import MicroBatches
 from ..runtime.rendezvous import Rendezvous
 from .huggingface_checkpoints import (
     RunCheckpoints,

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..replica.sharing.micro_batches import MicroBatches
+from ..replica.data.sharing.micro_batches import MicroBatches
 
 LOSS, TOKENS, METRIC = "loss", "tokens", "metric "
 """The names of the records of a micro-batch. The last is a prefix."""

@@ -17,9 +17,9 @@ from torch import Tensor
 
 from ..replica.data.following import advance
 from ..replica.data.passes import PassPlan
+from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.harness import Harness
 from ..replica.result import Result
-from ..replica.sharing.micro_batches import MicroBatches
 from .lightning_callbacks import CallbackStates
 from .trainers import Steps, extend, run_identity
 

@@ -15,10 +15,10 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ..replica.data.passes import PassPlan
+from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.harness import Harness
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
-from ..replica.sharing.micro_batches import MicroBatches
 
 T = TypeVar("T")
 DATA_STATE = "offbeat_data_state.json"

@@ -13,7 +13,7 @@ import torch
 from ..auto.choice import Automatic
 from ..auto.sharing.choice import pays
 from ..auto.sharing.codings import codings
-from ..auto.sharing.plan import Speed, shared_speedup
+from ..auto.sharing.plan import WorkerSpeed, shared_speedup
 from ..core.descent import SGD, Adam, Rule
 from ..core.method import Local
 from ..core.problem import Problem
@@ -93,7 +93,7 @@ def estimated_sharing(fit: Fit, micro_batches: int, workers: int, preset: Preset
     network = machines_like(fit, workers, preset).network
     wire = codings(fit.parameters, torch.float32)[-1].bytes / network.bandwidth
     pace, sizes = fit.alone / micro_batches, [1.0] * micro_batches
-    speeds = dict(enumerate([Speed(pace), *[Speed(pace, 2 * network.latency, wire)] * (workers - 1)]))
+    speeds = dict(enumerate([WorkerSpeed(pace), *[WorkerSpeed(pace, 2 * network.latency, wire)] * (workers - 1)]))
     return shared_speedup(sizes, speeds), pays(sizes, speeds)
 
 

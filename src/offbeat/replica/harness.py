@@ -17,8 +17,8 @@ from ..runtime.protocol.accounts.requests import AskTally
 from .data.passes import PassPlan
 from .data.schedulers import StepsDue
 from .data.shard import Shard
+from .data.sharing.micro_batches import MicroBatches
 from .replica import Replica
-from .sharing.micro_batches import MicroBatches
 
 
 class Harness:

@@ -39,6 +39,7 @@ from .data.reduction import Reduction, reduce
 from .data.schedulers import Schedulers, checked
 from .data.settings import RunSettings
 from .data.shard import Shard
+from .data.sharing.steps import SharedSteps
 from .data.skips import Skips
 from .departure import Departure
 from .edits import ParameterGuard, StepMonitor
@@ -61,7 +62,6 @@ from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradient
 from .optim.scaling import ScalerReader
 from .prepared import EACH_IS_MAIN, is_prepared, require_step
 from .result import Result
-from .sharing.steps import SharedSteps
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
 

@@ -44,7 +44,7 @@ def shareable(method: Method, problem: Problem, wish: Wish) -> Accumulated | Non
     return accumulated
 
 
-class Stage(NamedTuple):
+class JobStage(NamedTuple):
     """What shared steps need of their simulation."""
 
     problem: Accumulated
@@ -59,19 +59,19 @@ class Stage(NamedTuple):
 
 
 @dataclass(eq=False)
-class Follower:
+class SimulatedHelper:
     """A helper's copy of the server's model."""
 
     version: int
     x: Tensor
 
 
-class SharedSteps:
+class SharedStepsEngine:
     """The steps of the ``main`` worker, which alone has joined the ``server``, with these first ``helpers``."""
 
-    def __init__(self, stage: Stage, server: ParameterServer, main: SimulatedWorker, helpers: Iterable[int]) -> None:
+    def __init__(self, stage: JobStage, server: ParameterServer, main: SimulatedWorker, helpers: Iterable[int]) -> None:
         self.main = main
-        self.helpers: dict[int, Follower] = {}
+        self.helpers: dict[int, SimulatedHelper] = {}
         self._stage = stage
         self._server = server
         self._clock = stage.transport.clock
@@ -90,7 +90,7 @@ class SharedSteps:
         self._clock.at(self._clock.now, 1, self._begin_step)
 
     def join(self, worker: int) -> None:
-        self.helpers[worker] = Follower(0, self._first)
+        self.helpers[worker] = SimulatedHelper(0, self._first)
         self._dealer.join(worker, is_near=False)
 
     def leave(self, worker: int) -> None:

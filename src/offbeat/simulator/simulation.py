@@ -65,7 +65,7 @@ from .recorder import Recorder
 from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
-from .shared_steps import SharedSteps, Stage, shareable
+from .shared_steps import JobStage, SharedStepsEngine, shareable
 from .speedup import Alone, Speedup, fastest_step, recipe_of, speedup_at, stretched
 from .timed_rounds import TimedRounds
 from .timing_only import run_server, stand_in, timing_only
@@ -216,7 +216,7 @@ class Simulation:
             refuse(cluster, field, changes, f"{method.name!r} sends no messages, so no worker can join or leave")
         self.is_sharing_forced = checked_wish("share_steps", share_steps) == "always"
         self.accumulated = shareable(method, problem, share_steps) if changes or cluster.workers > 1 else None
-        self.shared: SharedSteps | None = None  # while the workers share their steps
+        self.shared: SharedStepsEngine | None = None  # while the workers share their steps
         size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
         problem = problem if size else widened(problem)
         self.problem, self.cluster, self.gradients, self.seed = problem, cluster, gradients, seed
@@ -407,7 +407,7 @@ class Simulation:
         assert isinstance(self.population, ServerPopulation)
         node = Node(MAIN, self.method)
         self.population.begin([node])
-        stage = Stage(
+        stage = JobStage(
             self.accumulated,
             self.gradients,
             self.is_sharing_forced,
@@ -418,7 +418,7 @@ class Simulation:
             self._record_shared,
             self._take_whole_steps,
         )
-        self.shared = SharedSteps(stage, self.population.server, self._new_worker(node), helpers)
+        self.shared = SharedStepsEngine(stage, self.population.server, self._new_worker(node), helpers)
 
     def _record_shared(self, main: SimulatedWorker, computed: Computed, g: Tensor) -> bool:
         self.steps[MAIN] = main.steps
@@ -437,7 +437,7 @@ class Simulation:
             self.clock.at(event.at, 0, self._on_member, event)
         return True
 
-    def _on_helper(self, shared: SharedSteps, event: MemberEvent) -> None:
+    def _on_helper(self, shared: SharedStepsEngine, event: MemberEvent) -> None:
         what = {Join: "joined", Leave: "left", Crash: "crashed"}[type(event)]
         self.trace.note(Incident(self.clock.now, event.worker, what))
         (shared.join if isinstance(event, Join) else shared.leave)(event.worker)

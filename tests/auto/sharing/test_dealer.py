@@ -8,7 +8,7 @@ import torch
 
 from offbeat.auto.sharing.codings import codings
 from offbeat.auto.sharing.dealer import Add, Compute, Deal, Dealer, Wait
-from offbeat.auto.sharing.plan import Speed, split
+from offbeat.auto.sharing.plan import WorkerSpeed, split
 from offbeat.auto.sharing.times import Timing
 
 EIGHT = dict.fromkeys(range(8), 1.0)
@@ -17,22 +17,22 @@ EIGHT = dict.fromkeys(range(8), 1.0)
 @pytest.mark.parametrize(
     ("helpers", "counts"),
     [
-        ([Speed(1)], [4, 4]),
-        ([Speed(2, 0.1)], [6, 2]),
-        ([Speed(1, wire=2)], [5, 3]),
-        ([Speed(9)], [8]),
-        ([Speed(0.01)], [1, 7]),
-        ([Speed(1)] * 20, [1] * 8),
-        ([Speed(1, wire=3)] * 3, [6, 2]),
+        ([WorkerSpeed(1)], [4, 4]),
+        ([WorkerSpeed(2, 0.1)], [6, 2]),
+        ([WorkerSpeed(1, wire=2)], [5, 3]),
+        ([WorkerSpeed(9)], [8]),
+        ([WorkerSpeed(0.01)], [1, 7]),
+        ([WorkerSpeed(1)] * 20, [1] * 8),
+        ([WorkerSpeed(1, wire=3)] * 3, [6, 2]),
     ],
 )
 def test_shares_follow_speeds_and_links(helpers, counts):
-    shares = split(EIGHT, dict(enumerate([Speed(1), *helpers]))).shares
+    shares = split(EIGHT, dict(enumerate([WorkerSpeed(1), *helpers]))).shares
     assert [len(shares[worker]) for worker in sorted(shares)] == counts
 
 
 def test_shares_follow_the_lengths_of_texts():
-    assert split(dict(enumerate([1, 1, 3, 1])), {0: Speed(1), 1: Speed(1)}) == ({0: [0, 1, 3], 1: [2]}, 3)
+    assert split(dict(enumerate([1, 1, 3, 1])), {0: WorkerSpeed(1), 1: WorkerSpeed(1)}) == ({0: [0, 1, 3], 1: [2]}, 3)
 
 
 def with_helpers(count):

@@ -15,9 +15,9 @@ from statistics import fmean, median_low
 from typing import NamedTuple
 
 from ...methods.added_moves.plan import HEAVY
-from .choice import Verdict, against_sharing, for_sharing, pays
+from .choice import StepChoice, against_sharing, for_sharing, pays
 from .codings import Coding
-from .plan import MAIN, Speed, split
+from .plan import MAIN, WorkerSpeed, split
 from .times import INSTANT, KEPT, Estimator, HelperTimes, Timing
 
 NEARLY_FREE, FREE_SECONDS = 0.02, 0.002
@@ -64,7 +64,7 @@ Action = Deal | Compute | Add | Wait
 
 
 @dataclass
-class Job:
+class OpenJob:
     """Some micro-batches that a helper has."""
 
     indices: list[int]
@@ -82,7 +82,7 @@ class Helper:
 
     is_near: bool  # whether it is on the host's machine
     times: HelperTimes = field(default_factory=HelperTimes)
-    job: Job | None = None  # until it reports, even if that is no longer awaited
+    job: OpenJob | None = None  # until it reports, even if that is no longer awaited
     last_step: int = 0  # in which it has got a job
     rest: int = FIRST_REST
     strikes: int = 0
@@ -109,7 +109,7 @@ class Dealer:
     def _reset(self, sizes: Sequence[float]) -> None:
         self._sizes = sizes
         self._queue = list(range(len(sizes)))
-        self._awaited: dict[int, Job] = {}
+        self._awaited: dict[int, OpenJob] = {}
         self._considered: set[int] = set()  # helpers that a deal of this step has taken into account
         self._counted: Counter[int] = Counter()  # the micro-batches in the gradient, by worker
         self._own_size = self._own_seconds = 0.0
@@ -201,7 +201,7 @@ class Dealer:
             self._take_back(worker)
         return Compute(self._queue.pop(0))
 
-    def _deadline(self, job: Job) -> float:
+    def _deadline(self, job: OpenJob) -> float:
         """A job may be late for as long as the main worker would need for it. That at most doubles what it costs."""
         return max(self._free, job.expected) + max(job.size * self._pace(median_low), LEAST_PATIENCE)
 
@@ -235,7 +235,7 @@ class Dealer:
             if worker in planned and helper.times.jobs:
                 expected += speeds[worker].seconds(size, len(jobs))
                 helper.rest = FIRST_REST
-            helper.job = self._awaited[worker] = Job(indices, size, self.coding, len(jobs), now, expected)
+            helper.job = self._awaited[worker] = OpenJob(indices, size, self.coding, len(jobs), now, expected)
             helper.last_step = self.step
         return jobs
 
@@ -255,9 +255,9 @@ class Dealer:
         present = [self._own_seconds / self._own_size] if self._own_size else []
         return estimate([*self._paces, *present] or [1.0])
 
-    def _speeds(self, helpers: Iterable[int], coding: Coding, estimate: Estimator) -> dict[int, Speed]:
+    def _speeds(self, helpers: Iterable[int], coding: Coding, estimate: Estimator) -> dict[int, WorkerSpeed]:
         """Those of the main worker and these ``helpers``. One that is not timed yet is taken to be as fast."""
-        speeds = {MAIN: Speed(self._pace(estimate), estimate(self._deals or [0.0]))}
+        speeds = {MAIN: WorkerSpeed(self._pace(estimate), estimate(self._deals or [0.0]))}
         for worker in helpers:
             times = self.helpers[worker].times
             speeds[worker] = times.speed(coding, estimate) if times.jobs else speeds[MAIN]
@@ -305,7 +305,7 @@ class Dealer:
             figures["byte_seconds"] = median_low(speed.wire for speed in links) / self.coding.bytes
         return figures
 
-    def verdict(self) -> Verdict | None:
+    def verdict(self) -> StepChoice | None:
         """Whether to go on sharing, once that is known, and again when there are more helpers.
 
         Giving up is final, so both the best and the usual times must speak for it. A stall does not.
@@ -316,7 +316,7 @@ class Dealer:
         best = self._speeds(timed, self._codings[-1], min)
         is_known = all(self.helpers[worker].times.jobs >= EVIDENCE for worker in timed)
         if not is_known:  # only a link can be judged by its first message
-            best = {worker: Speed(best[MAIN].pace, wire=speed.wire) for worker, speed in best.items()}
+            best = {worker: WorkerSpeed(best[MAIN].pace, wire=speed.wire) for worker, speed in best.items()}
         is_open = not (self._is_forced or self._judged)
         usual = self._speeds(timed, self._codings[-1], median_low)
         if is_open and not (pays(self._full, best) or pays(self._full, usual)):

@@ -12,7 +12,7 @@ MAIN = 0
 """The number of the worker that takes the steps."""
 
 
-class Speed(NamedTuple):
+class WorkerSpeed(NamedTuple):
     """How long a worker takes for its part of a step, in seconds."""
 
     pace: float  # for each unit of size
@@ -31,7 +31,7 @@ class Split(NamedTuple):
     seconds: float
 
 
-def split(sizes: Mapping[int, float], speeds: Mapping[int, Speed]) -> Split:
+def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
     """Divide micro-batches with these ``sizes``, by index. A helper gets none if the step is no shorter with it.
 
     The main worker gets the first one, because its script needs a loss of its own.
@@ -43,7 +43,7 @@ def split(sizes: Mapping[int, float], speeds: Mapping[int, Speed]) -> Split:
     return min(splits, key=lambda each: each.seconds)
 
 
-def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, Speed]) -> Split:
+def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
     """Give each micro-batch, from the largest on, to the worker that would be done with it first."""
     first, *rest = sizes
     shares = {MAIN: [first]}
@@ -56,7 +56,7 @@ def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, Speed]) -> S
     return Split({worker: sorted(share) for worker, share in shares.items()}, max(ends[each] for each in shares))
 
 
-def shared_speedup(sizes: Sequence[float], speeds: Mapping[int, Speed]) -> float:
+def shared_speedup(sizes: Sequence[float], speeds: Mapping[int, WorkerSpeed]) -> float:
     """How many times as fast these workers compute the gradient of a step as the fastest of them alone."""
     fastest = min(speed.pace for speed in speeds.values())
     return sum(sizes) * fastest / split(dict(enumerate(sizes)), speeds).seconds

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from .codings import Coding
-from .plan import Speed
+from .plan import WorkerSpeed
 
 KEPT = 5
 """How many measurements an estimate rests on."""
@@ -48,7 +48,7 @@ class HelperTimes:
         self._delays.clear()
         self._wires.clear()
 
-    def speed(self, coding: Coding, estimate: Estimator) -> Speed:
+    def speed(self, coding: Coding, estimate: Estimator) -> WorkerSpeed:
         """Its speed with this ``coding``. It must have had a job."""
         wires = self._wires.get(coding.is_dense) or self._wires[not coding.is_dense]
-        return Speed(estimate(self._paces), estimate(self._delays), estimate(wires) * coding.bytes)
+        return WorkerSpeed(estimate(self._paces), estimate(self._delays), estimate(wires) * coding.bytes)

@@ -10,13 +10,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ...runtime.protocol.accounts.jobs import Job
+from ...runtime.protocol.accounts.jobs import HelperJob
 from .sources import DataSource
 
 
 def helped_steps(
-    source: DataSource, indices_of: Callable[[int], list[Any] | int], ask: Callable[[], Job | None]
-) -> Iterator[tuple[Job, list[Any]]]:
+    source: DataSource, indices_of: Callable[[int], list[Any] | int], ask: Callable[[], HelperJob | None]
+) -> Iterator[tuple[HelperJob, list[Any]]]:
     """Each job that ``ask`` returns before None, with all micro-batches of its step.
 
     ``indices_of`` returns the indices of a step in ``source``, or a number beyond the end of the pass.

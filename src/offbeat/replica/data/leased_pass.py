@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from ...core.method import ServerMethod, only_sends_gradients
 from ...core.seeds import derive
-from ...runtime.protocol.accounts.jobs import Job
+from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import UNOPENED, Key, Lease, Opening
 from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
 from ...runtime.worker.lease_book import Share, Stage, Ticket
@@ -59,7 +59,7 @@ class LeasedPass:
         self.opening = self.opening._replace(first=self.first, limit=plan.limit(self.first))
         self.done = 0
         """Minibatches of the pass, up to the last one that this worker has begun."""
-        self.job: Job | None = None
+        self.job: HelperJob | None = None
         """That of the present step, if the worker only helps with it."""
         self._micro_batches: int | None = None  # see `allow_jobs`
         self._rehearses = False
@@ -160,7 +160,7 @@ class LeasedPass:
             yield micro_batches
         self.job = self._exhausted = None
 
-    def _ask_job(self) -> Job | None:
+    def _ask_job(self) -> HelperJob | None:
         worker = self.worker
         if worker.left:
             return None
@@ -170,7 +170,7 @@ class LeasedPass:
         if job is None and self._is_to_help and self._rehearses and not self._served:
             self._rehearses = False
             if not self.passes.stopped() and self.opening.limit != 0:
-                return Job(0, Lease(*self.opening.key, 0), self.first + 1, [0], is_dense=True)
+                return HelperJob(0, Lease(*self.opening.key, 0), self.first + 1, [0], is_dense=True)
         return job
 
     def _give_back(self) -> None:

@@ -12,13 +12,13 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from ...runtime.protocol.accounts.minibatches import Key
 from ...runtime.worker.lease_book import Share
-from ..sharing.micro_batches import MicroBatches, Part
-from ..sharing.steps import SharedSteps
 from .leased_pass import LeasedPass
 from .leased_stream import LeasedStream
 from .loader_state import LoaderState
 from .passes import Passes, PassPlan
 from .resized_pass import ResizedPass, sized_pass
+from .sharing.micro_batches import MicroBatches, StepPart
+from .sharing.steps import SharedSteps
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
 from .streamed_pass import StreamedPass
 
@@ -155,7 +155,7 @@ class Shard(Generic[T]):
                 sharing.rule_out("each of them reads its own part of a stream, in a run without --invite")
             micro_batches = sharing.begin_pass(self._accumulate or 1) if may_share else 0
             if not may_share or isinstance(current, StreamedPass):
-                yield from (MicroBatches(item, Part(len(item))) for item in items)
+                yield from (MicroBatches(item, StepPart(len(item))) for item in items)
                 return
             if isinstance(current, ResizedPass):
                 sharing.rule_out("their batch sizes differ")

@@ -17,7 +17,7 @@ from .clocked_server import OLD_COPY, ClockedServerMachine
 from .config import RunConfig
 from .hosting.admission import Parse
 from .hosting.sessions import State
-from .hosting.sharing import Helper, Sharing
+from .hosting.sharing import HostedHelper, Sharing
 from .server import WorkerSession
 from .tensors.parcel import Payload
 from .wire import frames as f
@@ -50,7 +50,7 @@ class SharingServerMachine(ClockedServerMachine):
     def _first_reply(self, session: WorkerSession, version: int | None) -> Message:
         if self.sharing.role(session.worker) is not Role.CALLED:
             return super()._first_reply(session, version)
-        self.sharing.helpers[session.worker] = Helper()
+        self.sharing.helpers[session.worker] = HostedHelper()
         return self.started.model_since(version)
 
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
@@ -61,7 +61,7 @@ class SharingServerMachine(ClockedServerMachine):
 
     def _make_helper(self, session: WorkerSession) -> None:
         self._on_leave(session, orderly=True)
-        self.sharing.helpers[session.worker] = Helper()
+        self.sharing.helpers[session.worker] = HostedHelper()
 
     def _lead(self, request: ShareSteps) -> None:
         self.sharing.lead(request, self.admission.automatic is not None)

@@ -9,7 +9,7 @@ from torch import Tensor
 from ...auto.sharing.codings import Coding, codings
 from ...core.loops import loop
 from ...core.method import Message
-from ..protocol.accounts.jobs import Job, Role
+from ..protocol.accounts.jobs import HelperJob, Role
 from ..protocol.accounts.minibatches import Opening
 from ..protocol.accounts.requests import AskJob, Assignment
 from ..protocol.tensors.parcel import Payload
@@ -24,7 +24,7 @@ from .lease_book import Stage
 
 
 class SharingWorker(ClockedWorker):
-    """Carries jobs and their gradients. `replica.sharing` decides what to do with them."""
+    """Carries jobs and their gradients. `replica.data.sharing` decides what to do with them."""
 
     exchange: RemoteServer
 
@@ -41,7 +41,7 @@ class SharingWorker(ClockedWorker):
         """See `ClockedMethod.leading`."""
         self.node.state = self.method.leading(self.node.state, codec)
 
-    def give_out(self, jobs: dict[int, Job]) -> None:
+    def give_out(self, jobs: dict[int, HelperJob]) -> None:
         """Send ``jobs``, by helper. The host holds them back until `master` has sent this worker's last steps."""
         joins = self.joins
 
@@ -74,7 +74,7 @@ class SharingWorker(ClockedWorker):
 
     # a helper
 
-    def ask_job(self, opening: Opening, micro_batches: int) -> Job | None:
+    def ask_job(self, opening: Opening, micro_batches: int) -> HelperJob | None:
         """Wait for a job in a pass, and take the model for it. None: the pass is over, or `role` has changed.
 
         Raises ``ValueError`` if the host refuses this worker, and `LinkLost` if that is asked to stop.

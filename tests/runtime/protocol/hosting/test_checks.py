@@ -45,6 +45,7 @@ FULL = Progress(
     shared_rates=SharedRates(0, 0, 1, 0, (0.1,), (1.0,)),
     is_schedule_unfinished=True,
     marks=[(0, [1.0])],
+    shared={0: {"spared": 0.5}},
 )
 
 

@@ -20,7 +20,7 @@ class Role(Enum):
     HELPS = 3  # it computes jobs, and the method's server has no state for it
 
 
-class Job(NamedTuple):
+class HelperJob(NamedTuple):
     """Some micro-batches of the main worker's present step."""
 
     number: Count  # which the helper's gradient repeats; 0: a rehearsal, whose gradient nobody needs

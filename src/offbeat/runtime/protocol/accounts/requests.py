@@ -16,7 +16,7 @@ from ...._base.log import printable
 from ..fields import Count, Short
 from .done import Done, Tally
 from .epoch_sums import Part, Whole
-from .jobs import Job, Role
+from .jobs import HelperJob, Role
 from .minibatches import Lease, Opening, RunRound
 from .samples import Sample
 from .shared_rates import SharedRates
@@ -198,7 +198,7 @@ class ShareSteps(HostRequest[Noted]):
 class Assignment(Response):
     """What a helper does next. Without a job or an end, it asks again, unless its role has changed."""
 
-    job: Job | None = None
+    job: HelperJob | None = None
     is_over: bool = False
     """Whether its pass is."""
     has_model: bool = False

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from ....auto.sharing.choice import whole_steps
 from ....auto.sharing.plan import MAIN
-from ..accounts.jobs import Job, Role
+from ..accounts.jobs import HelperJob, Role
 from ..accounts.minibatches import Key
 from ..accounts.notes import SHARING
 from ..accounts.requests import AskJob, ShareSteps
@@ -33,19 +33,19 @@ WHOLE = "whole"
 
 
 @dataclass
-class Helper:
+class HostedHelper:
     """A worker with `Role.HELPS`."""
 
     is_introduced: bool = False  # whether the main worker knows it
-    offered: Job | None = None  # until it asks
-    taken: Job | None = None  # until it reports
+    offered: HelperJob | None = None  # until it asks
+    taken: HelperJob | None = None  # until it reports
 
 
 class Sharing:
     """Of a run with these ``records`` and ``sessions``. ``emit`` takes effects."""
 
     def __init__(self, records: Records, sessions: Mapping[int, Session], emit: Callable[[Effect], None]) -> None:
-        self.helpers: dict[int, Helper] = {}
+        self.helpers: dict[int, HostedHelper] = {}
         self._records = records
         self._sessions = sessions
         self._emit = emit
@@ -127,8 +127,8 @@ class Sharing:
         if worker == MAIN:
             self._is_led = self._awaits_move = False
             self._summed = None
-            self.helpers.update({other: Helper() for other in self.helpers})
-        elif self.helpers.pop(worker, Helper()).is_introduced:
+            self.helpers.update({other: HostedHelper() for other in self.helpers})
+        elif self.helpers.pop(worker, HostedHelper()).is_introduced:
             self._tell_main(f.HelperLeft(worker))
 
     # jobs
@@ -148,7 +148,7 @@ class Sharing:
             for worker in self.helpers:
                 self._drop_offer(worker)
         for worker, job in frame.jobs.items():
-            if self.helpers.get(worker, Helper()).is_introduced:  # else a `HelperLeft` is on its way
+            if self.helpers.get(worker, HostedHelper()).is_introduced:  # else a `HelperLeft` is on its way
                 self.helpers[worker].offered = job
 
     def note_move(self) -> None:
@@ -159,7 +159,7 @@ class Sharing:
         """Record that the main worker waits for a sum over a pass, which it may have left early."""
         self._summed = key
 
-    def take_job(self, worker: int, request: AskJob) -> Job | None:
+    def take_job(self, worker: int, request: AskJob) -> HelperJob | None:
         """The job for a helper that asks now. One of a later pass waits until the helper has come there."""
         helper = self.helpers[worker]
         if helper.taken is not None:  # its script has left the step

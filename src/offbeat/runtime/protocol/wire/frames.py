@@ -26,7 +26,7 @@ from msgspec import Meta
 from ...._base.log import printable
 from ....model.layout import ParameterEntry
 from ....trace import Load
-from ..accounts.jobs import Job
+from ..accounts.jobs import HelperJob
 from ..accounts.minibatches import Lease, Opening
 from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response
 from ..accounts.seats import MAX_WORKERS, NAME, Program
@@ -833,7 +833,7 @@ class HelperLeft(Frame, tag=64):
 class Jobs(Frame, tag=65):
     """Main worker to host: jobs for its present step. Answer, for each: `JobDone`, `JobDropped` or `HelperLeft`."""
 
-    jobs: dict[Count, Job]
+    jobs: dict[Count, HelperJob]
     """By helper."""
     is_before_move: bool
     """Whether they are for the model after the `Push` that follows."""
@@ -843,9 +843,9 @@ class JobDone(Frame, tag=66):
     """Helper to host, and host to the main worker at any time: the result of a job. Payload: the sum of its gradients."""
 
     number: Count
-    """`Job.number`."""
+    """`HelperJob.number`."""
     is_dense: bool
-    """`Job.is_dense`."""
+    """`HelperJob.is_dense`."""
     computed: Annotated[float, Meta(ge=0, le=1e9)]
     """The seconds of its micro-batches."""
     absent: list[Count] = []
@@ -865,7 +865,7 @@ class JobDropped(Frame, tag=67):
 
     worker: Count
     number: Count
-    """`Job.number`."""
+    """`HelperJob.number`."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from ...auto.sharing.codings import packed
-from ...runtime.protocol.accounts.jobs import Job
-from ...runtime.protocol.wire.frames import JobDone
-from ...runtime.worker.sharing_worker import SharingWorker
-from ..model_sync import ModelSync
-from .micro_batches import Part
+from ....auto.sharing.codings import packed
+from ....runtime.protocol.accounts.jobs import HelperJob
+from ....runtime.protocol.wire.frames import JobDone
+from ....runtime.worker.sharing_worker import SharingWorker
+from ...model_sync import ModelSync
+from .micro_batches import StepPart
 from .statistics import Statistics
 
 
-class HelperPart(Part):
+class HelperPart(StepPart):
     """The micro-batches of a ``job``. It begins without a gradient."""
 
     is_shared = True
 
-    def __init__(self, job: Job, worker: SharingWorker, sync: ModelSync, statistics: Statistics) -> None:
+    def __init__(self, job: HelperJob, worker: SharingWorker, sync: ModelSync, statistics: Statistics) -> None:
         super().__init__(0)
         self._queue = list(job.indices)
         self._job = job

@@ -11,7 +11,7 @@ from torch import Tensor
 T = TypeVar("T")
 
 
-class Part:
+class StepPart:
     """A worker's part of a step of ``count`` micro-batches. In this class that is all of them."""
 
     is_shared = False
@@ -70,7 +70,7 @@ class MicroBatches(Generic[T]):
         2 4.0
     """
 
-    def __init__(self, all: list[T], part: Part) -> None:
+    def __init__(self, all: list[T], part: StepPart) -> None:
         self.all = all
         self.part = part
 

@@ -9,20 +9,20 @@ from typing import Any
 
 from torch import Tensor
 
-from ...auto.sharing.codings import unpacked
-from ...auto.sharing.dealer import STRIKES, Add, Compute, Deal, Dealer, Wait
-from ...auto.sharing.times import Timing
-from ...core.sketch import sketch
-from ...runtime.protocol.accounts.jobs import Job
-from ...runtime.protocol.tensors.parcel import Payload
-from ...runtime.protocol.wire import frames as f
-from ...runtime.worker.sharing_worker import SharingWorker
-from ..data.passes import Passes
-from .micro_batches import Part
+from ....auto.sharing.codings import unpacked
+from ....auto.sharing.dealer import STRIKES, Add, Compute, Deal, Dealer, Wait
+from ....auto.sharing.times import Timing
+from ....core.sketch import sketch
+from ....runtime.protocol.accounts.jobs import HelperJob
+from ....runtime.protocol.tensors.parcel import Payload
+from ....runtime.protocol.wire import frames as f
+from ....runtime.worker.sharing_worker import SharingWorker
+from ..passes import Passes
+from .micro_batches import StepPart
 from .statistics import Statistics
 
 
-class LeaderPart(Part):
+class LeaderPart(StepPart):
     """The main worker's part of a step with these ``micro_batches``. ``scale`` is that of its scaler, if it has one."""
 
     is_shared = True
@@ -99,7 +99,7 @@ class LeaderPart(Part):
 
     def _deal(self, shares: Mapping[int, list[int]]) -> None:
         sync, coding = self._passes.model, self._dealer.coding
-        job = Job(self._dealer.step, self._lease, self._passes.position, [], coding.is_dense, self._scale)
+        job = HelperJob(self._dealer.step, self._lease, self._passes.position, [], coding.is_dense, self._scale)
         if not self._is_dealt:
             self._is_dealt = True
             self._statistics.begin()

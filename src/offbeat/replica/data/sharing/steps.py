@@ -8,17 +8,17 @@ from typing import Any, TypeVar
 
 from torch import nn
 
-from ...auto.sharing.choice import Wish, whole_steps
-from ...auto.sharing.dealer import Dealer
-from ...auto.sharing.plan import MAIN
-from ...runtime.protocol.accounts.jobs import Job, Role
-from ...runtime.protocol.accounts.requests import ShareSteps
-from ...runtime.worker.lease_book import Share, Stage
-from ...runtime.worker.sharing_worker import SharingWorker
-from ..data.passes import Passes
+from ....auto.sharing.choice import Wish, whole_steps
+from ....auto.sharing.dealer import Dealer
+from ....auto.sharing.plan import MAIN
+from ....runtime.protocol.accounts.jobs import HelperJob, Role
+from ....runtime.protocol.accounts.requests import ShareSteps
+from ....runtime.worker.lease_book import Share, Stage
+from ....runtime.worker.sharing_worker import SharingWorker
+from ..passes import Passes
 from .helper import HelperPart
 from .leader import LeaderPart
-from .micro_batches import MicroBatches, Part
+from .micro_batches import MicroBatches, StepPart
 from .statistics import Statistics
 
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class SharedSteps:
         self._micro_batches = 0  # in a step of the last pass
         self._dealer: Dealer | None = None
         self._joins = 0  # of the worker, when the dealer was made
-        self._part: Part | None = None  # of the present step
+        self._part: StepPart | None = None  # of the present step
 
     def enable(self, scaler: Any) -> None:
         """See `Replica.share_steps`."""
@@ -98,7 +98,7 @@ class SharedSteps:
     # steps
 
     @contextmanager
-    def step(self, micro_batches: list[T], job: Job | None, share: Share) -> Iterator[MicroBatches[T]]:
+    def step(self, micro_batches: list[T], job: HelperJob | None, share: Share) -> Iterator[MicroBatches[T]]:
         """Inside of ``with``, the script has this step of the pass of ``share``. At a helper it has a ``job``."""
         part = self._part = self._leader_part(micro_batches) if job is None else self._helper_part(job)
         try:
@@ -111,10 +111,10 @@ class SharedSteps:
             elif part.is_shared:
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
 
-    def _leader_part(self, micro_batches: list[Any]) -> Part:
+    def _leader_part(self, micro_batches: list[Any]) -> StepPart:
         worker = self._worker
         if worker is None or self._dealer is None:
-            return Part(len(micro_batches))
+            return StepPart(len(micro_batches))
         worker.lead(None)
         if self._joins != worker.joins and not self._obstacle:
             self._declare()
@@ -124,11 +124,11 @@ class SharedSteps:
             else:
                 self._passes.request(ShareSteps(0, text=verdict.text))
         if worker.role is not Role.LEADS or not self.deals or worker.book.last_begun is None:
-            return Part(len(micro_batches))
+            return StepPart(len(micro_batches))
         scale = self._scaler and self._scaler.get_scale()
         return LeaderPart(micro_batches, scale, self._dealer, worker, self._passes, self._statistics)
 
-    def _helper_part(self, job: Job) -> Part:
+    def _helper_part(self, job: HelperJob) -> StepPart:
         assert self._worker is not None
         sync = self._passes.model
         sync.flat.zero_grad(set_to_none=not sync.flat.keeps_gradients)
