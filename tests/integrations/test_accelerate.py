@@ -450,7 +450,7 @@ def test_offbeat_keeps_its_state_in_one_attribute(clock: Clock) -> None:
     plain = set(dir(accelerate.Accelerator(cpu=True)))
     accelerator, *_ = prepared(clock.serve(config(SERVER)))
     added = {name for name in set(dir(accelerator)) - plain if not name.startswith("__")}
-    assert added == {"_offbeat", "epochs", "every", "global_step", "max_steps", "new_steps", "replica"}
+    assert added == {"_offbeat", "epochs", "every", "global_step", "max_steps", "new_steps", "replica", "step_loss"}
 
 
 def test_reading_the_step_changes_nothing_and_accumulate_ends_the_training(clock: Clock) -> None:
