@@ -149,15 +149,12 @@ def test_a_short_run_has_a_short_warm_up():
 
 
 @pytest.mark.parametrize("workers", [4.0, 32.0])
-@pytest.mark.parametrize("total", [100, 200, 400])
-def test_many_workers_that_learn_the_same_keep_a_warm_up_in_a_short_run(workers, total):
-    """Four that doubled the rate after 15 steps each ended worse than if they had averaged their gradients."""
+def test_many_workers_do_not_exceed_the_scripts_rate_in_the_first_quarter_of_400_steps(workers):
+    """Four that doubled it after 15 steps each ended worse than if they had averaged their gradients."""
     steep = after(RAMP, 0.1, feedback=after(1, 0.6))
     gain = steep.gain(workers, workers)
-    assert steep.warmed(gain, workers, total / 4, total).rate < 1
-    assert steep.warmed(gain, workers, 2 * total / 3, total) == gain
-    noisy = steep._replace(onset=0.1)
-    assert noisy.warmed(gain, workers, total / 6, total) == gain
+    assert steep.warmed(gain, workers, 100, 400).rate < 1
+    assert steep.warmed(gain, workers, 240, 400) == gain == steep.warmed(gain, workers, 3, 40)
 
 
 def test_careful_fine_tuning_and_a_worker_alone_have_no_warm_up():

@@ -7,7 +7,7 @@ rises to 1 if all workers correct the same overshoot.
 - Agreement lowers the gain. A run that stays calm tolerates more and more of it, because a healthy run also corrects
   its steep directions.
 - A run whose very first moves agree is on a steep slope, where all workers learn the same. Its schedule passes faster
-  than its model changes, which cuts its warm-up short. So it gets a warm-up of our own.
+  than its model changes, which cuts its warm-up short. So unless the run is short, it gets a warm-up of our own.
 - Moves that do not keep their direction show that the workers' steps are too long for the landscape. This builds up
   *strain*, under which they take shorter steps, and the server's momentum supplies the gain.
 - A higher rate also multiplies the noise that a worker gathers within a round. So in long rounds, the server's
@@ -35,10 +35,8 @@ WARM_UP, WARM_RATE, FULL_ONSET = 180, 0.5, 0.2
 """The factor of the learning rate is at most 1 after `WARM_UP` minibatches, and in proportion before and after, but not
 below `WARM_RATE`. That holds in full if `Feedback.onset` is at least `FULL_ONSET`."""
 SHORT_RUN = 1000
-"""A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length."""
-WARM_SHARE = 0.3
-"""With four workers or more, the warm-up shrinks only to this share of the run, or they end worse than if they had
-averaged. That holds in full at twice `FULL_ONSET`, as with a large batch, and not at all for two workers."""
+"""A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length. That
+holds for two workers. More cut the script's own warm-up shorter, so the limit falls in proportion, to half for four."""
 TOLERATED, RAMP = 0.35, 80
 """The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker."""
 SAFE_RATE = 2.0
@@ -166,18 +164,11 @@ class Feedback(NamedTuple):
         """The ``gain`` of workers with the combined speed ``size``, as far as the warm-up allows it after ``position`` of
         ``total`` minibatches (0: unknown). The server's momentum does not make up for the lower rate, because that does
         the same harm."""
-        allowed = max(WARM_RATE, 1 / size, position / self._warm_up(size, total))
+        short = SHORT_RUN * min(1.0, max(0.5, 2 / size))
+        length = WARM_UP * min(1.0, (total or math.inf) / short) ** 2
+        allowed = max(WARM_RATE, 1 / size, position / length)
         factor = min(1.0, allowed / gain.rate) ** self.steepness
         return gain._replace(total=factor * gain.total, rate=factor * gain.rate)
-
-    def _warm_up(self, size: float, total: float) -> float:
-        """The minibatches after which `warmed` allows the script's own rate."""
-        if not total:
-            return WARM_UP
-        crowd = min(1.0, size / 2 - 1)
-        sameness = min(1.0, max(0.0, self.onset / (2 * FULL_ONSET)) ** 2)
-        shrunk = WARM_UP * (total / SHORT_RUN) ** 2
-        return min(WARM_UP, max(shrunk, crowd * sameness * WARM_SHARE * total))
 
     def steadied(self, gain: Gain, steps: float, rounds: float = math.inf) -> Gain:
         """The same total ``gain`` with a lower rate, if the fastest worker takes many ``steps`` in each of the run's
