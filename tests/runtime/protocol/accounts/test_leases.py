@@ -11,10 +11,12 @@ from hypothesis import strategies as st
 
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.done import Done
+from offbeat.runtime.protocol.accounts.jobs import Role
 from offbeat.runtime.protocol.accounts.leases import KEPT, Leases
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, TASK, Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import (
     AskEpoch,
+    Bulletin,
     EndPass,
     Grant,
     Handback,
@@ -387,7 +389,7 @@ def test_a_run_whose_minibatches_are_used_up_stays_in_its_epoch() -> None:
     assert leases.epoch() == 1
     resumed.load(leases.state())
     resumed.join(0)
-    assert Dispatcher(resumed).answer(0, AskEpoch()) == RunEpoch(epoch=1)
+    assert Dispatcher(resumed).answer(0, AskEpoch()) == RunEpoch(epoch=1, bulletin=Bulletin(role=Role.STEPS))
     assert draw(resumed, 0, pass_(1, series=0), 4) == [(1, 2), (1, 3)]
 
 
