@@ -220,6 +220,7 @@ FRAMES = [
     f.Hello("a process", 2, 1), f.StateTensor(0), f.Model(), f.AskModel(), f.Progress(), f.Push(0, 1), f.AskHost(LeaseRequest()),
     f.AskBuffers(0, "first", []), f.Leaving(True), f.Enter(0), f.DonorLost(0, 0), f.BeginRound(0), f.AskAverage(0, 0, []), f.StepsEnded(0), f.Averaged(0, 0), f.Heartbeat(), f.Refused("lost"),
     f.SetValues(True), f.StateTaken(), f.OfferState(1), f.AskSums(), f.Sums([]), f.AwaitEnd(0, "now"), f.AskRelay(2, "a process", 0, 0), f.TakeCall(2, "a process", 0, 0),
+    f.Jobs({}, False), f.JobDone(1, True, 0.1),
 ]  # fmt: skip
 """One frame of each kind that a worker may send in some state."""
 STATES = [State.ENTERING, State.FOUNDING, State.STARTING, State.TRAINING, State.AVERAGING, State.DONE]
