@@ -8,6 +8,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.replica import worker_files
+from offbeat.replica.optim.state import load_state
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support import fake_device
 from tests.support.optimizers import MastersInState
@@ -176,6 +177,6 @@ def test_a_state_from_the_cpu_gets_the_step_counts_that_a_fused_optimizer_needs(
     script.optimizer.step()
     w = nn.Parameter(torch.ones(9, device=device))
     fused = torch.optim.AdamW([w], fused=True)
-    worker_files._load(fused, script.optimizer.state_dict(), script.optimizer.param_groups)
+    load_state(fused, script.optimizer.state_dict(), script.optimizer.param_groups)
     assert fused.state[w]["step"].device.type == device.type
     assert fused.param_groups[0]["fused"]

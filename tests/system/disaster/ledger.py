@@ -91,9 +91,9 @@ class Ledger:
                 self.returned.add((mailbox.worker, mailbox.incarnation, pending.frame.number))
             take_back(mailbox, pending, declined)
 
-        def new_send_first_state(mailbox: Any, worker: int, incarnation: int) -> None:
+        def new_send_first_state(mailbox: Any, *newcomer: Any) -> None:
             before, number = float(mailbox.node.state.weight), mailbox.delivery.number
-            send_first_state(mailbox, worker, incarnation)
+            send_first_state(mailbox, *newcomer)
             if mailbox.delivery.number > number:
                 sent = self.sent[mailbox.worker, mailbox.incarnation, mailbox.delivery.number][1]
                 self.created += float(mailbox.node.state.weight) + sent - before
