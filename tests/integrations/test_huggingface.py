@@ -23,7 +23,7 @@ import offbeat as ob
 from offbeat.integrations.trainers import DATA_STATE, Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
-from offbeat.runtime.protocol.accounts.leases import Pass
+from offbeat.runtime.protocol.accounts.pass_record import Pass
 from offbeat.runtime.protocol.config import RunConfig
 from tests.integrations.main_worker import begin_and_go
 from tests.support.cases import matrix_except
@@ -463,7 +463,7 @@ def test_a_new_run_trains_what_a_slow_worker_held_at_the_checkpoint(serve: Serve
     first = distribute(trainer(tmp_path, callbacks=[At(16, interrupt)], **args), rendezvous=run.rendezvous(0))
     with pytest.raises(KeyboardInterrupt):
         first.train()
-    lacking = len(run.machine.leases.held[1])
+    lacking = len(run.machine.leases.held_by(1))
     held.close()
     for replica in slow, first.replica:
         replica.leave(done=False)

@@ -374,7 +374,7 @@ def test_a_replica_that_rejoins_between_steps_gets_new_parameters(clock: Clock) 
     run = clock.serve(config(ob.methods.ASGD(lr=0.5), None, workers=1))
     replica = ob.Replica(net(), rendezvous=run.rendezvous(0))
     for number, (x,) in enumerate(replica.shard(loader())):
-        held = list(run.machine.leases.held[0])
+        held = run.machine.leases.held_by(0)
         assert held[1:] == [
             ticket.lease for ticket in replica.worker.book.at(Stage.QUEUED)
         ]  # all except the one in use

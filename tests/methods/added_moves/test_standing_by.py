@@ -55,7 +55,9 @@ def step(replica, column):
 
 
 def is_standing_by(run):
-    return 1 in run.machine.leases.standing_by and 1 in run.machine._benched and not run.machine.leases.held[1]
+    return (
+        1 in run.machine.leases.roster.standing_by and 1 in run.machine._benched and not run.machine.leases.held_by(1)
+    )
 
 
 def train(replica, before_step=lambda replica, taken: None):
@@ -244,7 +246,7 @@ def test_the_leases_know_who_stands_by(serve, run, is_resumed):
 
     def before_step(replica, taken):
         hold(replica, taken)
-        known.update(run.machine.leases.standing_by.copy())
+        known.update(run.machine.leases.roster.standing_by.copy())
 
     main, guest = join(run, 0), join(run, 1)
     together(run, lambda: train(main, before_step), lambda: train(guest))

@@ -449,13 +449,13 @@ def test_only_minibatches_that_were_begun_count_as_lost(clock: Clock) -> None:
     batches = iter(replica.shard(loader(num_workers=2)))
     for (x,) in itertools.islice(batches, 2):
         train_step(replica, x)
-    assert len(run.server.machine.leases.held[0]) > 1
+    assert len(run.server.machine.leases.held_by(0)) > 1
     replica.worker.exchange._disconnect()
     (crash,) = clock.wait_until(
         lambda: [i for i in run.trace().incidents if i.what == "crashed"], "the crash in the trace"
     )
     assert crash.lost == 1
-    assert Lease(COUNTED, 0, 0) not in run.server.machine.leases.held
+    assert Lease(COUNTED, 0, 0) not in run.server.machine.leases.held_by(0)
     del batches
     run.stop()
     replica.leave()

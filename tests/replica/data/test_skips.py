@@ -14,8 +14,9 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.replica.data.skips import MAX_IDLE
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
-from offbeat.runtime.protocol.accounts.leases import KEPT, Leases
+from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Lease, Opening
+from offbeat.runtime.protocol.accounts.pass_table import KEPT
 from offbeat.runtime.protocol.accounts.requests import CheckIn, Handback, LeaseRequest
 from tests.support.loaders import SGD, flatten, leave_run, make_replicas, run_config, train_by_turns
 from tests.support.virtual_runs import Clock

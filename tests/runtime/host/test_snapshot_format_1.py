@@ -90,7 +90,7 @@ def test_an_interrupted_pass_goes_on_with_the_minibatches_that_were_not_used() -
     for number in range(4):
         leases.open(0, Opening(COUNTED, number, 4, "an order"))
         taken.append([lease.minibatch for lease in leases.take(0, 9).leases])
-        leases.use(0, list(leases.held[0]))
+        leases.use(0, leases.held_by(0))
     assert taken == [[3], [], [1, 2, 3], [0, 1, 2, 3]]
     assert (leases.used, leases.passes) == (16, {})
 

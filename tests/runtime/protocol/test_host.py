@@ -39,7 +39,7 @@ class Invited(HostHarness):
         """Let a worker use all minibatches that it can get, and end its loop."""
         while self.lease(worker, 4):
             pass
-        used = list(self.machine.leases.held[worker])
+        used = self.machine.leases.held_by(worker)
         self.machine.sessions[worker].moments.append((self.now, 1))  # as a message would
         self.send(worker, f.Progress(used=used))
         self.send(worker, f.Leaving(True))

@@ -5,7 +5,7 @@ A *position* counts the minibatches of all passes and all workers, from 1 on. Wi
 
 from __future__ import annotations
 
-from ...runtime.protocol.accounts.minibatches import Key
+from ...runtime.protocol.accounts.minibatches import EPOCHS, Key
 
 NEAR = 16
 """Steps of the run that may pass between two of the main worker's, in the ordinary course of a run."""
@@ -29,7 +29,7 @@ class Cursor:
         """The position at which the training ends, if the script has set one."""
         self.end: int | None = None
         """The position of the run's last step, once the worker has begun the pass that has it."""
-        self.next_training: tuple[Key, int] = (0, 0), 0
+        self.next_training: tuple[Key, int] = Key(EPOCHS, 0), 0
         """The pass for training that the script is in, or that it will begin next, and the position before it."""
         self.has_stepped = False
         """Whether this process has taken a step."""

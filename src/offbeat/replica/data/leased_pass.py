@@ -52,7 +52,9 @@ class LeasedPass:
         self.passes, self.source, self.worker, self.plan, self.weight = passes, source, passes.worker, plan, weight
         self.order = self._order(key)
         self.opening = Opening(*key, source.length, source.digest(self.order), is_whole_run=plan.is_whole_run)
-        self.first = passes.first(plan) if source.length is None or plan.first is not None else key[1] * source.length
+        self.first = (
+            passes.first(plan) if source.length is None or plan.first is not None else key.number * source.length
+        )
         """The position before the pass."""
         if source.length is None:
             self.first = passes.request(AskPlace(self.opening._replace(first=self.first))).first
@@ -77,7 +79,7 @@ class LeasedPass:
         source, set_epoch = self.source, self.plan.set_epoch
 
         def minibatches() -> Iterator[list[Any]]:
-            set_epoch(key[1])
+            set_epoch(key.number)
             return source.order()
 
         return Order(
@@ -222,10 +224,13 @@ class LeasedPass:
     @property
     def _ends_run(self) -> bool:
         """Whether this is the main worker's last pass, with a method that commits each step by the end of its pass."""
-        passes, worker, (series, number) = self.passes, self.worker, self.opening.key
-        if worker.terms.worker or worker.left or not worker.terms.has_several or series > 0 or passes.running > 1:
+        passes, worker, key = self.passes, self.worker, self.opening.key
+        is_main_of_several = worker.terms.worker == 0 and worker.terms.has_several
+        is_training = key.has_positions and passes.running <= 1
+        if worker.left or not (is_main_of_several and is_training):
             return False
-        is_named = passes.cursor.end is not None and self.opening.length is not None and (series == 0 or number == 0)
+        has_end = passes.cursor.end is not None and self.opening.length is not None
+        is_named = has_end and (key.is_first_of_epoch or key.number == 0)
         commits = worker.is_clocked or only_sends_gradients(worker.terms.method)
         return commits and worker.may_pause and (is_named or self.end == self.plan.stop)
 

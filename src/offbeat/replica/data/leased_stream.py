@@ -42,7 +42,7 @@ class NumberedStream(DataSource):
         self._digest = digest(self._passed[0][0] if self.reach(1) else None)
 
     def _restart(self) -> None:
-        self.plan.set_epoch(self.key[1])
+        self.plan.set_epoch(self.key.number)
         self._items = self.source.read(GeneratorStates(derive(self.passes.worker.terms.seed, *self.key)))
         self._passed: dict[int, tuple[Any, int]] = {}  # by number: an item and its bytes
         self.read = self._bytes = 0

@@ -167,8 +167,10 @@ class Passes:
         beyond = run.minibatches - max(done.minibatches, (done.number + 1) * run.length)
         self._is_outrun = run.oldest > max(done.oldest, done.number + 1) or beyond > max(run.length // 2, NEAR)
         self._resumed = done
-        self.cursor.resume((done.series, done.number), first, step, start)
-        self._counted = done.number if done.series == COUNTED else self._counted
+        key = Key(done.series, done.number)
+        self.cursor.resume(key, first, step, start)
+        if key.is_counted:
+            self._counted = key.number
 
     @property
     def position(self) -> int:
@@ -195,7 +197,7 @@ class Passes:
     def enter(self, key: Key, has_fixed_data: bool) -> None:
         """Record that the loop over a pass begins."""
         self.running += 1
-        self.number = key[1]
+        self.number = key.number
         self.has_fixed_data = has_fixed_data
 
     def note_beginning(self, key: Key, first: int, length: int | None, skip: int, is_whole_run: bool) -> None:
@@ -203,9 +205,9 @@ class Passes:
         will ``skip`` some. ``is_whole_run``: outside of epochs, no other pass is expected."""
         if self.share is None and not self.minibatches and self._resumed is None:
             epoch = 0
-            if key[0] >= 0:
-                epoch = key[1] if self._first_epoch is None else self._first_epoch
-            self.cursor.count_from(first + skip - (key[1] - epoch) * (length or 0))
+            if key.is_in_epoch:
+                epoch = key.number if self._first_epoch is None else self._first_epoch
+            self.cursor.count_from(first + skip - (key.number - epoch) * (length or 0))
         is_last = self.guard.epochs_left == 0 if self._current is not None else is_whole_run
         self.cursor.begin_pass(key, first, length, is_last)
 
@@ -213,8 +215,8 @@ class Passes:
         """Record that the loop over a pass is left, at its end or before, and that this worker has had ``share`` of it."""
         self.running -= 1
         self.share = share
-        if key[0] <= 0:  # not the second or a later pass of an epoch
-            self.completed = max(self.completed, key[1] + 1)
+        if key.has_positions:
+            self.completed = max(self.completed, key.number + 1)
 
     def show_end(self, has_trained: bool) -> None:
         """After a complete pass, load the run's current model."""
@@ -302,11 +304,11 @@ class Passes:
                         "epoch: replica.epochs(start, stop), or replica.shard(loader, epoch=epoch)",
                     )
             self._counted = number + 1
-            return COUNTED, number
+            return Key(COUNTED, number)
         if index != self._epoch:
             self._epoch, self._in_epoch = index, 0
         self._in_epoch += 1
-        return self._in_epoch - 1, index
+        return Key(self._in_epoch - 1, index)
 
     def repeat_epoch(self) -> None:
         """Let the next pass of the present epoch be its first one again."""
@@ -327,7 +329,7 @@ class Passes:
 
     def count(self, lease: Lease, position: int, committed: int | None = None) -> None:
         """Count a minibatch that this worker begins at ``position``. ``committed`` is the position of the run's model."""
-        if lease.series > 0:  # only the first pass of an epoch counts
+        if not lease.key.has_positions:
             return
         for prepare in self.before_minibatch:
             prepare(lease.number, position - 1)

@@ -118,7 +118,7 @@ def _warn_of_estimate(passes: Passes, share: Share, whole: Whole) -> None:
         why = "the values of the others were lost in a restart"
     what = "an estimate from" if share.whole else "only that of"
     known = f"{whole.minibatches:.0f}" + (f" of {share.whole:.0f}" if share.whole else "")
-    text = f"the result of reduce after pass {share.key[1]} is {what} {known} minibatches, because {why}"
+    text = f"the result of reduce after pass {share.key.number} is {what} {known} minibatches, because {why}"
     cure = "" if passes.has_plain_epochs else ". Pass wait= to accept estimates without this warning"
     passes.warn_host(f"estimate {share.key}", text + cure)
 

@@ -95,15 +95,15 @@ class Shard(Generic[T]):
         guard.check()
         guard.unfinished = True
         for prepare in passes.before_pass:
-            prepare(key[1])
-        if key[0] == 0:
-            passes.reach_epoch(key[1])
+            prepare(key.number)
+        if key.is_first_of_epoch:
+            passes.reach_epoch(key.number)
         model.offer_initial()
         model.show_own()
         is_watched = self._is_watched and not passes.running  # a pass inside of another one is an evaluation
         if is_watched:
             passes.skips.begin_pass()
-        is_training, share = key[0] <= 0 and not passes.running, Share(key)
+        is_training, share = key.has_positions and not passes.running, Share(key)
         plan = self._training_plan() if is_training else self._plan._replace(is_whole_run=False)
         steps = guard.steps
         passes.enter(key, has_fixed_data=isinstance(source, DataSource) and not isinstance(self._data, range))
@@ -119,7 +119,7 @@ class Shard(Generic[T]):
                 current = self.current_pass = LeasedPass(passes, source, key, plan)
             if is_training:
                 length = source.length if isinstance(source, DataSource) else None
-                first = current.first if length is None or plan.first is not None else key[1] * length
+                first = current.first if length is None or plan.first is not None else key.number * length
                 passes.note_beginning(key, first, length, skip, plan.is_whole_run)
             items = current.items(skip, share)
             if self._sharing is not None and self._sharing.is_enabled and self._accumulate is not None:
@@ -137,9 +137,9 @@ class Shard(Generic[T]):
             if is_training and passes.is_at_limit:  # also if the script has left the loop itself
                 guard.unfinished, guard.epochs_left = False, 0
         share.whole = current.end - current.first - skip
-        if key[0] <= 0:
+        if key.has_positions:
             goes_on = is_training and not (plan.is_whole_run or current.end == plan.stop)
-            passes.cursor.end_pass(current.end, (key[0], key[1] + 1) if goes_on else None)
+            passes.cursor.end_pass(current.end, key.following if goes_on else None)
         if state is not None:
             state.end()
         passes.show_end(has_trained=guard.steps > steps)

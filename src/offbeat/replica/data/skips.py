@@ -184,11 +184,9 @@ class Skips:
             return
         self.worker.book.move(tickets, Stage.SKIPPED)
         self._first_pass = self._first_pass or self._pass
-        if (
-            self._habit.has_stepped
-            and self._pass is not None
-            and (self._pass.series >= 0 or self._pass == self._trained)
-        ):
+        if self._pass is None or not self._habit.has_stepped:
+            return
+        if self._pass.key.is_in_epoch or self._pass == self._trained:
             if not self.count and self.worker.terms.has_several:
                 others = "" if self._pass.partitions else "; other workers get it, and all further ones that it skips"
                 self.worker.log.warning(f"worker {self.worker.terms.worker} has skipped {leases[0]}{others}")

@@ -80,7 +80,7 @@ class StreamedPass:
     def _read(self, skip: int) -> Iterator[tuple[int, Any]]:
         """The items that this rank has yet to use, each with the index of its minibatch."""
         passes, terms, ranks = self.passes, self.passes.worker.terms, self.passes.ranks
-        self.plan.set_epoch(self.key[1])
+        self.plan.set_epoch(self.key.number)
         stream = self.source.read(GeneratorStates(derive(terms.seed, *self.key)))
         if not (head := list(islice(stream, 1))):
             return

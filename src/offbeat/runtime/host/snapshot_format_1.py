@@ -12,7 +12,8 @@ from torch import Tensor
 from ...core.method import Method, ServerMethod
 from ...core.tree import leaves, rebuild
 from ...model.layout import WRAPPERS
-from ..protocol.accounts.leases import Leases, Numbered
+from ..protocol.accounts.leases import Leases
+from ..protocol.accounts.pass_record import Numbered
 from ..protocol.hosting.admission import Parse
 from ..protocol.wire.framing import DTYPES
 

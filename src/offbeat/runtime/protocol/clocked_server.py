@@ -105,7 +105,8 @@ class ClockedServerMachine(ServerMachine):
         """Tell the leases who stands by. Otherwise the others would hurry ahead through the data, and through a schedule
         of learning rates that follows it."""
         server = self.started
-        self.leases.standing_by = {w for w, own in server.own.items() if self.method.standby(server.state, own)}
+        spares = {worker for worker, own in server.own.items() if self.method.standby(server.state, own)}
+        self.leases.roster.let_stand_by(spares)
 
     def _respond(self, session: WorkerSession, frame: f.AskHost) -> f.HostAnswer:
         reply = super()._respond(session, frame)
@@ -253,7 +254,7 @@ class ClockedServerMachine(ServerMachine):
         self._round_outline, self._round_version = None, server.version
         keepers = {worker for worker, session in self.sessions.items() if session.keeps_copy}
         is_due = is_large(self.admission.parameters) or self.now >= self._outlined + SHORT_ROUND
-        if (is_due and keepers) or keepers & self.leases.standing_by:  # a spare fetches few models, and needs each
+        if (is_due and keepers) or keepers & self.leases.roster.standing_by:  # a spare needs each of its few models
             self._round_outline, self._outlined = entries_of(self.outline()), self.now
 
     def _outline_before(self, session: WorkerSession, reply: Message) -> None:

@@ -620,7 +620,7 @@ class HostMachine(ABC, Generic[S]):
         """
         if session.worker == 0:
             self.course.begin()
-        if session.worker in self.leases.may_return and not self.leases.stopped:
+        if self.leases.roster[session.worker].may_return and not self.leases.stopped:
             return
         if not self.resumed or session.moments or (self.gradients and self.leases.is_exhausted):
             self.course.finish(session.worker)
@@ -744,7 +744,8 @@ class HostMachine(ABC, Generic[S]):
         self.transfers.model_state, self.resumed, self._first_steps = old.model_state, old.resumed, old._first_steps
         self._begin_run(x)
         self._continue_from(content)
-        self.course.has_begun, self.leases.came = old.course.has_begun, old.leases.came
+        self.course.has_begun = old.course.has_begun
+        self.leases.roster.inherit(old.leases.roster)
         records, pilot, change = self.records, old.records.pilot, old.change
         assert pilot is not None
         assert change is not None
@@ -836,6 +837,8 @@ class HostMachine(ABC, Generic[S]):
             self.dispatcher.notes.texts.pop(SHARING, None)
         course = self.course
         course.finished = set() if restarted else set(content["finished"])
+        for worker in course.finished:
+            self.leases.finish(worker)
         course.has_begun = not restarted and bool(self.gradients or self.leases.passes)
         # guests outlive a launcher
         course.stranded = course.launched_with_guests.union(

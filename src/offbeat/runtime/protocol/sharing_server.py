@@ -66,7 +66,7 @@ class SharingServerMachine(ClockedServerMachine):
     def _lead(self, request: ShareSteps) -> None:
         self.sharing.lead(request, self.admission.automatic is not None)
         for worker, session in self.sessions.items():
-            has_begun = session.visits or worker in self.leases.current
+            has_begun = session.visits or self.leases.roster.stay(worker).current is not None
             if self.sharing.role(worker) is Role.CALLED and not has_begun:
                 self._make_helper(session)
 

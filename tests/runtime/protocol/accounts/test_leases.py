@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.done import Done
 from offbeat.runtime.protocol.accounts.jobs import Role
-from offbeat.runtime.protocol.accounts.leases import KEPT, Leases
+from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, TASK, Lease, Opening
+from offbeat.runtime.protocol.accounts.pass_table import KEPT
 from offbeat.runtime.protocol.accounts.requests import (
     AskEpoch,
     Bulletin,
@@ -46,7 +47,7 @@ def draw(leases: Leases, worker: int, opening: Opening, count: int = 1, **how: b
 
 def use(leases: Leases, worker: int) -> None:
     """Use all minibatches that a worker holds."""
-    leases.use(worker, list(leases.held[worker]))
+    leases.use(worker, leases.held_by(worker))
 
 
 @pytest.mark.parametrize(("is_completed", "dealt"), [(True, 4), (False, 0)])
@@ -57,7 +58,7 @@ def test_leases_that_come_back_at_the_end_of_a_pass_stay_dealt(is_completed: boo
     draw(leases, 0, pass_(0), 3)
     assert not (is_completed and draw(leases, 1, pass_(0)))
     for worker in range(2):
-        leases.give_back(worker, list(leases.held[worker]))
+        leases.give_back(worker, leases.held_by(worker))
     assert leases.dealt == dealt
 
 
@@ -105,7 +106,7 @@ def test_a_reserved_minibatch_is_released_when_the_run_is_two_passes_ahead() -> 
     assert draw(leases, 0, pass_(2), 9) == [(2, k) for k in range(3)]
     assert draw(leases, 0, pass_(2), 9) == [(0, 3)]
     use(leases, 0)
-    assert leases.is_over((COUNTED, 0))
+    assert leases.passes.is_over((COUNTED, 0))
 
 
 def test_minibatches_of_a_dead_worker_are_leased_during_a_later_pass() -> None:
@@ -214,7 +215,7 @@ def test_a_pass_ends_for_all_workers_where_one_has_found_its_end() -> None:
     assert resumed.passes[COUNTED, 0].end == 4
     use(leases, 0)
     use(leases, 1)
-    assert leases.is_over((COUNTED, 0))
+    assert leases.passes.is_over((COUNTED, 0))
     assert leases.used == 4
     assert draw(leases, 1, pass_(1, None), 1) == [(1, 0)]
 
@@ -230,7 +231,7 @@ def test_a_minibatch_that_has_failed_twice_is_set_aside() -> None:
     assert leases.fail(0, [bad]) == [bad]
     assert draw(leases, 0, pass_(0), 9) == []
     use(leases, 0)
-    assert leases.is_over((COUNTED, 0))
+    assert leases.passes.is_over((COUNTED, 0))
     assert leases.used == 3
     draw(leases, 0, TASK)
     for _ in range(3):
@@ -266,13 +267,13 @@ def test_memory_does_not_grow_with_minibatches_or_with_passes() -> None:
         draw(leases, 0, pass_(number), 4)
         use(leases, 0)
     assert len(leases.passes) <= KEPT + 1
-    assert sum(map(len, leases.over.values())) <= KEPT + 1
-    assert leases.is_over((COUNTED, 0))
+    assert sum(map(len, leases.passes.over.values())) <= KEPT + 1
+    assert leases.passes.is_over((COUNTED, 0))
     for _ in range(1000):
         draw(leases, 0, TASK)
         use(leases, 0)
     assert len(str(leases.state())) < 200 * KEPT
-    assert not leases.held[0]
+    assert not leases.held_by(0)
 
 
 LENGTH, PASSES = 7, 5
@@ -300,7 +301,7 @@ def schedule(seed: int, breaks: float) -> Counter[tuple[int, int]]:
         if pass_of[worker] == PASSES:
             ended = all(number == PASSES for number in pass_of.values()) and len(pass_of) == 4
             continue
-        held = list(leases.held[worker])
+        held = leases.held_by(worker)
         match rng.choices(["take", "use", "die", "snapshot", "kill", "break"], [6, 6, 0.15, 0.2, 0.1, breaks])[0]:
             case "take":
                 leases.open(worker, pass_(pass_of[worker], LENGTH))
@@ -329,7 +330,7 @@ def schedule(seed: int, breaks: float) -> Counter[tuple[int, int]]:
             case "break":
                 leases.give_back(worker, held)
                 pass_of[worker], served[worker] = pass_of[worker] + 1, False
-        assert leases.leased == sum(map(len, leases.held.values()))
+        assert leases.leased == sum(len(stay.held) for stay in leases.roster.present.values())
     # one that has failed once is owed, and the run says so, if only workers with failures have come for it since
     owed = [(number, index) for (_, number), left in leases.passes.items() for index in left.retries]
     assert breaks or leases.unused == len(owed)
@@ -407,7 +408,7 @@ def test_minibatches_used_before_the_run_are_skipped_once() -> None:
     whole = Leases()
     whole.join(0)
     Dispatcher(whole).answer(0, SkipFirst(Opening(0, 0, 10, "order"), 99))
-    assert whole.is_over((0, 0))
+    assert whole.passes.is_over((0, 0))
     assert whole.epoch() == 1
     Dispatcher(leases).answer(0, SkipFirst(Opening(0, 4, 10, "order"), -1))
     assert leases.passes[0, 4].next == 0
@@ -441,7 +442,7 @@ def test_a_failed_minibatch_is_left_to_a_worker_whose_card_works() -> None:
     leases = new_leases(0, 1)
     assert draw(leases, 0, pass_(0, 2)) + draw(leases, 1, pass_(0, 2)) == [(0, 0), (0, 1)]
     use(leases, 0)
-    assert leases.fail(1, list(leases.held[1])) == []
+    assert leases.fail(1, leases.held_by(1)) == []
     assert (draw(leases, 1, pass_(0, 2)), leases.unused) == ([], 1)
     assert draw(leases, 0, pass_(0, 2)) == [(0, 1)]
 
@@ -487,13 +488,13 @@ def test_reserves_for_a_round_lie_side_by_side(paces: tuple[int, ...]) -> None:
     leases, opening = Leases(workers=len(paces)), Opening(0, 0, 1000, "order")
     for worker, pace in enumerate(paces):
         leases.join(worker)
-        leases.paces[worker] = pace
+        leases.roster.stay(worker).pace = pace
     for start in range(0, 90 * sum(paces), 30 * sum(paces)):
         for worker, pace in enumerate(paces):
             request = LeaseRequest(opening, minibatches=30 * pace, ahead=True, pace=pace)
             places = [lease.minibatch for lease in Dispatcher(leases).answer(worker, request).leases]
             assert places == pytest.approx([start + k * sum(paces) / pace for k in range(30 * pace)], abs=4)
-    held = [lease.minibatch for own in leases.held.values() for lease in own]
+    held = [lease.minibatch for stay in leases.roster.present.values() for lease in stay.held]
     assert sorted(held + leases.passes[0, 0].returned) == list(range(leases.passes[0, 0].next))
 
 
@@ -502,10 +503,10 @@ def test_equal_workers_end_a_run_together_although_one_asks_for_a_larger_reserve
     leases.epochs = 1
     for _ in range(30):
         for worker, reserve in (1, 30), (0, 8):
-            request = LeaseRequest(opening, minibatches=reserve - len(leases.held[worker]), ahead=True, pace=1)
+            request = LeaseRequest(opening, minibatches=reserve - len(leases.held_by(worker)), ahead=True, pace=1)
             Dispatcher(leases).answer(worker, request)
         for worker in 0, 1:
-            leases.use(worker, stepped := list(leases.held[worker])[:5])
+            leases.use(worker, stepped := leases.held_by(worker)[:5])
             used[worker] += len(stepped)
     assert sum(used) == 200
     assert used == pytest.approx([100, 100], abs=2)
@@ -524,7 +525,7 @@ def test_a_resumed_run_knows_its_length_in_the_pass_that_it_continues() -> None:
 def test_workers_that_stand_by_have_no_share_in_a_round() -> None:
     """Else the two that train would take every fourth minibatch, and hurry through a schedule that follows the data."""
     leases, opening = new_leases(0, 1, 2, 3), Opening(0, 0, 1000, "order")
-    leases.standing_by = {2, 3}
+    leases.roster.let_stand_by({2, 3})
     request = LeaseRequest(opening, minibatches=30, ahead=True, pace=1)
     taken = [lease.minibatch for worker in (0, 1) for lease in Dispatcher(leases).answer(worker, request).leases]
     assert sorted(taken) == list(range(60))

@@ -61,7 +61,7 @@ def test_any_request_returns_leases(asked: r.HostRequest[Any]) -> None:
     run = joined()
     held = run.answer(0, r.LeaseRequest(PASS, 3)).leases
     run.answer(0, over_the_wire(f.AskHost.of(asked.carrying(r.Handback(held)))).request)
-    assert held[-1] not in run.leases.held[0]
+    assert held[-1] not in run.leases.held_by(0)
 
 
 @each_request

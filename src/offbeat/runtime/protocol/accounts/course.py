@@ -64,9 +64,8 @@ class Course:
     def finish(self, worker: int) -> None:
         """Record that a worker's training loop has ended."""
         self.finished.add(worker)
-        if worker == 0:
-            self.leases.release_last()
-        if (number := self.leases.reached.get(worker, {}).get(COUNTED)) is not None:
+        self.leases.finish(worker)
+        if (number := self.leases.roster.stay(worker).reached.get(COUNTED)) is not None:
             self._last_passes[worker] = number
 
     def idle(self, now: float) -> float:
@@ -93,7 +92,7 @@ class Course:
     def is_trained(self, gradients: int) -> bool:
         """Whether some training loops have ended, and no minibatch is left."""
         # without gradients, the run may have begun anew after a crash of its host
-        return bool((self.finished or self.leases.may_return) and gradients) and self.leases.is_trained
+        return bool((self.finished or self.leases.roster.may_return) and gradients) and self.leases.is_trained
 
     def is_done(self, gradients: int) -> bool:
         """Whether the run's work is done, or scripts have said that it is to end."""
@@ -104,7 +103,7 @@ class Course:
     @property
     def lacks_main(self) -> bool:
         """Whether other workers have come to the end of their scripts, and the main one has not."""
-        return self.has_main and bool(self.finished) and 0 not in self.finished | self.leases.may_return
+        return self.has_main and bool(self.finished) and 0 not in self.finished | self.leases.roster.may_return
 
     @property
     def returning(self) -> set[int]:
@@ -112,16 +111,16 @@ class Course:
 
         The number of loops that have ended does not show them, because more workers may join than were launched.
         """
-        is_needed = not (self.leases.is_exhausted or self.leases.stopped or self.leases.left <= 0)
+        is_needed = not (self.leases.is_exhausted or self.leases.is_closed)
         return ((self.stranded | self.lost) if is_needed else self.stranded) - self.finished
 
     @property
     def miscounted(self) -> str:
         """A message if all scripts have ended before they came to a pass that the run had begun; else empty."""
         leases, last = self.leases, self._last_passes
-        if not last or self.finished - last.keys() or leases.stopped or leases.left <= 0:
+        if not last or self.finished - last.keys() or leases.is_closed:
             return ""
-        missed = [number for series, number in leases.passes if series == COUNTED and number > max(last.values())]
+        missed = [key.number for key in leases.passes.of_series(COUNTED) if key.number > max(last.values())]
         if not missed or len(self.finished) < self.config.workers:
             return ""
         return (

@@ -9,9 +9,10 @@ from . import requests as r
 from .done import Tallies
 from .epoch_sums import EpochSums
 from .jobs import Role
-from .leases import KEPT, Leases
+from .leases import Leases
 from .minibatches import Opening
 from .notes import Notes
+from .pass_table import KEPT
 from .samples import Samples
 from .shared_rates import SharedRates, newer
 
@@ -76,18 +77,21 @@ class Dispatcher:
             self._held_back.add(worker)
             return True
         self._held_back.discard(worker)
-        if (key := request.part.key if isinstance(request, r.AddPart) else opening and opening.key) is None:
+        stay = leases.roster.stay(worker)
+        if isinstance(request, r.AddPart):
+            stay.is_ahead = leases.is_ahead(worker, request.part.key)
+        if opening is None:
             return False
-        leases.ahead.discard(worker)
-        if leases.is_ahead(worker, key):
-            others = leases.held.keys() - leases.ahead - self._held_back - {worker}
-            if opening is None or (others and self.may_wait) or self._waits_for_main(worker):
-                leases.ahead.add(worker)
-        return opening is not None and worker in leases.ahead
+        stay.is_ahead = leases.is_ahead(worker, opening.key) and self._will_be_reached(worker)
+        return stay.is_ahead
 
-    def _waits_for_main(self, worker: int) -> bool:
-        """Whether a worker is a helper, and the main one may still come to its pass."""
-        return worker in self.leases.helpers and self.leases.shares_steps
+    def _will_be_reached(self, worker: int) -> bool:
+        """Whether others would bring the run to the pass of a worker that waits there."""
+        leases = self.leases
+        if leases.shares_steps and worker in leases.helpers:
+            return True
+        training = {other for other, stay in leases.roster.others(worker).items() if not stay.is_ahead}
+        return self.may_wait and bool(training - self._held_back)
 
     def answer_at_end(self, worker: int, request: r.ReadNote | r.WriteNote) -> r.Response:
         """Like `answer`, for a worker that has left."""
@@ -152,7 +156,7 @@ class Dispatcher:
         if bulletin.front is not None:
             bulletin.round = self.leases.round(worker)
         bulletin.role = self.role_of(worker)
-        bulletin.is_doubted = self.samples.is_pending(worker, self.leases.held)
+        bulletin.is_doubted = self.samples.is_pending(worker, self.leases.roster.present)
 
     def state(self) -> dict[str, Any]:
         """The state for a snapshot."""

@@ -10,7 +10,7 @@ from ..fields import Count, Short
 
 
 class Rest(NamedTuple):
-    """What is left of an unfinished pass. The fields are those of `leases.SavedPass`."""
+    """What is left of an unfinished pass. The fields are those of `SavedPass`."""
 
     number: Count
     length: Count | None

@@ -1,10 +1,10 @@
 """Leases of minibatches: which worker computes which minibatch of which pass over the data. No input or output.
 
-A *pass* is one iteration over a loader's data, identified by a series and a number. The first worker that opens it
-reports its length and a digest of its order, and a worker with another length or order is refused. So is one whose
-`Sample` of the data differs. A *lease* assigns one minibatch, an index into the pass, to one worker. It ends when the
-minibatch is used or returned, or when its gradient is not finite. A minibatch whose gradient is not finite twice is
-set aside. The second attempt is left to a worker whose last step was fine.
+A *pass* is one iteration over a loader's data, named by a `Key`. Each worker that opens it reports its length and a
+digest of its order. Those of the main worker count, or else those of the first one, and a worker with others is refused.
+So is one whose `Sample` of the data differs. A *lease* assigns one minibatch, an index into the pass, to one worker. It
+ends when the minibatch is used or returned, or when its gradient is not finite. A minibatch whose gradient is not finite
+twice is set aside. The second attempt is left to a worker whose last step was fine, if one can be expected.
 
 A minibatch that a script has *skipped*, so that it has led to no step, is offered to the other workers, and is given up
 when all have skipped it. That holds in passes for training: those with the series and length of one in which a worker
@@ -43,356 +43,251 @@ import heapq
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence, Set
-from copy import copy
-from dataclasses import dataclass, field, fields
-from itertools import chain
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
+from ....core.units import Minibatches
 from .done import Done, Rest
-from .minibatches import COUNTED, TASK, UNOPENED, Key, Lease, Opening, RunRound
+from .minibatches import COUNTED, EPOCHS, MAIN, TASK, UNOPENED, Key, Lease, Opening, RunRound
+from .pass_record import Numbered, Pass, mismatch
+from .pass_table import PassTable
 from .requests import Grant, Handback, LeaseRequest, PassPlace
+from .roster import Roster, Stay
 
 MAX_GRANT = 10_000
 """The most minibatches in one answer."""
 MAX_STRIDE = 64
 """The widest spacing of the minibatches in a reserve."""
-KEPT = 100
-"""An unfinished pass stays open for workers that join late until the run is this many passes ahead."""
-
-
-class Numbered(NamedTuple):
-    """The place of a run that has numbered the minibatches of all its passes in a row, as in snapshots of format 1."""
-
-    issued: int  # those before this number were leased
-    returned: list[int]  # and these were not used
-
-    def advance(self, pass_: Pass, number: int) -> None:
-        """Bring the new pass with this ``number`` to that place."""
-        if pass_.length:
-            start = number * pass_.length
-            pass_.next = min(max(self.issued - start, 0), pass_.length)
-            pass_.returned = [k - start for k in self.returned if start <= k < start + pass_.length]
-
-
-@dataclass
-class SavedPass:
-    """What a snapshot has of an unfinished pass."""
-
-    length: int | None  # as in `Opening`
-    order: str
-    end: float = math.inf  # its number of minibatches; below `length` if a sampler yields fewer
-    next: int = 0  # the first minibatch that was never leased
-    returned: list[int] = field(default_factory=list)  # a heap of minibatches
-    retries: list[int] = field(default_factory=list)  # minibatches that failed once, and are to be leased again
-    failed: set[int] = field(default_factory=set)  # all minibatches that failed once
-    drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
-    first: int = 0  # as in `Opening`
-    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `PassPlace.streamed`
-
-
-@dataclass
-class Pass(SavedPass):
-    """An unfinished pass."""
-
-    served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
-    leased: int = 0  # its leases that workers hold
-    limit: float = math.inf  # as in `Opening`. It is not saved, because a resumed run may train for longer.
-    partitions: int = 0  # as in `Opening`
-    is_whole_run: bool = False  # as in `Opening`
-    is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
-    is_training: bool = False  # whether its series and length are those of a pass with a step
-    has_step: bool = False  # whether it has one itself
-    offers: dict[frozenset[int], deque[int]] = field(default_factory=dict)  # by the workers that have skipped them
-    skippers: dict[int, frozenset[int]] = field(default_factory=dict)  # the same for offers that were taken
-    keeps_last: bool = False  # see `KeepLast`
-    given_up: int = 0  # minibatches that all workers have skipped, or in a stream one
-
-    def __post_init__(self) -> None:
-        if self.length is not None:
-            self.end = min(self.end, self.length)
-
-    def state(self, held: list[int]) -> dict[str, Any]:
-        """The fields of `SavedPass`. The minibatches that are ``held`` by workers count as returned, and so do offers."""
-        state = {saved.name: copy(getattr(self, saved.name)) for saved in fields(SavedPass)}
-        for index in chain(held, *(self.offers.values() if self.is_training else ())):
-            state["retries" if index in self.failed else "returned"].append(index)
-        return state
-
-    @classmethod
-    def restored(cls, state: dict[str, Any]) -> Pass:
-        """The pass of a `state`."""
-        if "again" in state:  # snapshots of formats 2 and 3
-            streamed = {(partition, partitions): items for partition, partitions, items in state.get("streamed", ())}
-            end = math.inf if state["end"] is None else state["end"]
-            state = state | {
-                "end": end,
-                "retries": state["again"],
-                "failed": set(state["failed"]),
-                "streamed": streamed,
-            }
-        pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass) if saved.name in state})
-        pass_.returned.sort()
-        pass_.partitions, pass_.is_restored = max((partitions for _, partitions in pass_.streamed), default=0), True
-        return pass_
-
-    @property
-    def new(self) -> float:
-        """How many minibatches before the `limit` were never leased."""
-        return max(0, min(self.end, self.limit) - self.next)
-
-    @property
-    def waiting(self) -> float:
-        """How many minibatches can be leased, except offers."""
-        return self.new + len(self.returned) + len(self.retries)
-
-    @property
-    def offered(self) -> int:
-        """How many skipped minibatches wait for another worker."""
-        return sum(map(len, self.offers.values()))
-
-    @property
-    def is_exhausted(self) -> bool:
-        """Whether no minibatch before the `limit` is left, except offers, and none is leased."""
-        return not (self.waiting or self.leased)
-
-    @property
-    def over(self) -> bool:
-        """Whether no minibatch is left, and none is leased."""
-        return self.is_exhausted and self.next >= self.end and not (self.is_training and self.offers)
-
-    def advance_partition(self, worker: int, items: int) -> None:
-        """Record that a worker needs none of the first ``items`` of this stream any longer."""
-        partition = worker % self.partitions, self.partitions
-        self.streamed[partition] = max(items, self.streamed.get(partition, 0))
-
-    def has_partition_of(self, worker: int) -> bool:
-        """Whether a worker has begun this stream."""
-        return any(partition == worker % partitions for partition, partitions in self.streamed)
-
-    @property
-    def has_only_last(self) -> bool:
-        """Whether the only minibatch that can be leased is the one that is kept for worker 0."""
-        first = self.returned[0] if self.returned else self.next
-        return self.keeps_last and first == min(self.end, self.limit) - 1
-
-    def _has_one_for(self, worker: int, reserved: int) -> bool:
-        """Whether a returned or new minibatch may go to ``worker``: see `draw`."""
-        if self.keeps_last and not worker:
-            return bool(self.returned or self.new)
-        return not self.has_only_last and len(self.returned) + self.new > (reserved if worker in self.served else 0)
-
-    def _pop(self) -> int:
-        """Take the first returned or new minibatch."""
-        if self.returned:
-            return heapq.heappop(self.returned)
-        self.next += 1
-        return self.next - 1
-
-    def draw(self, worker: int, count: int, reserved: int, stride: float = 1.0, retries: bool = True) -> Iterator[int]:
-        """Yield up to ``count`` minibatches, about ``stride`` apart. The worker's first one may be reserved for another
-        worker. After it, the last ``reserved`` ones are left, not counting those that failed. It gets
-        those only if it ``retries``."""
-        passed, target = list[int](), -math.inf
-        for wanted in range(count, 0, -1):
-            if self.is_training and (skippers := next((s for s in self.offers if worker not in s), None)):
-                index = self.offers[skippers].popleft()
-                self.skippers[index] = skippers
-                if not self.offers[skippers]:
-                    del self.offers[skippers]
-            elif self._has_one_for(worker, reserved):
-                index = self._pop()
-                target = target + stride if target >= 0 else index
-                while index + max(1, stride - 1) <= target and len(self.returned) + self.new > reserved + wanted:
-                    passed.append(index)
-                    index = self._pop()
-            elif self.retries and retries:  # last, so that other workers may retry them, at other parameters
-                index = self.retries.pop(0)
-            else:
-                break
-            self.leased += 1
-            self.served.add(worker)
-            yield index
-        for index in passed:
-            heapq.heappush(self.returned, index)
 
 
 class Leases:
     """The passes of a run and the leases of its workers. At most ``total`` minibatches are used, over all passes."""
 
     def __init__(self, total: int | None = None, workers: int = 1) -> None:
+        self.passes = PassTable()
+        self.roster = Roster()
         self.workers = workers  # that were launched
-        self.total, self.used, self.leased = total, 0, 0  # minibatches: the limit, those used, those leased now
+        self.helpers: Set[int] = frozenset()  # a view of `Sharing.helpers`
+        self.shares_steps = False  # whether worker 0 is to get all minibatches for training, in their order
         self.stopped = False  # whether a worker has ended the run for all: then nothing is leased
+
+        self.total = total
+        self.used = 0
+        self.leased = 0  # minibatches that workers hold now
         self.skipped = 0  # minibatches that were used before the run
         self.numbered: Numbered | None = None
+
         self.epochs: int | None = None  # for which the scripts train, if a worker has reported it
-        self.lengths: dict[int, int] = {}  # by series: minibatches in the last pass that was opened, for epochs only
-        self.passes: dict[Key, Pass] = {}  # the unfinished ones
-        self.first: dict[int, int] = {}  # by series: all passes before this one are over
-        self.over: dict[int, set[int]] = {}  # by series: later passes that are over
-        self.held: dict[int, dict[Lease, None]] = {}  # the leases of each worker that has joined
-        self.current: dict[int, Opening] = {}  # the pass from which each worker takes minibatches
-        self.reached: dict[int, dict[int, int]] = {}  # by worker and series: the last pass that it has opened
-        self.paces: dict[int, float] = {}  # the last `LeaseRequest.pace` of each worker
-        self.rounds: dict[int, int] = {}  # the minibatches that each worker has last reported as used
-        self.standing_by: set[int] = set()  # workers that take no share of the minibatches at present
-        self.helpers: Set[int] = frozenset()  # workers that get parts of worker 0's steps, and take none themselves
-        self.shares_steps = False  # whether worker 0 is to get all minibatches for training, in their order
-        self.ahead: set[int] = set()  # workers that wait until the run has come to their passes
-        self.came: dict[tuple[int, int], int] = {}  # as `reached`, but it outlasts an incarnation
-        self.unopened: list[Key] = []  # passes that are owed, and that no loop over another pass can make up for
-        self.may_return: set[int] = set()  # workers that have left with epochs left: see `Progress.may_return`
-        self.starved: set[int] = set()  # workers that got nothing for their present loop
-        self.training: set[tuple[int, int | None]] = set()  # series and length of the passes with a step
-        self.evaluations: dict[Key, Pass] = {}  # passes that are over only because they seem to be evaluations
-        self.other_lengths: list[str] = []  # what `_compare_length` has found
-        self._newest: dict[int, tuple[int, int]] = {}  # by series: the number and length of the newest pass
         self.limit: int | None = None  # the position at which the scripts end the training, if that is known
-        self._sound: dict[int, bool] = {}  # see `_is_sound`
-        self._stepless = 0  # in passes that are over
+        self.lengths: dict[int, int] = {}  # by series: minibatches in the last pass that was opened, for epochs only
+        self.unopened: list[Key] = []  # passes that are owed, and that no loop over another pass can make up for
+        self.other_lengths: list[str] = []  # what `_compare_length` has found
+        self._newest: dict[int, Opening] = {}  # by series, for epochs with a length
 
     # workers
 
     def join(self, worker: int) -> None:
         """Add a worker. The leases of its previous incarnation are returned."""
         self.leave(worker)
-        self.held[worker], self.reached[worker] = {}, {}
-        self.may_return.discard(worker)
+        record = self.roster[worker]
+        record.stay = Stay()
+        record.has_finished = False
+        record.may_return = False
 
     def leave(self, worker: int) -> int:
         """Remove a worker. Returns how many minibatches it held, which other workers can lease now."""
-        leases = list(self.held.get(worker, ()))
+        leases = self.held_by(worker)
         self.give_back(worker, leases)
-        for known in (self.held, self.reached, self.current, self.paces, self.rounds):
-            known.pop(worker, None)
-        for workers in self.starved, self.standing_by, self.ahead:
-            workers.discard(worker)
+        self.roster[worker].stay = None
         for pass_ in self.passes.values():
             pass_.served.discard(worker)
         return len(leases)
 
+    def finish(self, worker: int) -> None:
+        """Record that a worker's training loop has ended, so that nothing is kept for it any longer."""
+        self.roster[worker].has_finished = True
+        if worker == MAIN:
+            for pass_ in self.passes.values():
+                pass_.keeps_last = False
+
+    def held_by(self, worker: int) -> list[Lease]:
+        return list(self.roster.stay(worker).held)
+
+    @property
+    def _size(self) -> int:
+        """How many workers the run has, once all that were launched have joined."""
+        return max(self.workers, len(self.roster.present))
+
+    # passes
+
     def open(self, worker: int, opening: Opening) -> str:
         """Let a worker take minibatches from a pass from now on. Returns a warning, or an empty text. Raises
-        ``ValueError`` if other workers have the pass with another length or order."""
+        ``ValueError`` if the run has the pass with another length or order."""
         self._lead_to(worker, opening)
-        warning = self._register(opening)
+        warning = self._register(worker, opening)
         self._compare_length(opening)
-        self.current[worker] = opening
         if opening.partitions and (stream := self.passes.get(opening.key)) is not None:
             stream.partitions = opening.partitions
             stream.advance_partition(worker, 0)
-        reached = self.reached.setdefault(worker, {})
-        reached[opening.series] = max(opening.number, reached.get(opening.series, opening.number))
-        self.came[worker, opening.series] = reached[opening.series]
+        stay = self.roster.stay(worker)
+        stay.current = opening
+        reached = max(opening.number, stay.reached.get(opening.series, 0))
+        stay.reached[opening.series] = reached
+        self.roster[worker].came[opening.series] = reached
         return warning
-
-    def _newest_of(self, series: int) -> int:
-        """The number of the newest pass of a series; -1 if it has none."""
-        unfinished = (number for other, number in self.passes if other == series)
-        return max(self.first.get(series, 0) - 1, *self.over.get(series, ()), *unfinished, -1)
 
     @property
     def has_begun(self) -> bool:
         """Whether the run has its start: a minibatch was leased, here or before the snapshot."""
-        was_leased = (any(p.streamed.values()) or p.returned for p in self.passes.values())
-        return bool(self.used or self.leased) or any(was_leased)
+        if self.used or self.leased:
+            return True
+        return any(any(pass_.streamed.values()) or pass_.returned for pass_ in self.passes.values())
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the run leases nothing at present, whatever its passes have."""
+        return self.stopped or self.left <= 0
 
     def is_ahead(self, worker: int, key: Key) -> bool:
         """Whether the run has yet to come to a pass, and the script of ``worker`` has not gone through the newest one."""
-        series, number = min(key[0], 0), key[1]
-        newest = self._newest_of(series)
-        if number <= newest or self.stopped or self.left <= 0 or (newest < 0 and not self.has_begun):
+        series = EPOCHS if key.is_in_epoch else key.series
+        newest = self.passes.newest(series)
+        is_start = newest < 0 and not self.has_begun
+        if key.number <= newest or is_start or self.is_closed:
             return False
-        if key[0] > 0:  # a later pass of an epoch that the run has not begun
+        if key.is_later_in_epoch:
             return True
-        pass_ = self.passes.get((series, newest))
-        if self.came.get((worker, series), -2) >= newest or (pass_ is not None and pass_.partitions):
+        if self.roster[worker].came.get(series, -math.inf) >= newest:
             return False
-        return number > newest + 1 or not (pass_ is None or pass_.drained)
+        leaves_gap = key.number > newest + 1
+        pass_ = self.passes.get(Key(series, newest))
+        if pass_ is None:
+            return leaves_gap
+        if pass_.partitions:
+            return False
+        return leaves_gap or not pass_.drained
 
     def _lead_to(self, worker: int, opening: Opening) -> None:
         """Prepare for a pass that may be newer than all others. If the worker `is_ahead`, those before it are owed."""
-        (series, number), newest = opening.key, self._newest_of(opening.series)
-        if series == 0 and newest < 0 and not self.has_begun:  # the run begins in this epoch
-            self.first[0] = max(0, number)
-        if series > 0 or not self.is_ahead(worker, opening.key):
+        passes = self.passes
+        key = opening.key
+        newest = passes.newest(key.series)
+        is_start = newest < 0 and not self.has_begun
+        if is_start and key.is_first_of_epoch:
+            passes.first[EPOCHS] = max(0, key.number)
+        if key.is_later_in_epoch or not self.is_ahead(worker, key):
             return
-        if (series, newest) in self.passes:
-            self.passes[series, newest].drained = True
-        earlier = ((series, k) for k in range(self.first.get(series, 0), newest))
-        if not all(key in self.passes or self.is_over(key) for key in earlier):  # the script leaves out numbers
+        if (last := passes.get(Key(key.series, newest))) is not None:
+            last.drained = True
+        earlier = (Key(key.series, number) for number in range(passes.first.get(key.series, 0), newest))
+        if not all(other in passes or passes.is_over(other) for other in earlier):  # the script leaves out numbers
             return
-        for k in range(newest + 1, min(number, newest + MAX_GRANT)):
-            if series == 0 and opening.length:
-                owed = Pass(opening.length, UNOPENED, drained=True, first=k * opening.length, is_training=True)
-                self.passes[0, k] = owed
+        for number in range(newest + 1, min(key.number, newest + MAX_GRANT)):
+            owed = Key(key.series, number)
+            if key.is_first_of_epoch and opening.length:
+                first = number * opening.length
+                passes[owed] = Pass(opening.length, UNOPENED, drained=True, first=first, is_training=True)
             else:
-                self.unopened.append((series, k))
+                self.unopened.append(owed)
 
     def repeat(self, worker: int, finished: Iterable[Opening]) -> None:
         """Let any worker have what is left of passes that one has ``finished``. Raises ``ValueError`` as `open`."""
+        came = self.roster[worker].came
         for opening in finished:
-            if opening.series == COUNTED:  # those in between were evaluations
-                self.came[worker, COUNTED] = max(opening.number, self.came.get((worker, COUNTED), 0))
+            if opening.key.is_counted:  # those in between were evaluations
+                came[COUNTED] = max(opening.number, came.get(COUNTED, 0))
             self._lead_to(worker, opening)
-            self._register(opening)
+            self._register(worker, opening)
             if (pass_ := self.passes.get(opening.key)) is not None:
                 pass_.drained = True
                 pass_.served.add(worker)
 
     def _compare_length(self, opening: Opening) -> None:
         """Raise ``ValueError`` if the newest pass of a series is over, and had another length than ``opening``."""
-        if opening.length is None or opening.series < 0:
+        if opening.length is None or not opening.key.is_in_epoch:
             return
-        number, length = self._newest.get(opening.series, (-1, 0))
-        if opening.number == number and opening.length != length and self.is_over(opening.key):
+        newest = self._newest.get(opening.series, opening)
+        differs = opening.key == newest.key and opening.length != newest.length
+        if differs and self.passes.is_over(opening.key):
             self.other_lengths.append(
-                f"a worker came with {opening.length} minibatches in epoch {number}, after the run had trained on "
-                f"{length}: the machines have different data, or one read them while another wrote them. Prepare data "
-                "inside of `with ob.main_process_first():`"
+                f"a worker came with {opening.length} minibatches in epoch {opening.number}, after the run had trained "
+                f"on {newest.length}: the machines have different data, or one read them while another wrote them. "
+                "Prepare data inside of `with ob.main_process_first():`"
             )
             raise ValueError(f"shard: {self.other_lengths[-1]}")
-        if opening.number > number:
-            self._newest[opening.series] = opening.number, opening.length
+        if opening.number >= newest.number:
+            self._newest[opening.series] = opening
 
-    def _register(self, opening: Opening) -> str:
+    def _register(self, worker: int, opening: Opening) -> str:
         """Add a pass unless it is known or over, or nothing is left to lease. Returns and raises as `open`."""
-        key = series, number = opening.key
-        warning = ""
-        if number < 0 or (opening.length or 0) < 0:
+        if min(opening.number, opening.length or 0) < 0:
             raise ValueError(f"shard: a pass {str(opening)[:100]} is invalid: number and length must be at least 0")
-        if not self.is_over(key) and (key in self.passes or self.left > 0):
-            pass_ = self.passes.get(key)
-            if pass_ is not None and pass_.order == UNOPENED:
-                pass_.order = opening.order
-            is_first = pass_ is None or (pass_.is_restored and pass_.length == opening.length)
-            if is_first and opening.length is not None and series >= 0:
-                self.lengths[series] = opening.length
-            if pass_ is None:
-                self.passes[key] = pass_ = Pass(opening.length, opening.order, first=opening.first)
-                pass_.is_training = (series, opening.length) in self.training
-                if self.numbered is not None and series in (COUNTED, 0):
-                    self.numbered.advance(self.passes[key], number)
-                    self._close(key)
-                self._close_old(series, number)
-            elif (pass_.length, pass_.order) != (opening.length, opening.order):
-                if pass_.length != opening.length or (len(self.held) > 1 and not pass_.is_restored):
-                    raise ValueError(_mismatch(opening, pass_))
-                # a refusal would end the run, in which no other worker has the earlier order
-                pass_.order, pass_.streamed = opening.order, {}
-                warning = (
-                    f"shard: pass {number} has other examples or another order than before this worker restarted, so "
-                    "some are used twice and others never: set a seed before the DataLoader is created, and give "
-                    "random_split a generator"
-                )
-            else:
-                self._close(key)  # an empty one
-            pass_.limit, pass_.is_restored = math.inf if opening.limit is None else opening.limit, False
-            pass_.is_whole_run = opening.is_whole_run
-            if opening.limit is not None and series <= 0:
-                self.limit = opening.first + opening.limit if opening.limit else self.limit
+        warning = ""
+        pass_ = self.passes.get(opening.key)
+        if pass_ is None:
+            if self.passes.is_over(opening.key) or self.left <= 0:
+                return ""
+            pass_ = self._add(opening)
+        elif pass_.length == opening.length and pass_.order in (opening.order, UNOPENED):
+            pass_.order = opening.order
+            self.passes.close(opening.key)  # an empty one
+        elif worker == MAIN and pass_.is_provisional:
+            self._withdraw(opening.key)
+            pass_ = self._add(opening)
+        else:
+            warning = self._reorder(pass_, opening)
+        if pass_.is_restored:
+            pass_.is_restored = False
+            self._note_length(opening)
+        if worker == MAIN or not pass_.has_main_limit:
+            self._set_limit(pass_, opening)
+        if worker == MAIN:
+            pass_.is_provisional = False
+            pass_.has_main_limit = True
         return warning
+
+    def _add(self, opening: Opening) -> Pass:
+        key = opening.key
+        pass_ = self.passes.add(opening)
+        pass_.is_provisional = not opening.partitions
+        self._note_length(opening)
+        if self.numbered is not None and key.series in (COUNTED, EPOCHS):
+            self.numbered.advance(pass_, key.number)
+            self.passes.close(key)
+        stays = self.roster.present.values()
+        slowest = min((stay.reached.get(key.series, -1) for stay in stays), default=key.number)
+        self.passes.close_old(key, {stay.key for stay in stays}, slowest)
+        return pass_
+
+    def _withdraw(self, key: Key) -> None:
+        """Take a pass away from the workers that have it. They are refused when they open it again."""
+        for worker, stay in self.roster.present.items():
+            self.give_back(worker, [lease for lease in stay.held if lease.key == key])
+            if stay.key == key:
+                stay.current = None
+
+    def _reorder(self, pass_: Pass, opening: Opening) -> str:
+        """Accept another order if no worker has the earlier one, since a refusal would end the run. Returns a warning."""
+        is_in_use = len(self.roster.present) > 1 and not pass_.is_restored
+        if is_in_use or pass_.length != opening.length:
+            raise ValueError(mismatch(opening, pass_))
+        pass_.order = opening.order
+        pass_.streamed = {}
+        return (
+            f"shard: pass {opening.number} has other examples or another order than before this worker restarted, so "
+            "some are used twice and others never: set a seed before the DataLoader is created, and give "
+            "random_split a generator"
+        )
+
+    def _note_length(self, opening: Opening) -> None:
+        if opening.length is not None and opening.key.is_in_epoch:
+            self.lengths[opening.series] = opening.length
+
+    def _set_limit(self, pass_: Pass, opening: Opening) -> None:
+        pass_.limit = math.inf if opening.limit is None else opening.limit
+        pass_.is_whole_run = opening.is_whole_run
+        if opening.limit and opening.key.has_positions:
+            self.limit = opening.first + opening.limit
 
     def end(self, key: Key, length: int) -> None:
         """Shorten a pass to ``length`` minibatches, because a worker has reached its end."""
@@ -402,7 +297,7 @@ class Leases:
             pass_.next = min(pass_.next, length)
             pass_.returned = [i for i in pass_.returned if i < length]
             heapq.heapify(pass_.returned)
-            self._close(key)
+            self.passes.close(key)
 
     def keep_last(self, key: Key) -> None:
         """Keep the last minibatch of a pass for worker 0."""
@@ -411,11 +306,12 @@ class Leases:
 
     def place(self, worker: int, opening: Opening) -> PassPlace:
         """What a worker cannot know by itself about a pass without a length."""
-        pass_, later = self.passes.get(opening.key), self.passes.get((opening.series, opening.number + 1))
+        pass_ = self.passes.get(opening.key)
         if pass_ is None:
             return PassPlace(opening.first)
+        later = self.passes.get(opening.key.following)
         streamed = tuple((*partition, items) for partition, items in pass_.streamed.items())
-        return PassPlace(pass_.first, streamed, is_past=bool(later and later.has_partition_of(worker)))
+        return PassPlace(pass_.first, streamed, is_past=later is not None and later.has_partition_of(worker))
 
     def skip(self, key: Key, count: int) -> None:
         """Mark the first ``count`` minibatches of a pass as used before the run, unless one was leased already."""
@@ -423,119 +319,167 @@ class Leases:
         if pass_ is not None and pass_.next == 0 and count > 0:
             pass_.next = int(min(count, pass_.end))
             self.skipped += pass_.next
-            self._close(key)
+            self.passes.close(key)
 
-    # leases
+    # giving leases
 
-    def grant(self, worker: int, request: LeaseRequest) -> Grant:
-        """Answer a request for minibatches of the worker's present pass."""
-        count, stride, current = min(max(request.minibatches, 0), MAX_GRANT), 1.0, self.current.get(worker)
-        if request.ahead and current is not None and (pass_ := self.passes.get(current.key)) is not None:
-            left = min(pass_.new + len(pass_.returned) + pass_.offered, self.left)
+    def grant(self, worker: int, request: LeaseRequest, most: float = math.inf) -> Grant:
+        """Answer a request for minibatches of the worker's present pass, with at ``most`` so many."""
+        current = self.roster.stay(worker).current
+        if current is None:
+            return Grant([])
+        count = int(min(request.minibatches, most, MAX_GRANT))
+        stride = 1.0
+        if request.ahead and (pass_ := self.passes.get(current.key)) is not None:
             share = self._share(worker, request.pace)
-            if is_owed := self._is_owed(pass_):  # others take such a pass one by one, and have no reserves
-                own = len(self.held.get(worker, ()))
-                fair = max(0, (left + own) * share - own)
-            else:
-                fair = max(1, left * share)
-            count = math.ceil(min(count, fair, self._due_to(worker, share)))
-            present, awaited = self._taking_part(worker)
-            if pass_.length is not None and present > 1 and not is_owed:
-                stride = min(MAX_STRIDE, present / awaited / max(share, 1e-9))
-        if (request.ahead or request.opening is None) and current is not None and self._owed_before(current):
+            count = math.ceil(min(count, self._part_of(pass_, worker, share), self._due_to(worker, share)))
+            stride = self._stride(pass_, worker, share)
+        is_reserve = request.ahead or request.opening is None
+        if is_reserve and self._owed_before(current):
             count = 0  # a reserve is of the worker's own pass
         grant = self.take(worker, count, request.served, request.this_pass_only, stride)
-        if current is None or grant.order == current.order:
+        if grant.order == current.order:
             grant.order = ""
-        if request.is_last and current is not None and not (grant.leases or self.stopped):
-            others = (lease for other, leases in self.held.items() if other != worker for lease in leases)
+        if request.is_last and not (grant.leases or self.stopped):
+            others = (lease for stay in self.roster.others(worker).values() for lease in stay.held)
             grant.wait = any(lease.series == current.series for lease in others)
         return grant
+
+    def _part_of(self, pass_: Pass, worker: int, share: float) -> float:
+        """How much of the rest of a pass a worker with this ``share`` may add to its reserve."""
+        left = min(pass_.new + len(pass_.returned) + pass_.offered, self.left)
+        if not self._is_owed(pass_):
+            return max(1, left * share)
+        own = len(self.roster.stay(worker).held)  # others take such a pass one by one, and have no reserves
+        return max(0, (left + own) * share - own)
+
+    def _stride(self, pass_: Pass, worker: int, share: float) -> float:
+        """The spacing of the minibatches in that reserve."""
+        present, awaited = self._taking_part(worker)
+        if pass_.length is None or present <= 1 or self._is_owed(pass_):
+            return 1.0
+        return min(MAX_STRIDE, present / awaited / max(share, 1e-9))
 
     def _due_to(self, worker: int, share: float) -> float:
         """What a worker does not hold yet of its ``share`` of the rest of the run. With more in reserve, it would train
         on alone at the end. There is no limit while its pace or the length of the run is unknown."""
+        stay = self.roster.stay(worker)
         rest = (self.foreseen or 0) - self.used
-        if worker not in self.paces or rest <= self.leased:
+        if stay.pace is None or rest <= self.leased:
             return math.inf
-        return max(0.0, rest * share - len(self.held.get(worker, ())))
+        return max(0.0, rest * share - len(stay.held))
 
     def _owed_before(self, opening: Opening) -> list[Key]:
         """The earlier passes that a run which has gone back repeats first."""
-        return sorted(
-            key
-            for key, pass_ in self.passes.items()
-            if key[0] == opening.series and key[1] < opening.number and pass_.length == opening.length is not None
-            if self._is_owed(pass_)
-        )
+        earlier = (key for key in self.passes.like(opening) if key.number < opening.number)
+        return [key for key in earlier if self._is_owed(self.passes[key])]
 
     def _is_owed(self, pass_: Pass) -> bool:
         """Whether a worker has gone on to a later pass, although more is left of this one than any reserve."""
-        return pass_.drained and pass_.new > max(self.workers, len(self.held))
+        return pass_.drained and pass_.new > self._size
 
     def _share(self, worker: int, pace: float) -> float:
         """A worker's share of the run's steps, if it has this `LeaseRequest.pace`. Unknown paces are like the others."""
+        own = self.roster.stay(worker)
         if 0 < pace < math.inf:
-            self.paces[worker] = pace
-        paces = [pace for other, pace in self.paces.items() if other == worker or other not in self.standing_by]
+            own.pace = pace
         _, awaited = self._taking_part(worker)
-        return (self.paces[worker] / fmean(paces) if worker in self.paces else 1.0) / awaited
+        if own.pace is None:
+            return 1 / awaited
+        others = (stay.pace for stay in self.roster.others(worker).values() if stay.pace and not stay.stands_by)
+        return own.pace / fmean([own.pace, *others]) / awaited
 
     def _taking_part(self, worker: int) -> tuple[int, int]:
         """How many workers share the minibatches, with ``worker``: now, and when all that were launched have joined."""
         if self.shares_steps:
             return 1, 1
-        idle = len((self.standing_by | self.ahead) - {worker})
-        return len(self.held) - idle, max(len(self.held), self.workers) - idle
+        present = self.roster.present
+        idle = sum(stay.stands_by or stay.is_ahead for other, stay in present.items() if other != worker)
+        return len(present) - idle, max(len(present), self.workers) - idle
 
     def take(
         self, worker: int, count: int, served: bool = True, this_pass_only: bool = False, stride: float = 1.0
     ) -> Grant:
         """Lease up to ``count`` minibatches to a worker, by the rules above. The flags are as in `LeaseRequest`, and
         ``stride`` as in `Pass.draw`."""
-        opening = self.current.get(worker)
+        stay = self.roster.stay(worker)
+        opening = stay.current
         count = int(min(count, self.left))
-        if self.stopped or opening is None or worker not in self.held or count < 1:
+        if self.stopped or opening is None or count < 1:
             return Grant([])
-        for key in [] if this_pass_only else self._owed_before(opening):
-            if leases := self._draw(worker, key, count):
-                self.starved.discard(worker)
+        if self._ends_early(opening):
+            return Grant([])
+        for key in self._sources(opening, served, this_pass_only):
+            is_own = key == opening.key
+            wanted = 1 if key.is_beyond(opening.key) else count
+            if leases := self._draw(worker, key, wanted, stride if is_own else 1.0):
+                stay.is_starved = False
                 return Grant(leases, self.passes[key].order)
-        own = self.passes.get(opening.key)
-        if own is not None and (leases := self._draw(worker, opening.key, count, stride)):
-            self.starved.discard(worker)
-            return Grant(leases, own.order)
-        if own is not None:
-            own.drained = True
-        others = sorted(
-            number
-            for (series, number), pass_ in self.passes.items()
-            if series == opening.series and number != opening.number and pass_.length == opening.length is not None
-        )
-        for number in [] if this_pass_only else others:
-            key, pass_ = (opening.series, number), self.passes[opening.series, number]
-            later = number > opening.number
-            if (not served if later else pass_.drained) and (leases := self._draw(worker, key, 1 if later else count)):
-                self.starved.discard(worker)
-                return Grant(leases, pass_.order)
+            if is_own:
+                self.passes[key].drained = True
+        if not this_pass_only:
+            stay.completed = opening
         if served:
             return Grant([])
-        self.starved.add(worker)
-        series, number = opening.key
-        active = (w for w in self.held if w != worker and w not in self.starved | self.ahead)
-        return Grant([], wait=any(self.reached[w].get(series, -1) >= number for w in active))
+        stay.is_starved = True
+        active = (other for other in self.roster.present.values() if not other.waits_for_others)
+        return Grant([], wait=any(other.reached.get(opening.series, -1) >= opening.number for other in active))
+
+    def _ends_early(self, opening: Opening) -> bool:
+        """Whether the script of ``opening`` has come to its own limit, and the main worker's lies beyond."""
+        pass_ = self.passes.get(opening.key)
+        if pass_ is None or opening.limit is None:
+            return False
+        return opening.limit < pass_.limit and opening.limit <= pass_.upcoming
+
+    def _sources(self, opening: Opening, served: bool, this_pass_only: bool) -> Iterator[Key]:
+        """The passes whose minibatches a loop over ``opening`` may get, in the order of the rules above."""
+        if not this_pass_only:
+            yield from self._owed_before(opening)
+        if opening.key in self.passes:
+            yield opening.key
+        if this_pass_only:
+            return
+        alike = self.passes.like(opening)
+        yield from (key for key in alike if key.number < opening.number and self.passes[key].drained)
+        if not served:
+            yield from (key for key in alike if key.number > opening.number)
+
+    def _draw(self, worker: int, key: Key, count: int, stride: float) -> list[Lease]:
+        """Lease up to ``count`` minibatches of an unfinished pass, except those reserved for other workers."""
+        may_retry = self.roster[worker].is_sound is not False or not self._has_witness(worker)
+        indices = self.passes[key].draw(worker, count, self._reserved(worker, key), stride, may_retry)
+        leases = [Lease(*key, index) for index in indices]
+        self.roster.stay(worker).held.update(dict.fromkeys(leases))
+        self.leased += len(leases)
+        return leases
+
+    def _reserved(self, worker: int, key: Key) -> int:
+        """How many of the last minibatches of a pass are reserved for others than ``worker``."""
+        present = self.roster.present
+        furthest = max(stay.reached.get(key.series, -1) for stay in present.values())
+        if furthest > key.number + 1 or self._is_shared(key):
+            return 0
+        unserved = present.keys() - self.passes[key].served - {worker}
+        return sum(present[other].may_come_to(key) for other in unserved)
+
+    def _is_shared(self, key: Key) -> bool:
+        """Whether worker 0 takes all steps of an unfinished pass. Helpers still get minibatches to evaluate."""
+        return self.shares_steps and (key.is_first_of_epoch or self.passes[key].is_training)
+
+    # ending leases
 
     def use(self, worker: int, leases: Sequence[Lease]) -> None:
         """Mark minibatches, or items of a stream, as used by a worker."""
-        if leases and worker in self.held:
-            self.rounds[worker] = len(leases)
+        if leases:
+            self.roster.stay(worker).round = len(leases)
         for lease in leases:
             if (stream := self.passes.get(lease.key)) is not None and stream.partitions:
                 stream.advance_partition(worker, lease.minibatch + 1)
         for _, _, key in self._end_leases(worker, leases):
             self.used += 1
-            self._sound[worker] = True
-            self._close(key)
+            self.roster[worker].is_sound = True
+            self.passes.close(key)
 
     def take_back(self, worker: int, handback: Handback) -> None:
         """Record the minibatches of a ``handback``, except its failures: see `fail`."""
@@ -551,38 +495,54 @@ class Leases:
                 pass_.retries.append(index)
             elif index < pass_.end:
                 heapq.heappush(pass_.returned, index)
-            self._close(key)
+            self.passes.close(key)
 
     def fail(self, worker: int, leases: Iterable[Lease]) -> list[Lease]:
         """Record that gradients were not finite. Returns the minibatches that have failed twice and are set aside."""
+        record = self.roster[worker]
         aside = []
         for pass_, index, key in self._end_leases(worker, leases):
             if pass_ is None:
                 continue
+            is_believed = record.is_sound or not self._has_witness(worker)
             if key == TASK.key:
                 heapq.heappush(pass_.returned, index)
-            elif index in pass_.failed and self._is_sound(worker, False):
+            elif index in pass_.failed and is_believed:
                 pass_.failed.discard(index)
                 aside.append(Lease(*key, index))
-                self._close(key)
+                self.passes.close(key)
             else:
                 pass_.failed.add(index)
                 pass_.retries.append(index)
-                self._sound[worker] = False
+                record.is_sound = False
         return aside
 
-    def _is_sound(self, worker: int, default: bool) -> bool:
-        """Whether a worker has used a minibatch since one last failed there. If not, its card may be to blame, so second
-        attempts are left to other workers, if the run has any that may be sound."""
-        if self.shares_steps or self._sound.get(worker, default):
+    def _has_witness(self, worker: int) -> bool:
+        """Whether another worker, whose card may be sound, will come for what has failed at this one."""
+        if self.shares_steps:
+            return False
+        others = {MAIN, *self.roster.present} - {worker}
+        return any(self._will_ask(other) for other in others if self.roster[other].is_sound is not False)
+
+    def _will_ask(self, worker: int) -> bool:
+        """Whether a worker will ask for minibatches again. Of those that are away, a run waits only for the main one."""
+        record = self.roster[worker]
+        if worker == MAIN:
+            return not (record.has_finished or record.may_return)
+        if record.stay is None:
+            return False
+        return record.stay.completed is None or not self._is_last(record.stay.completed)
+
+    def _is_last(self, opening: Opening) -> bool:
+        """Whether a script trains on no pass after this one, as far as it has said."""
+        if opening.limit is not None and opening.limit <= (opening.length or 0):
             return True
-        others = {*range(self.workers), *(other for other, _ in self.came)} - {worker}
-        return not any(self._sound.get(other, True) for other in others)
+        return opening.number + 1 == self.epochs if opening.key.is_in_epoch else opening.is_whole_run
 
     def offer(self, worker: int, leases: Sequence[Lease], trained: Iterable[Opening] = ()) -> None:
         """Record that a worker's script has skipped minibatches or items of a stream, and has ``trained`` in passes."""
         for opening in trained:
-            self._train(opening)
+            self.used -= self.passes.note_step(opening)
         for lease in leases:
             if (stream := self.passes.get(lease.key)) is not None and stream.partitions:
                 stream.advance_partition(worker, lease.minibatch + 1)
@@ -592,103 +552,97 @@ class Leases:
                 continue
             self.used += not pass_.is_training
             skippers = pass_.skippers.pop(index, frozenset()) | {worker}
-            if len(skippers) < max(self.workers, len(self.held)) and not self._is_shared(key):
+            if len(skippers) < self._size and not self._is_shared(key):
                 pass_.offers.setdefault(skippers, deque()).append(index)
             else:
                 pass_.given_up += 1
-            self._close(key)
+            self.passes.close(key)
 
-    def _train(self, opening: Opening) -> None:
-        """Record that a worker has taken a step in a pass, so that those with its series and length are for training.
+    def _end_leases(self, worker: int, leases: Iterable[Lease]) -> Iterator[tuple[Pass | None, int, Key]]:
+        """End the ``leases`` that a worker holds. Yields the pass of each (None: it is over), the index and the key."""
+        held = self.roster.stay(worker).held
+        for lease in leases:
+            if lease not in held:
+                continue
+            del held[lease]
+            self.leased -= 1
+            key = lease.key
+            pass_ = self.passes.get(key)
+            if pass_ is not None:
+                pass_.leased -= 1
+            yield pass_, lease.minibatch, key
 
-        Outside of epochs, earlier passes stay what they were: a script may evaluate or measure its data first.
-        """
-        series, number = opening.key
-        if (series, opening.length) not in self.training:
-            self.training.add((series, opening.length))
-            for key, pass_ in (self.evaluations | self.passes).items():
-                if (key[0], pass_.length) == (series, opening.length) and (series >= 0 or key[1] >= number):
-                    pass_.drained |= self.evaluations.pop(key, None) is not None
-                    self.passes[key], pass_.is_training, pass_.has_step = pass_, True, key == opening.key
-                    self.used -= 0 if pass_.partitions else pass_.offered + pass_.given_up
-                    self._close(key)
-        if opening.key in self.passes:
-            self.passes[opening.key].has_step = True
-
-    @property
-    def stepless(self) -> int:
-        """How many minibatches of training passes have led to no step: all workers have skipped them, or the others
-        have not come for them so far."""
-        return self._stepless + sum(_stepless(key, pass_) for key, pass_ in self.passes.items())
-
-    def is_over(self, key: Key) -> bool:
-        """Whether a pass is over."""
-        series, number = key
-        return key not in self.passes and (number < self.first.get(series, 0) or number in self.over.get(series, ()))
+    # where the workers are
 
     def not_beyond(self, key: Key) -> Iterator[int]:
         """The workers that are in the run, and that may still finish a loop over the pass ``key``."""
-        for worker, leases in self.held.items():
-            numbers = (number for series, number in self.reached[worker].items() if (series < 0) == (key[0] < 0))
-            has_nothing = worker in self.starved and self.current[worker].key == key
-            is_beyond = has_nothing or worker in self.ahead or max(numbers, default=-1) > key[1]
-            if not is_beyond or any(lease.key == key for lease in leases):
+        for worker, stay in self.roster.present.items():
+            if not stay.is_beyond(key) or stay.holds(key):
                 yield worker
 
     def is_left_to(self, others: Iterable[int], worker: int) -> bool:
         """Whether these ``others`` still work on the pass that ``worker`` is at, or have yet to come to it."""
-        key = self.current[worker].key if worker in self.current else None
-        if key is None or (pass_ := self.passes.get(key)) is None or self.stopped:
+        key = self.roster.stay(worker).key
+        if key is None or key not in self.passes or self.stopped:
             return False
-        has_more = self.left > 0 and pass_.waiting
+        has_more = self.left > 0 and self.passes[key].waiting
         coming = set(self.not_beyond(key)) if has_more else ()
-        return any(other in coming or any(lease.key == key for lease in self.held[other]) for other in others)
+        return any(other in coming or self.roster.stay(other).holds(key) for other in others)
+
+    def epoch(self, worker: int = MAIN) -> int:
+        """The epoch that the run is in. If the epochs are streams, it is that of ``worker``'s partition."""
+        epochs = {key.number: pass_ for key, pass_ in self.passes.items() if key.is_first_of_epoch}
+        if streams := [number for number, pass_ in epochs.items() if pass_.partitions]:
+            begun = (number for number in streams if epochs[number].has_partition_of(worker))
+            return max(begun, default=min(streams))
+        newest = self.passes.newest(EPOCHS)
+        is_owed = any(pass_.drained and pass_.waiting for pass_ in epochs.values())
+        is_unfinished = any(key.number == newest for key in self.passes if key.is_in_epoch)
+        return newest if is_owed or is_unfinished else newest + 1
+
+    def front(self, worker: int) -> Lease | None:
+        """See `Bulletin.front`."""
+        opening = self.roster.stay(worker).current
+        if opening is None or opening.partitions:
+            return None
+        key = self._front_pass(opening)
+        if (pass_ := self.passes.get(key)) is not None:
+            done = pass_.next - len(pass_.returned) - len(pass_.retries) - pass_.leased
+        elif self.passes.is_over(key):
+            done = opening.length or 0
+        else:
+            return None
+        earlier = (self.passes[other] for other in self.passes.like(opening) if other.number < key.number)
+        owed = sum(each.waiting + each.leased for each in earlier if each.drained)
+        back = 0
+        if opening.length and owed > done:
+            back, done = divmod(done - int(owed), opening.length)
+        return Lease(key.series, key.number + back, done - 1)
+
+    def _front_pass(self, opening: Opening) -> Key:
+        """The newest pass over the data of ``opening``, if its worker may be behind."""
+        if opening.length is None or self.shares_steps:
+            return opening.key
+        if opening.key.is_first_of_epoch:
+            return Key(EPOCHS, self.passes.newest(EPOCHS))
+        return max([opening.key, *self.passes.like(opening)])
+
+    def round(self, worker: int) -> RunRound:
+        """See `Bulletin.round`."""
+        present, _ = self._taking_part(worker)
+        return RunRound(present, sum(stay.round for stay in self.roster.present.values() if not stay.stands_by))
+
+    # totals
 
     def expect_epochs(self, epochs: int) -> None:
         """Record for how many ``epochs`` a script trains; 0: unknown."""
         if epochs > 0:  # the most count: a script that resumes from its own checkpoint reports fewer
             self.epochs = max(epochs, self.epochs or 0)
 
-    def epoch(self, worker: int = 0) -> int:
-        """The epoch that the run is in. If the epochs are streams, it is that of ``worker``'s partition."""
-        if streams := {
-            number: pass_ for (series, number), pass_ in self.passes.items() if not series and pass_.partitions
-        }:
-            return max(
-                (number for number, pass_ in streams.items() if pass_.has_partition_of(worker)), default=min(streams)
-            )
-        newest, epochs = self._newest_of(0), [(key, pass_) for key, pass_ in self.passes.items() if key[0] >= 0]
-        is_owed = any(not key[0] and pass_.drained and pass_.waiting for key, pass_ in epochs)
-        return newest if is_owed or any(key[1] == newest for key, _ in epochs) else newest + 1
-
-    def front(self, worker: int) -> Lease | None:
-        """See `Bulletin.front`."""
-        if (opening := self.current.get(worker)) is None or opening.partitions:
-            return None
-        series, number = opening.key
-        may_be_behind = opening.length is not None and not self.shares_steps
-        if may_be_behind and series == 0:
-            number = self._newest_of(0)
-        elif may_be_behind:
-            alike = [key[1] for key, pass_ in self.passes.items() if (key[0], pass_.length) == (series, opening.length)]
-            number = max([number, *alike])
-        if (pass_ := self.passes.get((series, number))) is not None:
-            index = pass_.next - len(pass_.returned) - len(pass_.retries) - pass_.leased - 1
-        elif self.is_over((series, number)):
-            index = (opening.length or 0) - 1
-        else:
-            return None
-        if not opening.length:
-            return Lease(series, number, index)
-        earlier = (p for key, p in self.passes.items() if key < (series, number) and key[0] == series)
-        owed = sum(p.waiting + p.leased for p in earlier if p.drained and p.length == opening.length)
-        back, index = divmod(index + 1 - int(owed), opening.length) if owed > index + 1 else (0, index + 1)
-        return Lease(series, number + back, index - 1)
-
-    def round(self, worker: int) -> RunRound:
-        """See `Bulletin.round`."""
-        minibatches = sum(count for other, count in self.rounds.items() if other not in self.standing_by)
-        return RunRound(max(0, self._taking_part(worker)[0]), minibatches)
+    @property
+    def stepless(self) -> int:
+        """How many minibatches of training passes have led to no step."""
+        return self.passes.stepless()
 
     @property
     def dealt(self) -> int:
@@ -718,202 +672,95 @@ class Leases:
 
     @property
     def is_trained(self) -> bool:
-        """Whether the run is `is_exhausted`, but for a minibatch that is kept for worker 0, which may never come."""
-        return not self.leased and all(
-            p.is_exhausted or (p.has_only_last and not p.retries) for p in self.passes.values()
-        )
-
-    def release_last(self) -> None:
-        """Let any worker have the minibatches that were kept for worker 0, whose loop has ended."""
-        for pass_ in self.passes.values():
-            pass_.keeps_last = False
+        """Whether the run `is_exhausted`, but for a minibatch that is kept for worker 0, which may never come."""
+        if self.leased:
+            return False
+        rests = (pass_ for pass_ in self.passes.values() if not pass_.is_exhausted)
+        return all(pass_.has_only_last and not pass_.retries for pass_ in rests)
 
     @property
-    def expected(self) -> int | None:
+    def expected(self) -> Minibatches | None:
         """How many minibatches the whole run will use, by ``total`` or the number of epochs; None: unknown."""
-        epochs = None
+        bounds = [] if self.total is None else [self.total]
         if self.epochs is not None and self.lengths:
-            epochs = self.epochs * sum(self.lengths.values()) - self.skipped
-        limit = None if self.limit is None or epochs is None else self.limit - self.skipped
-        return min((n for n in (self.total, epochs, limit) if n is not None), default=None)
+            bounds.append(self.epochs * sum(self.lengths.values()) - self.skipped)
+            if self.limit is not None:
+                bounds.append(self.limit - self.skipped)
+        return Minibatches(min(bounds)) if bounds else None
 
     @property
-    def foreseen(self) -> int | None:
+    def foreseen(self) -> Minibatches | None:
         """`expected`, or else the minibatches of a first pass that seems to be the only one. That is good enough for
         plans and forecasts, but not to end the run."""
-        first = self.passes.get((COUNTED, 0))
-        if self.expected is not None or first is None or first.length is None or (COUNTED, 1) in self.passes:
-            return self.expected
-        return int(min(first.length, first.limit)) - self.skipped if first.is_whole_run else None
+        if (expected := self.expected) is not None:
+            return expected
+        first = self.passes.get(Key(COUNTED, 0))
+        if first is None or first.length is None:
+            return None
+        is_only_one = first.is_whole_run and Key(COUNTED, 1) not in self.passes
+        return Minibatches(int(min(first.length, first.limit)) - self.skipped) if is_only_one else None
 
     @property
-    def pass_length(self) -> int | None:
-        """The minibatches of the longest unfinished pass; None: unknown."""
-        return max((pass_.length or 0 for pass_ in self.passes.values()), default=0) or None
+    def pass_length(self) -> Minibatches:
+        """The minibatches of the longest unfinished pass; 0: unknown."""
+        return Minibatches(max((pass_.length or 0 for pass_ in self.passes.values()), default=0))
 
     # a script's own checkpoints
 
     def done(self, series: int) -> Done:
         """What the model has of a series: all minibatches that are neither held by a worker nor waiting for one."""
-        held = [lease for leases in self.held.values() for lease in leases]
         rests = []
-        for key, pass_ in sorted(item for item in self.passes.items() if item[0][0] == series):
-            state = pass_.state([lease.minibatch for lease in held if lease.key == key])
+        for key in self.passes.of_series(series):
+            pass_ = self.passes[key]
+            state = pass_.state(self.roster.held_of(key))
             left = sorted(state["returned"] + state["retries"])
             streamed = [(*partition, items) for partition, items in pass_.streamed.items()]
-            rests.append(Rest(key[1], pass_.length, pass_.order, pass_.first, pass_.next, left, streamed))
-        return Done(series, self._newest_of(series) + 1, self.lengths.get(series, 0), rests)
+            rests.append(Rest(key.number, pass_.length, pass_.order, pass_.first, pass_.next, left, streamed))
+        return Done(series, self.passes.newest(series) + 1, self.lengths.get(series, 0), rests)
 
     def continue_from(self, done: Done) -> None:
         """Mark minibatches as used before the run, unless it has begun."""
-        if self.has_begun or self.skipped or self.first.get(done.series, 0):
+        has_place = self.skipped or self.passes.first.get(done.series, 0)
+        if has_place or self.has_begun:
             return
-        self.first[done.series], self.skipped = done.passes, done.passes * done.length
-        self.passes = {key: p for key, p in self.passes.items() if key[0] != done.series or key[1] >= done.passes}
+        self.passes.first[done.series] = done.passes
+        for key in self.passes.of_series(done.series):
+            if key.number < done.passes:
+                del self.passes[key]
+        skipped = done.passes * done.length
         for rest in done.rests:
             left = sorted({index for index in rest.left if index < rest.next})
             pass_ = Pass(rest.length, rest.order, next=rest.next, returned=left, first=rest.first, is_restored=True)
             pass_.streamed = {(partition, count): items for partition, count, items in rest.streamed if count}
             pass_.partitions = max((count for _, count in pass_.streamed), default=0)
             pass_.drained = rest.number < max(done.number, done.passes - 1)
-            self.passes[done.series, rest.number] = pass_
-            self.skipped += rest.next - len(left) - done.length
-        self.skipped = max(0, self.skipped)
+            self.passes[Key(done.series, rest.number)] = pass_
+            skipped += rest.next - len(left) - done.length
+        self.skipped = max(0, skipped)
 
     # snapshots
 
     def state(self) -> dict[str, Any]:
         """The state for a snapshot. Minibatches that workers hold count as returned, and so do offers."""
-        held = [lease for leases in self.held.values() for lease in leases]
-        passes = [
-            {"key": list(key), **pass_.state([lease.minibatch for lease in held if lease.key == key])}
-            for key, pass_ in self.passes.items()
-        ]
+        passes = self.passes
         return {
             "done": self.used,
-            "passes": passes,
-            "first": dict(self.first),
-            "over": {series: sorted(numbers) for series, numbers in self.over.items()},
+            "passes": [{"key": list(key), **pass_.state(self.roster.held_of(key))} for key, pass_ in passes.items()],
+            "first": dict(passes.first),
+            "over": {series: sorted(numbers) for series, numbers in passes.over.items()},
             "skipped": self.skipped,
             "stopped": self.stopped,
             "numbered": self.numbered and tuple(self.numbered),
-            "stepless": self._stepless + sum(_stepless(key, p, False) for key, p in self.passes.items()),
+            "stepless": passes.stepless(with_offers=False),
         }
 
     def load(self, state: dict[str, Any]) -> None:
         """Continue from a `state`, without any worker."""
-        self.used, self.first = state["done"], dict(state["first"])
-        self.skipped, self.stopped = state.get("skipped", 0), state.get("stopped", False)
+        self.used = state["done"]
+        self.skipped = state.get("skipped", 0)
+        self.stopped = state.get("stopped", False)
         self.numbered = Numbered(*state["numbered"]) if state.get("numbered") else None
-        self._stepless = state.get("stepless", 0)
-        self.over = {series: set(numbers) for series, numbers in state["over"].items()}
-        self.passes |= {(saved["key"][0], saved["key"][1]): Pass.restored(saved) for saved in state["passes"]}
-
-    def _draw(self, worker: int, key: Key, count: int, stride: float = 1.0) -> list[Lease]:
-        """Lease up to ``count`` minibatches of an unfinished pass, except those reserved for other workers."""
-        (series, number), pass_ = key, self.passes[key]
-        two_ahead = max(reached.get(series, -1) for reached in self.reached.values()) > number + 1
-        last = {w: reached.get(series, math.inf if series > 0 else -1) for w, reached in self.reached.items()}
-        # one that has found nothing in this pass may have ended its loop, and would not come for a returned minibatch
-        may_come = (w for w in self.held if last[w] < number or (last[w] == number and w not in self.starved))
-        reserved = sum(w not in pass_.served for w in may_come if w != worker and w not in self.ahead)
-        if two_ahead or self._is_shared(key):
-            reserved = 0
-        indices = pass_.draw(worker, count, reserved, stride, self._is_sound(worker, True))
-        leases = [Lease(series, number, index) for index in indices]
-        self.held[worker].update(dict.fromkeys(leases))
-        self.leased += len(leases)
-        return leases
-
-    def _is_shared(self, key: Key) -> bool:
-        """Whether worker 0 takes all steps of an unfinished pass. Helpers still get minibatches to evaluate."""
-        return self.shares_steps and (key[0] == 0 or self.passes[key].is_training)
-
-    def _end_leases(self, worker: int, leases: Iterable[Lease]) -> Iterator[tuple[Pass | None, int, Key]]:
-        """End the ``leases`` that a worker holds. Yields the pass of each (None: it is over), the index and the key."""
-        held = self.held.get(worker, {})
-        for lease in leases:
-            if lease not in held:
-                continue
-            del held[lease]
-            self.leased -= 1
-            pass_ = self.passes.get(lease.key)
-            if pass_ is not None:
-                pass_.leased -= 1
-            yield pass_, lease.minibatch, lease.key
-
-    def _close(self, key: Key) -> None:
-        """Record that a pass is over, if it is."""
-        series, number = key
-        if key in self.passes and self.passes[key].over:
-            self._remove(key)
-            over, first = self.over.setdefault(series, set()), self.first.get(series, 0)
-            if number >= first:  # else it was over before
-                over.add(number)
-            while first in over:
-                over.discard(first)
-                first += 1
-            self.first[series] = first
-
-    def _remove(self, key: Key) -> None:
-        pass_ = self.passes.pop(key)
-        self._stepless += _stepless(key, pass_)
-        if not pass_.is_training and (pass_.offers or pass_.given_up):
-            self.evaluations[key] = pass_
-            if len(self.evaluations) > KEPT:
-                del self.evaluations[next(iter(self.evaluations))]
-
-    def _close_old(self, series: int, newest: int) -> None:
-        """Close unfinished passes that are more than `KEPT` passes behind the ``newest`` and that no worker is at.
-        Offers stay for the workers that have yet to come to them, and so does what is owed."""
-        current = {opening.key for opening in self.current.values()}
-        slowest = min((reached.get(series, -1) for reached in self.reached.values()), default=newest)
-        for key, pass_ in list(self.passes.items()):
-            is_needed = key in current or pass_.leased or (pass_.offers and key[1] >= slowest)
-            is_owed = pass_.is_training and pass_.drained and 0 < pass_.waiting < math.inf
-            if key[0] == series and key[1] < newest - KEPT and not (is_needed or is_owed):
-                self._remove(key)
-                self.over.setdefault(series, set()).add(key[1])
-        if len(self.over.get(series, ())) > KEPT:
-            self.first[series] = first = min(number for other, number in self.passes if other == series)
-            self.over[series] = {number for number in self.over[series] if number > first}
-
-
-def _stepless(key: Key, pass_: Pass, with_offers: bool = True) -> int:
-    """A pass's part of `Leases.stepless`. Outside of epochs, one without a step may evaluate on the training data."""
-    counts = pass_.is_training and (pass_.has_step or key[0] >= 0)
-    return pass_.given_up + with_offers * pass_.offered if counts else 0
-
-
-def _mismatch(opening: Opening, pass_: Pass) -> str:
-    """Why a worker's pass is refused, and how to change the script."""
-    name = f"pass {opening.number}" if opening.series == COUNTED else f"the pass of epoch {opening.number}"
-    kind, other = opening.order.partition(" ")[0], pass_.order.partition(" ")[0]
-    if kind != other:
-        return f"shard: {name} is over a {kind} at this worker and over a {other} at others: start the same script"
-    if opening.length != pass_.length:
-        return (
-            f"shard: {name} has {opening.length} minibatches at this worker and {pass_.length} at others: all workers "
-            "need the same data set, the same batch_size (a slower worker gets fewer minibatches anyway) and the same "
-            "passes in the same order. With less memory, divide batch_size by a whole number n, without drop_last, and "
-            "loop over shard(loader, accumulate=n), or in a Trainer multiply gradient_accumulation_steps by n and join "
-            "with --may-differ. In a run with --invite, a plain DataLoader may have any batch_size"
-        )
-    own_data = "If each worker has its own data, iterate over them without shard"
-    if kind in ("sequence", "stream"):
-        return (
-            f"shard: {name} begins with another item at this worker than at others, so some items would be used twice "
-            "and others never: pass the DataLoader itself to shard, or items in the same order everywhere, such as "
-            f"those of torch.randperm(n, generator=torch.Generator().manual_seed(epoch)). {own_data}"
-        )
-    if opening.order.split()[1:2] == pass_.order.split()[1:2]:
-        return (
-            f"shard: {name} is over other examples at this worker than at others, so one would train on what another "
-            "one tests on: let random_split choose the same everywhere, with "
-            f"generator=torch.Generator().manual_seed(0). {own_data}"
-        )
-    return (
-        f"shard: {name} begins with other minibatches at this worker than at others. All workers must list the same "
-        "order: shard seeds the global generators of torch, Python and numpy, and those that loader and samplers have "
-        "as attributes. Draw from those only. The order must not depend on time, process, worker or earlier passes"
-    )
+        self.passes.first = dict(state["first"])
+        self.passes.over = {series: set(numbers) for series, numbers in state["over"].items()}
+        self.passes.past_stepless = state.get("stepless", 0)
+        self.passes.update({Key(*saved["key"]): Pass.restored(saved) for saved in state["passes"]})

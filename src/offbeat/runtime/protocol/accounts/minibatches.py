@@ -7,12 +7,53 @@ from typing import NamedTuple
 
 from ..fields import Count
 
-Key = tuple[int, int]
-"""The series and the number of a pass. Series 0, 1, ... are the passes within an epoch, and the number is the epoch."""
+MAIN = 0
+"""The number of the main worker."""
+EPOCHS = 0
+"""The series of the first pass in each epoch. Series 1, 2, ... are its later passes."""
 COUNTED = -1
 """The series of passes outside of epochs. A worker numbers them in the order in which it opens them."""
 UNOPENED = "unopened"
 """The `Opening.order` of a pass that is owed, and that no worker has opened."""
+
+
+class Key(NamedTuple):
+    """The name of a pass. Its series says which kind of pass it is."""
+
+    series: int
+    number: int  # the epoch, if it is in one
+
+    @property
+    def is_in_epoch(self) -> bool:
+        return self.series >= EPOCHS
+
+    @property
+    def is_first_of_epoch(self) -> bool:
+        return self.series == EPOCHS
+
+    @property
+    def is_later_in_epoch(self) -> bool:
+        """Such a pass is usually an evaluation, which one worker may do alone."""
+        return self.series > EPOCHS
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether it is a script's pass outside of epochs."""
+        return self.series == COUNTED
+
+    @property
+    def has_positions(self) -> bool:
+        """Whether its minibatches move the run's position on."""
+        return not self.is_later_in_epoch
+
+    @property
+    def following(self) -> Key:
+        """The next pass of its series."""
+        return Key(self.series, self.number + 1)
+
+    def is_beyond(self, other: Key) -> bool:
+        """Whether a script that has come to this pass has left the ``other`` one behind."""
+        return self.is_in_epoch == other.is_in_epoch and self.number > other.number
 
 
 class RunRound(NamedTuple):
@@ -36,7 +77,7 @@ class Opening(NamedTuple):
 
     @property
     def key(self) -> Key:
-        return self.series, self.number
+        return Key(self.series, self.number)
 
 
 TASK = Opening(-2, 0, None, "a task")
@@ -52,11 +93,13 @@ class Lease(NamedTuple):
 
     @property
     def key(self) -> Key:
-        return self.series, self.number
+        return Key(self.series, self.number)
 
     def __str__(self) -> str:
-        where = f"pass {self.number}" if self.series == COUNTED else f"epoch {self.number}"
-        return f"minibatch {self.minibatch} of {where}" + (f", pass {self.series} within it" if self.series > 0 else "")
+        where = f"pass {self.number}" if self.key.is_counted else f"epoch {self.number}"
+        if self.key.is_later_in_epoch:
+            where += f", pass {self.series} within it"
+        return f"minibatch {self.minibatch} of {where}"
 
 
 def remedy(leases: Iterable[Lease]) -> str:

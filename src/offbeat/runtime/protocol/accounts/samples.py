@@ -13,6 +13,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from .minibatches import MAIN, Key
+
 
 class Column(NamedTuple):
     """One number for each example of a sample."""
@@ -51,6 +53,7 @@ class Samples:
         """Compare a worker's data for a pass with those that the run has seen. Returns a warning, or an empty text.
 
         Raises ``ValueError`` if it is certain that they differ: in all parts, from another worker's in the same pass.
+        If these are the main worker's data, that other worker gets the `refusal`.
         """
         new = Seen(worker, series, number, length, sample)
         if (refused := self._refused.get(worker)) is not None and not any(differences(sample, refused[0]) or [True]):
@@ -58,9 +61,10 @@ class Samples:
         if self.wants(worker) and self._decide(new):
             return ""
         alike = [seen for seen in self._seen if (seen.series, seen.length) == (series, length)]
-        joins_later = len(alike) == 1 and (worker, series) not in self._senders
+        is_newcomer = (worker, series) not in self._senders
+        joins_later = is_newcomer and len(alike) == 1 and Key(series, number).is_in_epoch
         self._senders.add((worker, series))
-        first = next((seen for seen in alike if seen.number == number or (joins_later and series >= 0)), None)
+        first = next((seen for seen in alike if seen.number == number or joins_later), None)
         if first is None:
             if worker not in self._odd:
                 self._seen.append(new)
@@ -70,10 +74,24 @@ class Samples:
         if worker and first.worker != worker and first.number == number:
             self._odd.add(worker)
         if all(differing) and first.worker != worker:
+            if self._overrules(new, first):
+                self._seen[self._seen.index(first)] = new
+                self._refuse(first, new)
+                return ""
             if first.number == number:
                 raise ValueError(self._text(new, first))
             self._doubted[worker] = new, first
         return self._text(new, first)
+
+    def _overrules(self, new: Seen, first: Seen) -> bool:
+        """Whether the main worker has come second to a pass. What a snapshot has of the data stays."""
+        is_recent = (first.worker, first.series) in self._senders
+        return new.worker == MAIN and new.number == first.number and is_recent
+
+    def _refuse(self, wrong: Seen, right: Seen) -> None:
+        text = self._text(wrong, right)
+        self._refusals[wrong.worker] = text
+        self._refused[wrong.worker] = wrong.sample, text
 
     def wants(self, worker: int) -> bool:
         """Whether a sample of this worker's present data could decide about a newcomer."""
@@ -92,8 +110,7 @@ class Samples:
             is_constant = witness.number >= new.number and not any(differences(witness.sample, first.sample))
             differing = differences(new.sample, witness.sample)
             if (is_constant or witness.number == new.number) and differing and all(differing):
-                self._refusals[new.worker] = self._text(new, witness)
-                self._refused[new.worker] = new.sample, self._refusals[new.worker]
+                self._refuse(new, witness)
             elif witness.number < new.number:  # it has yet to come to that pass
                 self._doubted[new.worker] = new, first
         return bool(judged)

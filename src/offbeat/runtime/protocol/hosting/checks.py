@@ -69,9 +69,9 @@ class Checks:
                 "and the others had ended their loops. Resume the run to use them"
             )
             found.append(Shortfall(text, unused > max(1, UNUSED * leases.used)))
-        if passes := [number for _, number in leases.unopened]:
+        if passes := [key.number for key in leases.unopened]:
             text = f"no worker has trained on passes {passes[0]} to {passes[-1]}: the scripts have resumed behind them"
-            found.append(Shortfall(text, any(series == 0 for series, _ in leases.unopened)))
+            found.append(Shortfall(text, any(key.is_first_of_epoch for key in leases.unopened)))
         if self.course.lacks_main:
             text = "the script of worker 0 has not come to its end, so it has not saved its result. Resume the run for that"
             found.append(Shortfall(text, False))

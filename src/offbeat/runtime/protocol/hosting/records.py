@@ -91,9 +91,9 @@ class Records:
         bulletin, opening = answer.bulletin, opened_by(request)
         if session.worker == 0 and opening and (isinstance(request, LeaseRequest) or opening.partitions):
             self.course.begin()
-        if session.worker in self.leases.ahead and opening:
+        if opening and self.leases.roster.stay(session.worker).is_ahead:
             session.last_active = self._clock()
-            if any(other not in self.leases.ahead and reached for other, reached in self.leases.reached.items()):
+            if any(stay.reached and not stay.is_ahead for stay in self.leases.roster.present.values()):
                 self.tell(session, AHEAD.format(opening.number))
         if bulletin.refused:
             self.refused += 1
@@ -123,7 +123,7 @@ class Records:
         if report.used:
             session.failures = 0
         if report.may_return:
-            self.leases.may_return.add(session.worker)
+            self.leases.roster[session.worker].may_return = True
         if self.config.shard[0]:
             self.leases.used += len(report.used)
         else:

@@ -87,7 +87,7 @@ class Sharing:
     def require_fit(self, worker: int, request: AskJob) -> None:
         """Give up sharing unless a worker divides a step as the main one does. Raises ``ValueError`` if it is forced."""
         due = self._notes.read(SHARING)
-        main = self._leases.current.get(MAIN)
+        main = self._leases.roster.stay(MAIN).current
         is_elsewhere = main is None or main.key != request.opening.key  # a script may accumulate more in later epochs
         if not self.is_on or str(request.micro_batches) == due or (is_elsewhere and request.micro_batches):
             return
@@ -190,7 +190,7 @@ class Sharing:
         pass_ = leases.passes.get(key)
         if pass_ is None or pass_.is_exhausted or (leases.left <= 0 and not leases.leased):
             return True
-        return leases.reached.get(MAIN, {}).get(key[0], -1) > key[1] and not pass_.leased
+        return leases.roster.stay(MAIN).reached.get(key.series, -1) > key.number and not pass_.leased
 
     def _drop_offer(self, worker: int) -> None:
         helper = self.helpers[worker]

@@ -1,0 +1,212 @@
+"""`Pass`: what a host knows of one unfinished pass, and which of its minibatches comes next."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import deque
+from collections.abc import Iterator
+from copy import copy
+from dataclasses import dataclass, field, fields
+from itertools import chain
+from typing import Any, NamedTuple
+
+from .minibatches import MAIN, Opening
+
+
+class Numbered(NamedTuple):
+    """The place of a run that has numbered the minibatches of all its passes in a row, as in snapshots of format 1."""
+
+    issued: int  # those before this number were leased
+    returned: list[int]  # and these were not used
+
+    def advance(self, pass_: Pass, number: int) -> None:
+        """Bring the new pass with this ``number`` to that place."""
+        if pass_.length:
+            start = number * pass_.length
+            pass_.next = min(max(self.issued - start, 0), pass_.length)
+            pass_.returned = [k - start for k in self.returned if start <= k < start + pass_.length]
+
+
+@dataclass
+class SavedPass:
+    """What a snapshot has of an unfinished pass."""
+
+    length: int | None  # as in `Opening`
+    order: str
+    end: float = math.inf  # its number of minibatches; below `length` if a sampler yields fewer
+    next: int = 0  # the first minibatch that was never leased
+    returned: list[int] = field(default_factory=list)  # a heap of minibatches
+    retries: list[int] = field(default_factory=list)  # minibatches that failed once, and are to be leased again
+    failed: set[int] = field(default_factory=set)  # all minibatches that failed once
+    drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
+    first: int = 0  # as in `Opening`
+    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `PassPlace.streamed`
+
+
+@dataclass
+class Pass(SavedPass):
+    """An unfinished pass."""
+
+    served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
+    leased: int = 0  # its leases that workers hold
+    limit: float = math.inf  # as in `Opening`. It is not saved, because a resumed run may train for longer.
+    partitions: int = 0  # as in `Opening`
+    is_whole_run: bool = False  # as in `Opening`
+    is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
+    is_provisional: bool = False  # whether its length and order are only those of other workers than the main one
+    has_main_limit: bool = False  # whether its `limit` is the main worker's
+    is_training: bool = False  # whether its series and length are those of a pass with a step
+    has_step: bool = False  # whether it has one itself
+    offers: dict[frozenset[int], deque[int]] = field(default_factory=dict)  # by the workers that have skipped them
+    skippers: dict[int, frozenset[int]] = field(default_factory=dict)  # the same for offers that were taken
+    keeps_last: bool = False  # see `KeepLast`
+    given_up: int = 0  # minibatches that all workers have skipped, or in a stream one
+
+    def __post_init__(self) -> None:
+        if self.length is not None:
+            self.end = min(self.end, self.length)
+
+    def state(self, held: list[int]) -> dict[str, Any]:
+        """The fields of `SavedPass`. The minibatches that are ``held`` by workers count as returned, and so do offers."""
+        state = {saved.name: copy(getattr(self, saved.name)) for saved in fields(SavedPass)}
+        for index in chain(held, *(self.offers.values() if self.is_training else ())):
+            state["retries" if index in self.failed else "returned"].append(index)
+        return state
+
+    @classmethod
+    def restored(cls, state: dict[str, Any]) -> Pass:
+        """The pass of a `state`."""
+        if "again" in state:  # snapshots of formats 2 and 3
+            streamed = {(partition, partitions): items for partition, partitions, items in state.get("streamed", ())}
+            end = math.inf if state["end"] is None else state["end"]
+            state = state | {
+                "end": end,
+                "retries": state["again"],
+                "failed": set(state["failed"]),
+                "streamed": streamed,
+            }
+        pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass) if saved.name in state})
+        pass_.returned.sort()
+        pass_.partitions, pass_.is_restored = max((partitions for _, partitions in pass_.streamed), default=0), True
+        return pass_
+
+    @property
+    def new(self) -> float:
+        """How many minibatches before the `limit` were never leased."""
+        return max(0, min(self.end, self.limit) - self.next)
+
+    @property
+    def waiting(self) -> float:
+        """How many minibatches can be leased, except offers."""
+        return self.new + len(self.returned) + len(self.retries)
+
+    @property
+    def offered(self) -> int:
+        """How many skipped minibatches wait for another worker."""
+        return sum(map(len, self.offers.values()))
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether no minibatch before the `limit` is left, except offers, and none is leased."""
+        return not (self.waiting or self.leased)
+
+    @property
+    def over(self) -> bool:
+        """Whether no minibatch is left, and none is leased."""
+        awaits_takers = self.is_training and bool(self.offers)
+        return self.is_exhausted and self.next >= self.end and not awaits_takers
+
+    def advance_partition(self, worker: int, items: int) -> None:
+        """Record that a worker needs none of the first ``items`` of this stream any longer."""
+        partition = worker % self.partitions, self.partitions
+        self.streamed[partition] = max(items, self.streamed.get(partition, 0))
+
+    def has_partition_of(self, worker: int) -> bool:
+        """Whether a worker has begun this stream."""
+        return any(partition == worker % partitions for partition, partitions in self.streamed)
+
+    @property
+    def upcoming(self) -> int:
+        """The first returned or new minibatch."""
+        return self.returned[0] if self.returned else self.next
+
+    @property
+    def has_only_last(self) -> bool:
+        """Whether the only minibatch that can be leased is the one that is kept for worker 0."""
+        return self.keeps_last and self.upcoming == min(self.end, self.limit) - 1
+
+    def _has_one_for(self, worker: int, reserved: int) -> bool:
+        """Whether a returned or new minibatch may go to ``worker``: see `draw`."""
+        if self.keeps_last and worker == MAIN:
+            return bool(self.returned or self.new)
+        kept = reserved if worker in self.served else 0
+        return not self.has_only_last and len(self.returned) + self.new > kept
+
+    def _pop(self) -> int:
+        """Take the first returned or new minibatch."""
+        if self.returned:
+            return heapq.heappop(self.returned)
+        self.next += 1
+        return self.next - 1
+
+    def draw(self, worker: int, count: int, reserved: int, stride: float = 1.0, retries: bool = True) -> Iterator[int]:
+        """Yield up to ``count`` minibatches, about ``stride`` apart. The worker's first one may be reserved for another
+        worker. After it, the last ``reserved`` ones are left, not counting those that failed. It gets
+        those only if it ``retries``."""
+        passed, target = list[int](), -math.inf
+        for wanted in range(count, 0, -1):
+            if self.is_training and (skippers := next((s for s in self.offers if worker not in s), None)):
+                index = self.offers[skippers].popleft()
+                self.skippers[index] = skippers
+                if not self.offers[skippers]:
+                    del self.offers[skippers]
+            elif self._has_one_for(worker, reserved):
+                index = self._pop()
+                target = target + stride if target >= 0 else index
+                while index + max(1, stride - 1) <= target and len(self.returned) + self.new > reserved + wanted:
+                    passed.append(index)
+                    index = self._pop()
+            elif self.retries and retries:  # last, so that other workers may retry them, at other parameters
+                index = self.retries.pop(0)
+            else:
+                break
+            self.leased += 1
+            self.served.add(worker)
+            yield index
+        for index in passed:
+            heapq.heappush(self.returned, index)
+
+
+def mismatch(opening: Opening, pass_: Pass) -> str:
+    """Why a worker's pass is refused, and how to change the script."""
+    name = f"pass {opening.number}" if opening.key.is_counted else f"the pass of epoch {opening.number}"
+    kind, other = opening.order.partition(" ")[0], pass_.order.partition(" ")[0]
+    if kind != other:
+        return f"shard: {name} is over a {kind} at this worker and over a {other} at others: start the same script"
+    if opening.length != pass_.length:
+        return (
+            f"shard: {name} has {opening.length} minibatches at this worker and {pass_.length} at others: all workers "
+            "need the same data set, the same batch_size (a slower worker gets fewer minibatches anyway) and the same "
+            "passes in the same order. With less memory, divide batch_size by a whole number n, without drop_last, and "
+            "loop over shard(loader, accumulate=n), or in a Trainer multiply gradient_accumulation_steps by n and join "
+            "with --may-differ. In a run with --invite, a plain DataLoader may have any batch_size"
+        )
+    own_data = "If each worker has its own data, iterate over them without shard"
+    if kind in ("sequence", "stream"):
+        return (
+            f"shard: {name} begins with another item at this worker than at others, so some items would be used twice "
+            "and others never: pass the DataLoader itself to shard, or items in the same order everywhere, such as "
+            f"those of torch.randperm(n, generator=torch.Generator().manual_seed(epoch)). {own_data}"
+        )
+    if opening.order.split()[1:2] == pass_.order.split()[1:2]:
+        return (
+            f"shard: {name} is over other examples at this worker than at others, so one would train on what another "
+            "one tests on: let random_split choose the same everywhere, with "
+            f"generator=torch.Generator().manual_seed(0). {own_data}"
+        )
+    return (
+        f"shard: {name} begins with other minibatches at this worker than at others. All workers must list the same "
+        "order: shard seeds the global generators of torch, Python and numpy, and those that loader and samplers have "
+        "as attributes. Draw from those only. The order must not depend on time, process, worker or earlier passes"
+    )

@@ -1,0 +1,111 @@
+"""`Roster`: one record for each worker of a run. Its `Stay` ends when the worker leaves, and the rest lasts."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container
+from dataclasses import dataclass, field
+
+from .minibatches import Key, Lease, Opening
+
+
+@dataclass
+class Stay:
+    """What is known of one incarnation of a worker."""
+
+    held: dict[Lease, None] = field(default_factory=dict)  # its leases, in the order in which it has got them
+    current: Opening | None = None  # the pass from which it takes minibatches
+    reached: dict[int, int] = field(default_factory=dict)  # by series: the last pass that it has opened
+    pace: float | None = None  # its last `LeaseRequest.pace`
+    round: int = 0  # the minibatches that it has last reported as used
+    stands_by: bool = False  # whether it takes no share of the minibatches at present
+    is_ahead: bool = False  # whether it waits until the run has come to its pass
+    is_starved: bool = False  # whether it got nothing for its present loop
+    completed: Opening | None = None  # the last pass that had nothing more for it
+
+    @property
+    def key(self) -> Key | None:
+        """That of its `current` pass."""
+        return None if self.current is None else self.current.key
+
+    @property
+    def waits_for_others(self) -> bool:
+        return self.is_starved or self.is_ahead
+
+    def holds(self, key: Key) -> bool:
+        """Whether it has a lease of a pass."""
+        return any(lease.key == key for lease in self.held)
+
+    def is_beyond(self, key: Key) -> bool:
+        """Whether it will take no more minibatches in a loop over a pass."""
+        has_nothing = self.is_starved and self.key == key
+        has_gone_on = any(Key(*last).is_beyond(key) for last in self.reached.items())
+        return has_nothing or has_gone_on or self.is_ahead
+
+    def may_come_to(self, key: Key) -> bool:
+        """Whether it is worth reserving a minibatch of a pass for it."""
+        takes_no_part = key.is_later_in_epoch and key.series not in self.reached
+        if takes_no_part or self.is_ahead:
+            return False
+        last = self.reached.get(key.series, -1)
+        if last == key.number:  # if it has found nothing, it may have ended its loop
+            return not self.is_starved
+        return last < key.number
+
+
+@dataclass
+class WorkerRecord:
+    """What is known of a worker, for as long as its host runs."""
+
+    stay: Stay | None = None  # None while it is not joined
+    came: dict[int, int] = field(default_factory=dict)  # as `Stay.reached`, also of earlier stays
+    is_sound: bool | None = None  # whether it has used a minibatch since one last failed there; None: it has had none
+    has_finished: bool = False  # whether its last stay has ended with its training loop
+    may_return: bool = False  # whether its script has left the run with epochs left: see `Progress.may_return`
+
+
+class Roster:
+    """The records of all workers, by their numbers."""
+
+    def __init__(self) -> None:
+        self._records = defaultdict[int, WorkerRecord](WorkerRecord)
+
+    def __getitem__(self, worker: int) -> WorkerRecord:
+        return self._records[worker]
+
+    def stay(self, worker: int) -> Stay:
+        """The stay of a worker. One that is not joined gets an empty one, which is not kept."""
+        return self[worker].stay or Stay()
+
+    @property
+    def present(self) -> dict[int, Stay]:
+        """The stays of the workers that are joined."""
+        return {worker: record.stay for worker, record in self._records.items() if record.stay is not None}
+
+    def others(self, worker: int) -> dict[int, Stay]:
+        """`present`, without one worker."""
+        stays = self.present
+        stays.pop(worker, None)
+        return stays
+
+    def held_of(self, key: Key) -> list[int]:
+        """The minibatches of a pass that workers hold."""
+        return [lease.minibatch for stay in self.present.values() for lease in stay.held if lease.key == key]
+
+    @property
+    def may_return(self) -> set[int]:
+        return {worker for worker, record in self._records.items() if record.may_return}
+
+    @property
+    def standing_by(self) -> set[int]:
+        return {worker for worker, stay in self.present.items() if stay.stands_by}
+
+    def let_stand_by(self, workers: Container[int]) -> None:
+        """Record that these ``workers`` stand by, and no others."""
+        for worker, stay in self.present.items():
+            stay.stands_by = worker in workers
+
+    def inherit(self, old: Roster) -> None:
+        """After a rollback, keep how far each script has come."""
+        for worker, record in old._records.items():
+            self[worker].came = record.came
