@@ -235,10 +235,10 @@ def main_worker(run, loader, first=0, stop=None):
 
     def train() -> None:
         with ob.Replica(model := net(), rendezvous=(place := run.rendezvous(0))) as main:
-            main.passes.note(IDENTITY, "0" * 32)
+            main.passes.notes.write(IDENTITY, "0" * 32)
             if first:
                 state = {"series": 0, "passes": first, "start": first * 11, "step": first * 11, "pass": first}
-                main.passes.note(PLACE, json.dumps(state := state | {"first": first * 11}))
+                main.passes.notes.write(PLACE, state := state | {"first": first * 11})
                 main.load_data_state(state)
             for epoch in range(first, 4):
                 for (x,) in Steps(Harness(main), loader, epoch, 1, PassPlan(stop=stop)):

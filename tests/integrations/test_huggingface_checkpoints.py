@@ -14,9 +14,10 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.integrations.trainers import IDENTITY, Steps
+from offbeat.integrations.trainers import Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
+from offbeat.runtime.protocol.accounts.note_table import EARLIER_CHECKPOINTS, IDENTITY, TRAINER_PROGRESS, TRAINER_START
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import Clock, VirtualRun
 
@@ -141,9 +142,9 @@ def test_a_run_of_an_earlier_release_keeps_its_checkpoints(clock: Clock, tmp_pat
         path.unlink()
     os.utime(out / "checkpoint-7" / module.STATE, ns=(1000, 1000))
     notes = run.machine.dispatcher.notes.texts
-    for name in IDENTITY, module.START, module.PROGRESS:
+    for name in IDENTITY.key, TRAINER_START.key, TRAINER_PROGRESS.key:
         del notes[name]
-    notes[module.EARLIER] = "1000"
+    notes[EARLIER_CHECKPOINTS.key] = "1000"
     second = worker(resumed(clock, run), out, **EARLY_BEST, save_total_limit=2)
     second.train()
     assert (evaluated(second), second.state.best_metric) == ([10, 20, 30, 40], first.state.best_metric)
@@ -252,7 +253,7 @@ def test_a_resume_takes_the_programs_learning_rate_at_all_workers(clock: Clock, 
     assert any("lr=0.001 for 0.01, weight_decay=0.2 for 0.1" in text for text in run.notices())
 
 
-@pytest.mark.parametrize("name", [IDENTITY, module.START, module.PROGRESS])
+@pytest.mark.parametrize("name", [IDENTITY.key, TRAINER_START.key, TRAINER_PROGRESS.key])
 def test_a_note_that_offbeat_has_not_written_is_refused(clock: Clock, tmp_path: Path, name: str) -> None:
     (run := clock.serve(CONFIG)).machine.dispatcher.notes.texts[name] = '"../../planted"'
     with pytest.raises(ValueError, match=r"which offbeat has not drawn|a note that offbeat has not written"):

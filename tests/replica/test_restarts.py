@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
+from offbeat.replica.data.run_notes import RunNotes
 from offbeat.replica.data.script_epoch import ScriptEpochs
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
@@ -120,16 +121,13 @@ def test_a_script_goes_on_from_its_own_epoch(passes: int, start: int, clock: Clo
 
 def resumed_at(*processes: list[int], notes: dict[str, str] | None = None) -> list[int]:
     """The numbers of the passes of the last of some ``processes``. Each is the script's variable at each of its passes."""
-    texts = dict(notes or {})
-
-    def note(name: str, text: str | None) -> str:
-        texts.update({} if text is None else {name: text})
-        return texts.get(name, "")
-
+    run = Dispatcher(Leases())
+    run.notes.texts.update(notes or {})
+    run_notes = RunNotes(lambda request: run.answer(0, request), is_main=True)
     for values in processes:
         epochs, numbers = ScriptEpochs(), [-1]
         for value in values:
-            numbers.append(epochs.number(value, numbers[-1] + 1, note))
+            numbers.append(epochs.number(value, numbers[-1] + 1, run_notes))
     return numbers[1:]
 
 

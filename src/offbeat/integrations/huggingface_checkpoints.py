@@ -13,7 +13,6 @@ import re
 import shutil
 import socket
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -23,11 +22,20 @@ from torch import nn
 
 from .._base import formats
 from .._base.files import remove, replace_text, whole_file
-from .._base.json import dumps, dumps_note
+from .._base.json import dumps
 from .._base.log import printable
 from ..replica.harness import Harness
-from ..runtime.protocol.accounts.notes import OUTPUT
-from .trainers import DATA_STATE, IDENTITY, noted, run_identity
+from ..runtime.protocol.accounts.note_table import (
+    EARLIER_CHECKPOINTS,
+    IDENTITY,
+    OUTPUT,
+    TRAINER_FOLDERS,
+    TRAINER_PROGRESS,
+    TRAINER_START,
+)
+from ..runtime.protocol.accounts.note_values import Best, TrainerProgress, TrainerStart
+from ..runtime.protocol.accounts.notes import Note
+from .trainers import DATA_STATE, run_identity
 
 STATE = "trainer_state.json"
 RUN = "offbeat_run.txt"
@@ -36,57 +44,28 @@ KNOWN = "trainer.json"
 """The file, in a worker's folder, with the identity of its run and the digest of that run's `TrainerStart`."""
 ASIDE = "other-checkpoints"
 """The folder that gets a checkpoint of another experiment when this run needs its name."""
-START, PROGRESS = "start of the trainer", "checkpoints of the trainer"
-FOLDERS, MAX_FOLDERS = "output folders of the trainer", 50
-"""The note with the last folders into which worker 0 has saved. A program may choose a new one at each start."""
-EARLIER = "time of the checkpoints before the run"
-"""The note of releases whose checkpoints have no identity: those of their run are the newer ones."""
+MAX_FOLDERS = 50
+"""How many `TRAINER_FOLDERS` a run remembers."""
 PENDING = 2
 """How many copies a guest keeps of steps that worker 0 has yet to evaluate."""
 
 
-@dataclass
-class TrainerStart:
-    """Where the run has begun: at 0, or at the checkpoint that worker 0 was given."""
-
-    step: int = 0
-    epoch: int = 0
-    skipped: int = 0  # the step up to which all data are skipped
-    data: dict[str, Any] | None = None  # a `Replica.data_state`
-    digest: str = ""
-
-    @classmethod
-    def at(cls, checkpoint: Path, steps_per_epoch: int, ignores_data: bool) -> TrainerStart:
-        step, digest = saved_step(checkpoint) or 0, digest_of(checkpoint)
-        if ignores_data or not (checkpoint / DATA_STATE).exists():
-            return cls(step, step // steps_per_epoch, step, None, digest)
-        data = json.loads((checkpoint / DATA_STATE).read_bytes())
-        epoch = max(data["pass"], step // steps_per_epoch)
-        return cls(step, epoch, 0, data | {"pass": epoch}, digest)
+WriteProgress = Callable[[Note[TrainerProgress], TrainerProgress], object]
 
 
-@dataclass
-class Best:
-    """The best evaluation of the run, and the checkpoint that the trainer names for it."""
-
-    metric: float | None = None
-    step: int | None = None
-    path: str = ""  # as the trainer names it
-    digest: str = ""
-    place: str = ""  # the absolute path and the machine, for the user
-
-    @property
-    def is_here(self) -> bool:
-        return bool(self.digest) and digest_of(Path(self.path)) == self.digest
+def start_at(checkpoint: Path, steps_per_epoch: int, ignores_data: bool) -> TrainerStart:
+    """The start of a run that continues from a checkpoint."""
+    step, digest = saved_step(checkpoint) or 0, digest_of(checkpoint)
+    if ignores_data or not (checkpoint / DATA_STATE).exists():
+        return TrainerStart(step, step // steps_per_epoch, step, None, digest)
+    data = json.loads((checkpoint / DATA_STATE).read_bytes())
+    epoch = max(data["pass"], step // steps_per_epoch)
+    return TrainerStart(step, epoch, 0, data | {"pass": epoch}, digest)
 
 
-@dataclass
-class TrainerProgress:
-    """What worker 0 knew after its last evaluation or checkpoint."""
-
-    step: int = 0
-    best: Best = field(default_factory=Best)
-    callbacks: dict[str, Any] = field(default_factory=dict)  # as `TrainerState.stateful_callbacks`
+def is_here(best: Best) -> bool:
+    """Whether this machine has the checkpoint of the ``best`` evaluation."""
+    return bool(best.digest) and digest_of(Path(best.path)) == best.digest
 
 
 class RunCheckpoints:
@@ -95,16 +74,18 @@ class RunCheckpoints:
     def __init__(self, harness: Harness, folder: Path) -> None:
         self.harness, self.folder = harness, folder
         is_main = harness.replica.main
-        known = (name for name in noted(harness.note(FOLDERS), list) if isinstance(name, str)) if is_main else ()
-        self._earlier = [Path(name) for name in known if not _is_same(folder, name)][-MAX_FOLDERS:]
-        if is_main:
-            harness.note(FOLDERS, dumps_note([str(path) for path in (*self._earlier, folder)]))
-            harness.note(OUTPUT, printable(str(folder)))
-        is_earlier = is_main and not harness.note(IDENTITY)
+        notes = harness.notes
+        known = notes.read(TRAINER_FOLDERS) if is_main else None
+        self._earlier = [Path(name) for name in known or () if not _is_same(folder, name)][-MAX_FOLDERS:]
+        notes.write(TRAINER_FOLDERS, [str(path) for path in (*self._earlier, folder)])
+        notes.write(OUTPUT, printable(str(folder)))
+        lacks_identity = is_main and not notes.read(IDENTITY)
         self.identity = run_identity(harness)
-        if is_earlier and ((before := harness.note(EARLIER)) or harness.earlier_steps):
-            self._adopt(int(before or 0))
-        self.has_begun = not is_main or bool(harness.note(START) or harness.earlier_steps)
+        if lacks_identity:
+            before = notes.read(EARLIER_CHECKPOINTS)
+            if before is not None or harness.earlier_steps:
+                self._adopt(before or 0)
+        self.has_begun = not is_main or bool(notes.read(TRAINER_START) or harness.earlier_steps)
         """Whether it is too late to choose the run's `TrainerStart`."""
         self.progress = self.read_progress()
         self.done = self.progress.step
@@ -119,14 +100,16 @@ class RunCheckpoints:
         if newest := max(own, key=lambda path: (path / STATE).stat().st_mtime_ns, default=None):
             state = json.loads((newest / STATE).read_bytes())
             best = _best(state["best_metric"], state.get("best_global_step"), state["best_model_checkpoint"])
-            self.harness.note(PROGRESS, _text(TrainerProgress(own[newest], best, state["stateful_callbacks"])))
+            self.harness.notes.write(TRAINER_PROGRESS, TrainerProgress(own[newest], best, state["stateful_callbacks"]))
 
     def read_progress(self) -> TrainerProgress:
-        return noted(self.harness.note(PROGRESS), TrainerProgress)
+        return self.harness.notes.read(TRAINER_PROGRESS) or TrainerProgress()
 
     def agree_on_start(self, own: TrainerStart | None) -> TrainerStart:
         """The run's start. Worker 0 passes its ``own``, which counts only in a new run."""
-        return noted(self.harness.first_note(START, None if own is None else _text(own)), TrainerStart)
+        notes = self.harness.notes
+        start = notes.read(TRAINER_START) if own is None else notes.agree(TRAINER_START, own)
+        return start or TrainerStart()
 
     def is_own(self, checkpoint: Path) -> bool:
         return _identity_of(checkpoint) == self.identity
@@ -174,13 +157,13 @@ class RunCheckpoints:
         for path in spare[: max(0, len(own) - limit)] if limit and limit > 0 else ():
             shutil.rmtree(path, ignore_errors=True)
 
-    def record(self, step: int, state: Any, callbacks: dict[str, Any], note: Callable[[str, str], object]) -> None:
+    def record(self, step: int, state: Any, callbacks: dict[str, Any], note: WriteProgress) -> None:
         """Let ``note`` keep in the run that the trainer has evaluated or saved at ``step``, and has this ``state``."""
         best = self.progress.best
         if state.best_model_checkpoint is not None or state.best_metric != best.metric:
             best = _best(state.best_metric, state.best_global_step, state.best_model_checkpoint)
         self.progress = TrainerProgress(max(self.progress.step, step), best, callbacks)
-        note(PROGRESS, _text(self.progress))
+        note(TRAINER_PROGRESS, self.progress)
 
 
 class EvaluatedCopies:
@@ -292,7 +275,3 @@ def _best(metric: float | None, step: int | None, path: str | None) -> Best:
         best.path, best.digest = path, digest_of(Path(path))
         best.place = f"{Path(path).resolve()} on {socket.gethostname()}"
     return best
-
-
-def _text(content: TrainerStart | TrainerProgress) -> str:
-    return dumps_note(asdict(content), float)

@@ -6,6 +6,7 @@ very last minibatch for that worker, whose loop therefore reaches the end, even 
 
 from __future__ import annotations
 
+from ..runtime.protocol.accounts.note_table import INTERVALS
 from .data.cursor import NEAR
 from .data.passes import Passes
 from .kept import KeptObjects
@@ -21,7 +22,7 @@ class Intervals:
         self._is_early = False  # whether the script asks before its step
         self._answers: dict[int, tuple[object, list[int]]] = {}  # by interval: when the last call was, and its result
         if not passes.worker.terms.worker:  # now, because the script may first ask when the worker has left
-            kept.add("intervals", self._reached)
+            kept.add(INTERVALS, self._reached)
             if self._reached:  # after a restart, before the script's first step
                 passes.expect_intervals()
 

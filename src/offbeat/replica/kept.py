@@ -14,7 +14,8 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves_with_path, tree_map, tree_map_with_path
 
-from ..runtime.protocol.accounts.notes import MAX_NOTE
+from ..runtime.protocol.accounts.note_table import OBJECT
+from ..runtime.protocol.accounts.notes import MAX_NOTE, Note
 from .data.passes import Passes
 from .excerpt import excerpt
 
@@ -29,8 +30,8 @@ class KeptObjects:
 
     def __init__(self, passes: Passes) -> None:
         self.passes = passes
-        self._objects: dict[str, Any] = {}  # by the names of their notes
-        self._texts: dict[str, str] = {}  # as the run has them
+        self._objects: dict[Note[str], Any] = {}
+        self._texts: dict[Note[str], str] = {}  # as the run has them
         self._registered = 0
         self._due = 0.0
         passes.before_pass.append(lambda number: self.save())
@@ -48,17 +49,17 @@ class KeptObjects:
             raise ValueError(f"register_for_checkpointing: a run keeps {MOST} objects: put values into one dictionary")
         self._registered += 1
         self.passes.expect_objects()
-        self.add(f"object {self._registered}", kept)
+        self.add(OBJECT.of(self._registered), kept)
 
-    def add(self, name: str, kept: Any) -> None:
-        """Keep an object under this ``name``, and give it the state that the run has for it."""
+    def add(self, note: Note[str], kept: Any) -> None:
+        """Keep an object in a ``note``, and give it the state that the run has for it."""
         text = _text_of(kept)  # also alone, so that a script shows its fault before it is launched
         if self.passes.alone or self.passes.worker.left:
             return
-        if saved := self.passes.note(name):
+        if saved := self.passes.notes.read(note):
             state = _placed_like(_state_in(text := saved), _state_of(kept))
             kept.load_state_dict(state) if hasattr(kept, "load_state_dict") else kept.update(state)
-        self._objects[name], self._texts[name] = kept, text
+        self._objects[note], self._texts[note] = kept, text
 
     def hurry(self) -> None:
         """Let the next step `save`."""
@@ -71,15 +72,17 @@ class KeptObjects:
     def save(self) -> None:
         """Give the run the states that have changed. Of one that no longer fits, the run keeps the last that did."""
         self._due = self.passes.worker.now() + INTERVAL
-        for name, kept in self._objects.items() if self._is_writing else ():
+        for note, kept in self._objects.items() if self._is_writing else ():
             try:
-                text = _text_of(kept, known=self._texts[name])
+                text = _text_of(kept, known=self._texts[note])
             except ValueError as error:  # a restart would restore the object, and fail again
-                self.passes.warn_host(name, f"{error}. Until then, the run keeps its last state that could be saved")
-                text = self._texts[name]
-            if self.passes.ranks.any(text != self._texts[name]):
-                self.passes.note(name, text)
-                self._texts[name] = text
+                self.passes.warn_host(
+                    note.key, f"{error}. Until then, the run keeps its last state that could be saved"
+                )
+                text = self._texts[note]
+            if self.passes.ranks.any(text != self._texts[note]):
+                self.passes.notes.write(note, text)
+                self._texts[note] = text
 
     @property
     def _is_writing(self) -> bool:

@@ -14,6 +14,7 @@ from ..core.method import ServerMethod
 from ..errors import LinkLost
 from ..kernels.home import Home
 from ..model.layout import layout_of
+from ..runtime.protocol.accounts.notes import Note, T
 from ..runtime.protocol.tensors.values import overlaid
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.ending import Ending
@@ -68,15 +69,15 @@ class Result:
                 x = self.sync.flat.read()
                 self.ending.set_result(x, self._fragments(len(x)))
 
-    def share(self, name: str, text: str) -> str:
-        """The ``text`` of worker 0, which becomes the note ``name``. Others wait until worker 0 has called `close`."""
+    def share(self, note: Note[T], value: T) -> T | None:
+        """The ``value`` of worker 0, which becomes that of a ``note``. Others wait until worker 0 has called `close`."""
         with self._connection("it does not know what worker 0 has saved"):
             if self.ending is not None and self.worker:
                 self.ending.wait("saved")
-                return self.ending.note(name)
+                return note.value(self.ending.note(note.key))
             if self.ending is not None:
-                self.ending.note(name, text)
-        return "" if self.worker else text
+                self.ending.note(note.key, note.text(value))
+        return None if self.worker else value
 
     def close(self) -> None:
         """Let the run end."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import zlib
 from collections.abc import Iterator, Mapping
@@ -11,7 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..._base.json import dumps_note
+from ...runtime.protocol.accounts.note_table import DRAWN_DATA
+from ...runtime.protocol.accounts.note_values import DataSummary
 from .passes import Passes
 from .samples import ROUNDING, projections
 
@@ -37,7 +37,8 @@ def require_same(data: Any, passes: Passes) -> None:
             groups[k % GROUPS] = numbers + groups.get(k % GROUPS, 0)
     if not passes.alone:
         own = [numbers.tolist() for numbers in groups.values()]
-        run_digest, run = json.loads(passes.first_note("projected data of steps", dumps_note([digest, own])))
+        summary = DataSummary(digest, own)
+        run_digest, run = passes.notes.agree(DRAWN_DATA, summary) or summary
         if digest != run_digest or len(own) != len(run) or not all(map(_is_close, own, run)):
             passes.report_refusal("its data differ from the run's")
             raise ValueError(

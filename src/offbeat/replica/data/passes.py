@@ -13,19 +13,18 @@ from typing import NamedTuple
 
 from ...runtime.protocol.accounts.done import Done
 from ...runtime.protocol.accounts.minibatches import COUNTED, Key, Lease, Opening
-from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, Tell, note_request
+from ...runtime.protocol.accounts.note_table import MAIN_EPOCH
+from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, Tell
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
 from .cursor import NEAR, Cursor
+from .run_notes import RunNotes
 from .script_epoch import ScriptEpochs, script_epoch
 from .skips import Skips
 from .sources import Clones
-
-MAIN_EPOCH = "epoch of worker 0"
-"""The name of a note with the first epoch whose end the main worker has not come to."""
 
 
 class PassPlan(NamedTuple):
@@ -70,6 +69,8 @@ class Passes:
         """``alone``: the run has no host, and ends with this process."""
         self.worker, self.ranks, self.guard, self.model, self.alone = worker, ranks, guard, model, alone
         self.skips = skips
+        self.is_main = worker.terms.worker == 0
+        self.notes = RunNotes(self.request, self.is_main)
         self.cursor = Cursor(max_steps)
         self.clones: Clones = weakref.WeakKeyDictionary()
         self.leased: dict[object, int] = {}
@@ -107,7 +108,6 @@ class Passes:
         self._current: int | None = None  # the epoch of the loop over `epochs`
         self._main_epoch: int | None = None  # see `reach_epoch`
         self._announced: Opening | None = None  # see `keep_last`
-        self._notes: dict[str, str] = {}  # that this process has written or read
         self._joins = worker.joins  # see `remind_host`
         self._first_epoch: int | None = None  # that the script has named
         self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
@@ -150,11 +150,12 @@ class Passes:
         last, self._main_epoch = self._main_epoch, epoch
         if self.alone or self.worker.terms.worker or self.worker.left or last == epoch:
             return
-        first = int(self.note(MAIN_EPOCH) or epoch) if last is None else last + 1
-        if first < epoch and (last is None or self.has_plain_epochs):  # a plain loop may leave out numbers
+        first = self.notes.read(MAIN_EPOCH) if last is None else last + 1
+        has_all_numbers = last is None or self.has_plain_epochs  # a script's own loop may leave some out
+        if has_all_numbers and first is not None and first < epoch:
             missed = f"epoch {first}" if first + 1 == epoch else f"epochs {first} to {epoch - 1}"
             self.report_missed(f"the end of {missed}")
-        self.note(MAIN_EPOCH, str(epoch))
+        self.notes.write(MAIN_EPOCH, epoch)
 
     def resume(self, done: Done, run: Done, first: int, step: int, start: int) -> None:
         """Continue at the ``step`` of a checkpoint, in a pass that follows the position ``first``. The checkpoint has
@@ -296,7 +297,7 @@ class Passes:
             number = max(self._counted, least)
             if label is not None:
                 self.model.await_start()
-                counted, number = number, self._script_epochs.number(label, number, self.note)
+                counted, number = number, self._script_epochs.number(label, number, self.notes)
                 if number != counted and not self._script_epochs.is_trusted:
                     self.warn_host(
                         "guess",
@@ -348,27 +349,12 @@ class Passes:
             self._joins = self.worker.joins
             self._announced = None
             self.cursor.rejoin()
-            for name, text in self._notes.items():
-                self.request(note_request(name, text, keeps_earlier=True))
+            self.notes.remind_host()
 
     def note_step(self) -> None:
         """Record that the worker has taken a step."""
         self.guard.stepped()
         self.cursor.step()
-
-    def note(self, name: str, text: str | None = None) -> str:
-        """The run's note of this ``name``, after it was set to ``text`` if there is one: see `protocol.accounts.notes`."""
-        if text is not None:
-            self._notes[name] = text
-        if known := self.request(note_request(name, text)).text:
-            self._notes[name] = known
-        return known
-
-    def first_note(self, name: str, text: str | None) -> str:
-        """As `note`, but a text that the run has already stays."""
-        if first := self.request(note_request(name, text, keeps_earlier=True)).text:
-            self._notes[name] = first
-        return first
 
     def request(self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""

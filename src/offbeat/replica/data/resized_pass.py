@@ -16,6 +16,7 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 from ...runtime.protocol.accounts.minibatches import Key, Lease
+from ...runtime.protocol.accounts.note_table import MINIBATCH_SIZE, STEP_SIZE
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from .leased_pass import LeasedPass, Loading
 from .passes import Passes, PassPlan
@@ -26,9 +27,9 @@ def sized_pass(passes: Passes, source: DataSource, key: Key, plan: PassPlan) -> 
     """The pass over ``source`` in a run with an invitation. This decides the size of the run's minibatches."""
     if (batching := source.batching) is None:
         return LeasedPass(passes, source, key, plan)
-    own, data, is_first = batching.size, f"{batching.examples} examples", passes.worker.terms.worker == 0
-    size = int(passes.first_note(f"minibatch of {data}", str(own)) or own)
-    reference = int(passes.first_note(f"first step of {data}", str(own) if is_first else None) or own)
+    own = batching.size
+    size = passes.notes.agree(MINIBATCH_SIZE.of(batching.examples), own) or own
+    reference = passes.notes.agree(STEP_SIZE.of(batching.examples), own) or own
     weight = min(1.0, own / reference)  # also at worker 0, which may be a guest that has taken the run over
     if weight < 1:
         passes.warn_once(

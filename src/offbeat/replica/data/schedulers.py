@@ -17,6 +17,8 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, ReduceLROnPlateau
 
+from ...runtime.protocol.accounts.note_table import SCHEDULER_PASSES, SCHEDULER_UNIT
+from ...runtime.protocol.accounts.note_values import PassLine, Per
 from .following import advance, can_advance, counts_updates, follow, follow_updates, steps_taken
 from .passes import Passes
 from .rates import Group, RunRates
@@ -104,20 +106,20 @@ class Schedulers:
         elif _takes_argument(scheduler):
             self.rates.add_told(_groups(scheduler))
         else:
-            due, worker = self.steps_due(scheduler, f"scheduler {len(self._given)}"), self.passes.worker
+            due, worker = self.steps_due(scheduler, str(len(self._given))), self.passes.worker
             self.follow(scheduler, lambda: steps_taken(scheduler) + 1 if worker.left else due())
-            if due.unit == "call":
+            if due.unit is Per.CALL:
                 advance(scheduler, worker.terms.step * worker.terms.workers)
 
     def _follow_updates(self, scheduler: Any) -> None:
         """Give a scheduler of timm the run's number of updates, in place of the script's."""
-        passes, per_update = self.passes, StepsDue(scheduler, self.passes, f"scheduler {len(self._given)}")
+        passes, per_update = self.passes, StepsDue(scheduler, self.passes, str(len(self._given)))
         self.rates.add_scheduler(_groups(scheduler))
         update = follow_updates(scheduler, lambda own: per_update() if passes.running else own, self.rates.scheduling)
 
         def catch_up(_: int, minibatches: int) -> None:
-            if per_update.unit.isdigit():
-                update(minibatches // int(per_update.unit))
+            if isinstance(per_update.unit, int):
+                update(minibatches // per_update.unit)
 
         passes.before_minibatch.append(catch_up)
 
@@ -182,13 +184,13 @@ class StepsDue:
     """
 
     def __init__(self, scheduler: Any, passes: Passes, name: str) -> None:
-        """``name`` is that of the note."""
+        """``name`` tells its notes from those of other schedulers."""
         self.scheduler, self.passes, self.name, self.minibatches = scheduler, passes, name, passes.minibatches
         self.per_step = Counter[int]()
         """How often each number of minibatches occurred between two calls. It is above 1 if the script accumulates."""
-        self.unit = "" if passes.alone else passes.note(name)
-        """What a step of the scheduler stands for: "pass", "call", or a number of minibatches; empty if unknown."""
-        self._origin, self._stride = 0, 1  # step k is due after `origin + k * stride` passes
+        self.unit = None if passes.alone else passes.notes.read(SCHEDULER_UNIT.of(name))
+        """What a step of the scheduler stands for, such as a number of minibatches; None if unknown."""
+        self._line = PassLine()
         self._called_after: int | None = None  # the passes before the last call
         self._joined_after: int | None = None  # those before this worker's first minibatch
         self._peak, self._ended_at = 0.0, 0  # see `is_past_end`
@@ -197,28 +199,32 @@ class StepsDue:
     def __call__(self) -> int:
         passes, self._is_called = self.passes, True
         since_last, self.minibatches = passes.minibatches - self.minibatches, passes.minibatches
+        unit: int | Per | None
         if passes.running:
             # the most frequent number: that of the first call, and of the last one in a pass, may differ
             self.per_step[max(since_last, 1)] += 1
             size = max(self.per_step, key=lambda n: (self.per_step[n], n))
-            unit, due = str(size), passes.position // size
+            unit, due = size, passes.position // size
         elif passes.completed and self.per_step:  # the next call within a pass counts its last minibatches
             unit, due = self.unit, 0
         elif passes.completed:
-            unit, due = "pass", self._after_pass()
+            unit, due = Per.PASS, self._after_pass()
         elif not passes.cursor.has_stepped:  # the script calls it at the beginning of each epoch
             unit, due = self.unit, steps_taken(self.scheduler) + 1
         else:
-            unit, due = "call", steps_taken(self.scheduler) + passes.worker.terms.workers
-        if unit != self.unit and not (passes.alone or passes.worker.left):
+            unit, due = Per.CALL, steps_taken(self.scheduler) + passes.worker.terms.workers
+        is_in_run = not (passes.alone or passes.worker.left)
+        if is_in_run and unit is not None and unit != self.unit:
             self.unit = unit
-            passes.note(self.name, unit)
+            passes.notes.write(SCHEDULER_UNIT.of(self.name), unit)
         return due
 
     def is_past_end(self, minibatches: int) -> bool:
         """Whether a schedule that counts steps has come down, and goes on after the run's ``minibatches``."""
         groups, is_cyclic = _groups(self.scheduler), isinstance(self.scheduler, CyclicLR | CosineAnnealingWarmRestarts)
-        if is_cyclic or not (groups and self.unit.isdigit() and isinstance(rate := groups[0].get("lr"), int | float)):
+        has_end = isinstance(self.unit, int) and not is_cyclic
+        rate = groups[0].get("lr") if groups else None
+        if not (has_end and isinstance(rate, int | float)):
             return False
         self._peak = max(self._peak, rate)
         if not self._ended_at and self._peak and rate <= LOW * self._peak:
@@ -231,11 +237,11 @@ class StepsDue:
         if self._joined_after is not None and passes.completed <= self._joined_after:
             return taken  # the script goes through passes that the run has left behind
         last, self._called_after = self._called_after, passes.completed
-        stride = self._stride if last is None else max(1, passes.completed - last)
-        line = passes.completed - (taken + 1) * stride, stride
-        if line != (self._origin, self._stride) and self._joined_after is not None and not passes.worker.left:
-            self._origin, self._stride = line
-            passes.note(f"passes of {self.name}", f"{self._origin} {self._stride}")
+        stride = self._line.stride if last is None else max(1, passes.completed - last)
+        line = PassLine(passes.completed - (taken + 1) * stride, stride)
+        if line != self._line and self._joined_after is not None and not passes.worker.left:
+            self._line = line
+            passes.notes.write(SCHEDULER_PASSES.of(self.name), line)
         return taken + 1
 
     def before_minibatch(self, passes: int, minibatches: int) -> None:
@@ -244,9 +250,10 @@ class StepsDue:
         if is_first:
             self._joined_after = passes
             if minibatches and not self.unit:
-                self.unit = self.passes.note(self.name)
-            if self.unit == "pass":
-                self._origin, self._stride = map(int, (self.passes.note(f"passes of {self.name}") or "0 1").split())
-                advance(self.scheduler, (passes - self._origin) // self._stride)
-        if self.unit.isdigit() and (is_first or is_called):  # without a call, the script may have ended this schedule
-            advance(self.scheduler, minibatches // int(self.unit))
+                self.unit = self.passes.notes.read(SCHEDULER_UNIT.of(self.name))
+            if self.unit is Per.PASS:
+                self._line = self.passes.notes.read(SCHEDULER_PASSES.of(self.name)) or PassLine()
+                advance(self.scheduler, (passes - self._line.origin) // self._line.stride)
+        is_in_use = is_first or is_called  # without a call, the script may have ended this schedule
+        if is_in_use and isinstance(self.unit, int):
+            advance(self.scheduler, minibatches // self.unit)

@@ -8,19 +8,15 @@ its variable does. So the run keeps a note of how that variable and the numbers 
 from __future__ import annotations
 
 import inspect
-import json
 import math
-from collections.abc import Callable
 from numbers import Integral
 
-from ..._base.json import dumps
+from ...runtime.protocol.accounts.note_table import SCRIPT_DOUBT, SCRIPT_EPOCHS
+from ...runtime.protocol.accounts.note_values import Doubt, EpochLine
+from .run_notes import RunNotes
 
 NAMES = ("epoch", "current_epoch", "cur_epoch", "epoch_idx", "ep", "e")
 """The variables that are taken for a script's epoch."""
-NOTE, DOUBT = "epochs of the script", "doubt about the epochs of the script"
-"""The second note has the last value of a variable that is not trusted, and the last pass with it."""
-Note = Callable[[str, str | None], str]
-"""See `Passes.note`."""
 
 
 def script_epoch() -> int | None:
@@ -49,15 +45,16 @@ class ScriptEpochs:
         self.last: tuple[int, int] | None = None  # the epoch of the last pass, and the number of its first pass
         self.is_trusted = False
         self.must_rise_by = math.inf  # the pass by which the variable must have shown that a doubtful start was right
-        self.texts: dict[str, str] = {}  # of the notes
+        self._noted_line: EpochLine | None = None
+        self._noted_doubt: Doubt | None = None
 
-    def number(self, epoch: int, counted: int, note: Note) -> int:
+    def number(self, epoch: int, counted: int, notes: RunNotes) -> int:
         """The number of a pass that begins in the script's ``epoch``, and that this process has ``counted`` up to.
 
         Raises ``ValueError`` if the script may have resumed, and nothing shows at which pass.
         """
         if self.last is None:
-            counted = max(counted, self._resume(epoch, note))
+            counted = max(counted, self._resume(epoch, notes))
             self.last = epoch, counted
         last, began = self.last
         if epoch != last:
@@ -68,18 +65,23 @@ class ScriptEpochs:
         elif epoch == self.first:
             self.stride = max(self.stride, counted - began + 1)
         self.origin = self.last[1] - epoch * self.stride
-        doubt = None if self.is_trusted else [epoch, counted]
-        for name, value in (NOTE, [self.first, self.origin, self.stride]), (DOUBT, doubt):
-            if (text := dumps(value)) != self.texts[name]:
-                self.texts[name] = note(name, text)
+        line = EpochLine(self.first, self.origin, self.stride)
+        if line != self._noted_line:
+            self._noted_line = line
+            notes.write(SCRIPT_EPOCHS, line)
+        doubt = None if self.is_trusted else Doubt(epoch, counted)
+        if doubt != self._noted_doubt:
+            self._noted_doubt = doubt
+            notes.write(SCRIPT_DOUBT, doubt)
         return counted
 
-    def _resume(self, epoch: int, note: Note) -> int:
+    def _resume(self, epoch: int, notes: RunNotes) -> int:
         """The number of this process's first pass; 0 if the script begins anew."""
-        self.texts = {name: note(name, None) for name in (NOTE, DOUBT)}
-        self.first, self.origin, self.stride = json.loads(self.texts[NOTE] or f"[{epoch}, 0, 1]")
-        doubt = json.loads(self.texts[DOUBT] or "null")
-        self.is_trusted = bool(self.texts[NOTE]) and doubt is None
+        self._noted_line = notes.read(SCRIPT_EPOCHS)
+        self._noted_doubt = notes.read(SCRIPT_DOUBT)
+        doubt = self._noted_doubt
+        self.first, self.origin, self.stride = self._noted_line or EpochLine(epoch)
+        self.is_trusted = self._noted_line is not None and doubt is None
         number = self.origin + epoch * self.stride
         if epoch == self.first:
             return 0

@@ -7,19 +7,16 @@ exists, which in a script with passes is before its first minibatch.
 
 from __future__ import annotations
 
-import json
 import math
-from typing import Any
+from typing import Any, cast
 
-from ..._base.json import dumps_note
-from ...runtime.protocol.accounts.notes import START
+from ...runtime.protocol.accounts.note_table import START_SETTINGS, UNREGISTERED_RATES
+from ...runtime.protocol.accounts.note_values import PassRates, Settings
 from .following import advance, rewind, steps_taken
 from .passes import Passes
 from .rates import Group, RunRates
 from .schedulers import Schedulers
 
-RATES = "rates of an unregistered scheduler"
-"""The name of a note with the number of a pass, and the rates at its beginning."""
 SETTINGS = "weight_decay", "momentum", "betas", "eps", "dampening", "nesterov", "amsgrad", "alpha", "rho", "maximize"
 """The entries of a group that are compared besides its rate. Others may differ by device, or be running values."""
 CYCLED = "momentum", "betas"
@@ -31,11 +28,11 @@ class RunSettings:
 
     def __init__(self, optimizer: Any, passes: Passes, rates: RunRates, schedulers: Schedulers) -> None:
         self.optimizer, self.passes, self.rates, self.schedulers = optimizer, passes, rates, schedulers
-        self._own: dict[str, Any] | None = None  # as they were before the first minibatch
+        self._own: Settings | None = None  # as they were before the first minibatch
         self._asked = 0  # calls so far
         self._is_agreed = passes.alone or optimizer is None
         self._number: int | None = None  # of the pass of the last call
-        self._taken: int | None = None  # of the last `RATES` that were taken; None: its schedule is right
+        self._taken: int | None = None  # of the last `PassRates` that were taken; None: its schedule is right
         self._rewound: list[tuple[Any, int]] = []  # schedulers from a checkpoint that is ahead, with their steps in it
         passes.before_minibatch.insert(0, self._at_position)  # before the schedulers
         if not passes.worker.terms.worker:  # before it asks for a minibatch, with which the others begin
@@ -57,25 +54,30 @@ class RunSettings:
         if not self._is_agreed:
             self._own, self._asked = self._own or self._describe(number), self._asked + 1
             if self._asked.bit_count() == 1:  # a request may have to wait for a reply, so they become rare
-                is_main = self.passes.worker.terms.worker == 0
-                if text := self.passes.first_note(START, dumps_note(self._own) if is_main else None):
-                    self._is_agreed = is_first = is_new = True
-                    self._agree(self._own, json.loads(text))
+                is_first |= self._ask(self._own)
+                is_new |= self._is_agreed
         if is_new and self._is_agreed and self._own is not None and self.rates.of_unknown_schedulers():
             self._share_rates(number, is_first)
 
-    def _describe(self, number: int) -> dict[str, Any]:
+    def _ask(self, own: Settings) -> bool:
+        """Take the run's settings. Returns whether it has any yet."""
+        if run := self.passes.notes.agree(START_SETTINGS, own):
+            self._is_agreed = True
+            self._agree(own, run)
+        return self._is_agreed
+
+    def _describe(self, number: int) -> Settings:
         groups = self.optimizer.param_groups
         return {
             "pass": number,
             "optimizer": type(self.optimizer).__name__,
-            "rates": [_number(group.get("lr")) for group in groups],
+            "rates": self._rates(),
             "initial rates": [_number(group.get("initial_lr")) for group in groups],
             "groups": [_numbers_of(group) for group in groups],
             "positions": [steps_taken(scheduler) for scheduler in self.schedulers.counting],
         }
 
-    def _agree(self, own: dict[str, Any], run: dict[str, Any]) -> None:
+    def _agree(self, own: Settings, run: Settings) -> None:
         """Take what differs in the ``run``'s settings."""
         if (own["optimizer"], len(own["groups"])) != (run["optimizer"], len(run["groups"])):
             ours, theirs = (f"{each['optimizer']} with {len(each['groups'])} groups" for each in (own, run))
@@ -95,7 +97,7 @@ class RunSettings:
                 "Replica(model, optimizer=optimizer, scheduler=scheduler)",
             )
 
-    def _take_rates(self, own: dict[str, Any], run: dict[str, Any]) -> list[str]:
+    def _take_rates(self, own: Settings, run: Settings) -> list[str]:
         for ours, theirs in zip(own["initial rates"], run["initial rates"], strict=True):
             if None not in (ours, theirs) and not _is_same(ours, theirs):
                 text = (
@@ -105,20 +107,17 @@ class RunSettings:
                 self.passes.report_refusal(text)
                 raise ValueError(f"worker {self.passes.worker.terms.worker}: {text}")
         is_scheduled = any(rate is not None for rate in own["initial rates"] + run["initial rates"])
-        now = [_number(group.get("lr")) for group in self.optimizer.param_groups]
-        if (
-            is_scheduled
-            or self.passes.worker.shared_rates is not None
-            or now != own["rates"]
-            or None in now + run["rates"]
-        ):
-            return []  # scripts have set the rate since, and `RunRates` shares that
-        pairs = [(ours, theirs) for ours, theirs in zip(now, run["rates"], strict=True) if not _is_same(ours, theirs)]
+        is_set_since = self.passes.worker.shared_rates is not None or self._rates() != own["rates"]
+        if is_scheduled or is_set_since or None in own["rates"] + run["rates"]:
+            return []  # `RunRates` shares what scripts set
+        now = cast(list[float], own["rates"])
+        due = cast(list[float], run["rates"])
+        pairs = [(ours, theirs) for ours, theirs in zip(now, due, strict=True) if not _is_same(ours, theirs)]
         if pairs:
-            self.rates.write(run["rates"])
+            self.rates.write(due)
         return [f"lr={theirs:g} for lr={ours:g}" for ours, theirs in dict.fromkeys(pairs)]
 
-    def _take_numbers(self, own: dict[str, Any], run: dict[str, Any]) -> list[str]:
+    def _take_numbers(self, own: Settings, run: Settings) -> list[str]:
         """A restarted worker keeps its own, which may come from a later checkpoint."""
         taken: dict[str, None] = {}
         for group, ours, theirs in zip(self.optimizer.param_groups, own["groups"], run["groups"], strict=True):
@@ -128,7 +127,7 @@ class RunSettings:
                     taken[f"{key}={theirs[key]} for {key}={ours[key]}"] = None
         return list(taken)
 
-    def _take_positions(self, own: dict[str, Any], run: dict[str, Any]) -> list[str]:
+    def _take_positions(self, own: Settings, run: Settings) -> list[str]:
         taken = []
         for scheduler, ours, theirs in zip(self.schedulers.counting, own["positions"], run["positions"], strict=False):
             if ours < theirs:
@@ -139,16 +138,16 @@ class RunSettings:
     def _share_rates(self, number: int, is_first: bool) -> None:
         """At the beginning of a pass, give the run the rates of an unregistered scheduler, or take them if it is behind."""
         if self._taken is None:
-            self.passes.note(RATES, dumps_note([number, [_number(g.get("lr")) for g in self.optimizer.param_groups]]))
-        elif text := self.passes.note(RATES):
-            noted, rates = json.loads(text)
-            if (
-                (is_first or noted > self._taken)
-                and len(rates) == len(self.optimizer.param_groups)
-                and None not in rates
-            ):
-                self._taken = noted
+            self.passes.notes.write(UNREGISTERED_RATES, PassRates(number, self._rates()))
+        elif noted := self.passes.notes.read(UNREGISTERED_RATES):
+            is_news = is_first or noted.number > self._taken
+            rates = [rate for rate in noted.rates if rate is not None]
+            if is_news and len(rates) == len(noted.rates) == len(self.optimizer.param_groups):
+                self._taken = noted.number
                 self.rates.write(rates)
+
+    def _rates(self) -> list[float | None]:
+        return [_number(group.get("lr")) for group in self.optimizer.param_groups]
 
 
 def _number(value: Any) -> float | None:

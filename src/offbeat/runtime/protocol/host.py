@@ -28,7 +28,6 @@ from ...trace import Incident, Notice
 from .accounts.course import MAIN_PATIENCE, Course, End
 from .accounts.dispatcher import Dispatcher
 from .accounts.leases import Leases
-from .accounts.notes import SHARING, START
 from .accounts.requests import ReadNote, WriteNote
 from .config import RunConfig
 from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
@@ -833,8 +832,7 @@ class HostMachine(ABC, Generic[S]):
         self._continue_from(content)
         self._values = RunValues.restored(content["values"]) if content.get("values") else None
         if restarted:
-            self.dispatcher.notes.texts.pop(START, None)
-            self.dispatcher.notes.texts.pop(SHARING, None)
+            self.dispatcher.notes.end_launch()
         course = self.course
         course.finished = set() if restarted else set(content["finished"])
         for worker in course.finished:

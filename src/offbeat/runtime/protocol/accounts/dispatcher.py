@@ -11,6 +11,7 @@ from .epoch_sums import EpochSums
 from .jobs import Role
 from .leases import Leases
 from .minibatches import Opening
+from .note_table import TABLE
 from .notes import Notes
 from .pass_table import KEPT
 from .samples import Samples
@@ -22,7 +23,7 @@ class Dispatcher:
 
     def __init__(self, leases: Leases) -> None:
         self.leases = leases
-        self.notes = Notes()
+        self.notes = Notes(TABLE)
         self.name_of: Callable[[int], str] = "worker {}".format  # in notices; a host adds the worker's machine
         self.samples = Samples(KEPT, lambda worker: self.name_of(worker))
         self.sums = EpochSums()

@@ -280,9 +280,9 @@ class WriteNote(HostRequest[NoteText]):
     """Whether ``text`` is dropped if that note has one."""
 
 
-def note_request(name: str, text: str | None, keeps_earlier: bool = False) -> HostRequest[NoteText]:
+def note_request(name: str, text: str | None) -> HostRequest[NoteText]:
     """The request for a note, which sets it first if there is a ``text``."""
-    return ReadNote(name) if text is None else WriteNote(name, text, keeps_earlier)
+    return ReadNote(name) if text is None else WriteNote(name, text)
 
 
 class Tell(HostRequest[Noted]):

@@ -15,7 +15,8 @@ from ....auto.sharing.choice import whole_steps
 from ....auto.sharing.plan import MAIN
 from ..accounts.jobs import HelperJob, Role
 from ..accounts.minibatches import Key
-from ..accounts.notes import SHARING
+from ..accounts.note_table import SHARING
+from ..accounts.note_values import Unshared
 from ..accounts.requests import AskJob, ShareSteps
 from ..tensors.parcel import Payload
 from ..wire import frames as f
@@ -28,8 +29,6 @@ AWAY, FORCED_AWAY = 600.0, 86400.0
 and if the user has asked for shared steps."""
 NOTICEABLE = 5.0
 """Seconds after which the terminal says that they wait."""
-WHOLE = "whole"
-"""The note `SHARING` of a run that has given up sharing. Otherwise it has the number of micro-batches in a step."""
 
 
 @dataclass
@@ -62,7 +61,7 @@ class Sharing:
 
     @property
     def is_on(self) -> bool:
-        return self._notes.read(SHARING).isdecimal() and not self._is_suspended
+        return isinstance(self._notes.value(SHARING), int) and not self._is_suspended
 
     def role(self, worker: int) -> Role:
         if worker in self.helpers:
@@ -78,18 +77,18 @@ class Sharing:
             return
         if not request.micro_batches:
             self._give_up(request.text)
-        elif request.is_forced or self._notes.read(SHARING) != WHOLE:
-            self._notes.write(SHARING, str(request.micro_batches))
+        elif request.is_forced or self._notes.value(SHARING) is not Unshared.WHOLE:
+            self._notes.set(SHARING, request.micro_batches)
             self._is_led = True
             self._is_suspended = False
             self._records.announce_choice(request.text)
 
     def require_fit(self, worker: int, request: AskJob) -> None:
         """Give up sharing unless a worker divides a step as the main one does. Raises ``ValueError`` if it is forced."""
-        due = self._notes.read(SHARING)
+        due = self._notes.value(SHARING)
         main = self._leases.roster.stay(MAIN).current
         is_elsewhere = main is None or main.key != request.opening.key  # a script may accumulate more in later epochs
-        if not self.is_on or str(request.micro_batches) == due or (is_elsewhere and request.micro_batches):
+        if not self.is_on or request.micro_batches == due or (is_elsewhere and request.micro_batches):
             return
         cause = f"{self._records.dispatcher.name_of(worker)} does not divide a step into the same {due} micro-batches"
         if self._is_forced:
@@ -99,8 +98,8 @@ class Sharing:
         self._give_up(whole_steps(cause))
 
     def _give_up(self, text: str) -> None:
-        if self._notes.read(SHARING) != WHOLE:
-            self._notes.write(SHARING, WHOLE)
+        if self._notes.value(SHARING) is not Unshared.WHOLE:
+            self._notes.set(SHARING, Unshared.WHOLE)
             self._records.announce_choice(text)
 
     def watch_main(self, now: float) -> None:

@@ -1,0 +1,76 @@
+"""All `notes` of a run: the key, type, writer and lifetime of each. Without a lifetime, it lasts as long as the run.
+
+Snapshots have the keys and the spellings, so neither may change. A test lists them.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from . import note_values as v
+from .notes import Lifetime, Note, Spelling, Writer
+
+# the run
+
+SHARING: Note[int | v.Unshared] = Note(
+    "sharing of steps", int | v.Unshared, Writer.HOST, Lifetime.LAUNCH, Spelling.PLAIN
+)
+"""The micro-batches in a step that the workers share."""
+MAX_STEPS = Note("steps of the run", int, Writer.MAIN, Lifetime.LAUNCH)
+"""The step at which the main worker's script ends the training."""
+EPOCH_RANGE = Note("epochs of the run", v.EpochRange, Writer.MAIN, Lifetime.LAUNCH)
+"""Of its first loop over epochs."""
+MAIN_EPOCH = Note("epoch of worker 0", int, Writer.MAIN)
+"""The first epoch whose end it has not come to."""
+OUTPUT = Note("output folder", str, Writer.MAIN, spelling=Spelling.PLAIN)
+"""Where its program saves its own files."""
+IDENTITY = Note("identity of the run", str, Writer.MAIN, spelling=Spelling.PLAIN)
+"""A random text that marks the checkpoints of libraries."""
+
+# the data
+
+MINIBATCH_SIZE = Note("minibatch of {} examples", int, Writer.ANY)
+"""By the size of a data set: the examples in a minibatch that the run leases."""
+STEP_SIZE = Note("first step of {} examples", int, Writer.MAIN)
+"""Likewise, those in a step that has the weight 1."""
+DRAWN_DATA = Note("projected data of steps", v.DataSummary, Writer.ANY)
+"""See `Replica.steps`."""
+SCRIPT_EPOCHS = Note("epochs of the script", v.EpochLine, Writer.ANY)
+SCRIPT_DOUBT: Note[v.Doubt | None] = Note("doubt about the epochs of the script", v.Doubt | None, Writer.ANY)
+
+# optimizers and schedulers
+
+START_SETTINGS = Note("settings at the start", v.Settings, Writer.MAIN, Lifetime.LAUNCH)
+UNREGISTERED_RATES = Note("rates of an unregistered scheduler", v.PassRates, Writer.ANY)
+SCHEDULER_UNIT: Note[int | v.Per] = Note("scheduler {}", int | v.Per, Writer.ANY, spelling=Spelling.PLAIN)
+"""By scheduler: the minibatches for which it takes a step."""
+SCHEDULER_PASSES = Note("passes of scheduler {}", v.PassLine, Writer.ANY, spelling=Spelling.WORDS)
+
+# states that `KeptObjects` has saved with torch, in base64
+
+OBJECT = Note("object {}", str, Writer.MAIN, spelling=Spelling.PLAIN)
+"""By their order: see `Replica.register_for_checkpointing`."""
+INTERVALS = Note("intervals", str, Writer.MAIN, spelling=Spelling.PLAIN)
+"""How far `Replica.every` has come."""
+
+# Hugging Face's Trainer
+
+TRAINER_START = Note("start of the trainer", v.TrainerStart, Writer.MAIN)
+TRAINER_PROGRESS = Note("checkpoints of the trainer", v.TrainerProgress, Writer.MAIN)
+TRAINER_FOLDERS = Note("output folders of the trainer", list[str], Writer.MAIN)
+"""The last ones into which it has saved. A program may choose a new one at each start."""
+EARLIER_CHECKPOINTS = Note("time of the checkpoints before the run", int, Writer.MAIN)
+"""Only releases whose checkpoints have no `IDENTITY` have written it. Those of their run are the newer ones."""
+EARLIER_WORK = Note("tokens and operations before the run", v.Work, Writer.MAIN)
+BEST_CHECKPOINT = Note("best checkpoint", dict[str, int | float | str | None], Writer.MAIN)
+"""The fields of the final `TrainerState` that describe it."""
+
+# accelerate and Lightning
+
+PLACE = Note("place of the loaded checkpoint", dict[str, Any], Writer.MAIN)
+"""The `Replica.data_state` at which the main worker's script has begun; empty without a checkpoint."""
+RHYTHM = Note("rhythm of the script's epochs", v.Rhythm, Writer.ANY)
+CALLBACKS = Note("callbacks", str, Writer.MAIN, spelling=Spelling.PLAIN)
+"""A `CallbackStates.dump`."""
+
+TABLE: list[Note[Any]] = [note for note in globals().copy().values() if isinstance(note, Note)]

@@ -1,0 +1,116 @@
+"""The types of the values in the `note_table`. Snapshots have the names of a dataclass's fields, and the order of a tuple's."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any, NamedTuple, TypedDict
+
+
+class Unshared(StrEnum):
+    WHOLE = "whole"  # the run has given up sharing its steps
+
+
+class Per(StrEnum):
+    """What a step of a scheduler stands for, unless that is a number of minibatches."""
+
+    PASS = "pass"
+    CALL = "call"
+
+
+class PassLine(NamedTuple):
+    """Step k of a scheduler is due after ``origin + k * stride`` passes."""
+
+    origin: int = 0
+    stride: int = 1
+
+
+class EpochRange(NamedTuple):
+    start: int
+    stop: int
+
+
+class EpochLine(NamedTuple):
+    """The first pass of the script's epoch e has the number ``origin + e * stride``."""
+
+    first: int  # the epoch with which the run has begun
+    origin: int = 0
+    stride: int = 1
+
+
+class Doubt(NamedTuple):
+    """About a variable that may not be the script's epoch."""
+
+    value: int  # its last one
+    number: int  # of the last pass with it
+
+
+class DataSummary(NamedTuple):
+    digest: int  # of what must be equal
+    projections: list[list[float]]  # of what may be rounded differently
+
+
+class PassRates(NamedTuple):
+    number: int
+    rates: list[float | None]  # of each group, at the beginning of that pass
+
+
+Settings = TypedDict(
+    "Settings",
+    {
+        "pass": int,
+        "optimizer": str,
+        "rates": list[float | None],
+        "initial rates": list[float | None],
+        "groups": list[dict[str, Any]],
+        "positions": list[int],
+    },
+)
+"""Of an optimizer and its schedulers, before the first minibatch."""
+
+
+class Work(NamedTuple):
+    tokens: int | float
+    operations: int | float
+
+
+@dataclass
+class TrainerStart:
+    """Where the run has begun: at 0, or at the checkpoint that worker 0 was given."""
+
+    step: int = 0
+    epoch: int = 0
+    skipped: int = 0  # the step up to which all data are skipped
+    data: dict[str, Any] | None = None  # a `Replica.data_state`
+    digest: str = ""
+
+
+@dataclass
+class Best:
+    """The best evaluation of the run, and the checkpoint that the trainer names for it."""
+
+    metric: float | None = None
+    step: int | None = None
+    path: str = ""  # as the trainer names it
+    digest: str = ""
+    place: str = ""  # the absolute path and the machine, for the user
+
+
+@dataclass
+class TrainerProgress:
+    """What worker 0 knew after its last evaluation or checkpoint."""
+
+    step: int = 0
+    best: Best = field(default_factory=Best)
+    callbacks: dict[str, Any] = field(default_factory=dict)  # as `TrainerState.stateful_callbacks`
+
+
+@dataclass
+class Rhythm:
+    """How the epochs of a script and the passes of its run go together."""
+
+    epoch: int = 0
+    number: int = 0  # of the first pass in that epoch
+    first: int = 0  # the run's steps before it
+    passes: int = 0  # in each epoch; 0: unknown
+    steps: int = 0
