@@ -13,7 +13,6 @@ import json
 import math
 import os
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -22,20 +21,17 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from .._base.json import dumps_note
 from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
 from ..replica.harness import Harness
 from ..replica.replica import Replica
 from ..runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
+from ..runtime.protocol.accounts.note_table import PLACE, RHYTHM
+from ..runtime.protocol.accounts.note_values import Rhythm
 from .accelerate_count import StepCount
 from .accelerate_sharing import OWN_LOSS, StepFeed
-from .trainers import DATA_STATE, Steps, harness_of, noted, run_identity
+from .trainers import DATA_STATE, Steps, harness_of, run_identity
 
-PLACE = "place of the loaded checkpoint"
-"""The note with the place at which the script of worker 0 has begun."""
-RHYTHM = "rhythm of the script's epochs"
-"""The note with a `Rhythm`."""
 LOCAL_WORKER = "OFFBEAT_LOCAL_WORKER"
 """The variable with a worker's number on its machine, if that is not its number in the run."""
 HABIT = 3
@@ -91,17 +87,6 @@ OWN_SHARE = (
     "its script {} after an epoch. What it has collected in that epoch covers only this worker's minibatches: for the "
     "sum of all workers, call `total = accelerator.reduce(total)` right after the loop, at every worker"
 )
-
-
-@dataclass
-class Rhythm:
-    """How the epochs of a script and the passes of its run go together."""
-
-    epoch: int = 0
-    number: int = 0  # of the first pass in that epoch
-    first: int = 0  # the run's steps before it
-    passes: int = 0  # in each epoch; 0: unknown
-    steps: int = 0
 
 
 class SharedLoader:
@@ -232,7 +217,7 @@ class AccelerateTraining(StepCount):
         """Begin where worker 0 has, although this machine lacks its checkpoint in ``folder``."""
         WORKER.warning(f"{folder} is only on worker 0's machine: this worker continues with the run's model")
         may_join = self.accelerator._optimizers and not (self._taken or self._is_over)
-        if may_join and (place := noted(self._join().first_note(PLACE, None), dict)):
+        if may_join and (place := self._join().notes.read(PLACE)):
             self.continue_at(place)
 
     def _join(self) -> Harness:
@@ -276,12 +261,12 @@ class AccelerateTraining(StepCount):
             self._number, self._first = self._number + 1, self._first + length
         whole = {"series": 0, "passes": self._number, "start": step}  # without a run, steps are taken in order
         own = {"step": step, "pass": self._number, "first": self._first}
-        text = dumps_note(state := (place if "series" in place else whole) | own)
-        is_start = harness.first_note(PLACE, text if replica.main else None) == text
+        state = (place if "series" in place else whole) | own
+        is_start = harness.notes.agree(PLACE, state) == state
         if is_own := is_start or place.get("run") == self._identity:
             replica.load_data_state(state)
             if not harness.is_checkpoint_ahead:
-                harness.note(PLACE, text if replica.main else None)
+                harness.notes.write(PLACE, state)
                 return
         else:
             harness.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
@@ -309,7 +294,7 @@ class AccelerateTraining(StepCount):
                 return
             if not is_noted and self._number > number and self.replica is not None:
                 rhythm, is_noted = Rhythm(epoch, number, steps, self._number - number, self._first - steps), True
-                self.harness.first_note(RHYTHM, dumps_note(asdict(rhythm)))
+                self.harness.notes.agree(RHYTHM, rhythm)
 
     def _go_to_run(self, epochs: range) -> int:
         """Go to the epoch in which the run is, or to the last one of the training. Returns that epoch."""
@@ -317,8 +302,8 @@ class AccelerateTraining(StepCount):
         if self._loaded is not None:
             self._resume(replica, self._steps_in(self._usual_loader()))
         elif replica.main:
-            self.harness.first_note(PLACE, "{}")
-        number, rhythm = self.harness.run_epoch(), noted(self.harness.note(RHYTHM), Rhythm)
+            self.harness.notes.agree(PLACE, {})
+        number, rhythm = self.harness.run_epoch(), self.harness.notes.read(RHYTHM) or Rhythm()
         if rhythm.passes < 1:
             return epochs.start
         later = min((number - rhythm.number) // rhythm.passes, epochs.stop - 1 - rhythm.epoch)
@@ -378,7 +363,7 @@ class AccelerateTraining(StepCount):
         if self._loaded is not None:
             self._resume(replica, length)
         elif self._joined_in is None and replica.main:
-            harness.first_note(PLACE, "{}")
+            harness.notes.agree(PLACE, {})
         start, skipped = (0, _length(prepared) or 0) if self._may_skip else (self._first + loader.skip // size, 0)
         self._may_skip = False
         self._unloaded = []

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import json
 import re
 import sys
 from collections.abc import Iterator
@@ -25,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
-from .._base.json import dumps, dumps_note
+from .._base.json import dumps
 from ..core.method import Method
 from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
@@ -34,11 +33,13 @@ from ..replica.data.sources import inner_loader
 from ..replica.first import main_process_first
 from ..replica.joining import ONE_MODEL
 from ..replica.replica import Replica
+from ..runtime.protocol.accounts.note_table import BEST_CHECKPOINT
+from ..runtime.protocol.accounts.note_values import TrainerStart
 from ..runtime.rendezvous import Rendezvous
 from .huggingface_checkpoints import (
     RunCheckpoints,
-    TrainerStart,
     saved_step,
+    start_at,
 )
 from .huggingface_flow import RunHandler
 from .huggingface_sharing import SharedStep, obstacle
@@ -189,7 +190,7 @@ class _Distributed(TrainerBase):
             run.begin_in_run(run.checkpoints, steps_per_epoch)
         else:
             run.start = (
-                TrainerStart.at(Path(checkpoint), steps_per_epoch, self.args.ignore_data_skip)
+                start_at(Path(checkpoint), steps_per_epoch, self.args.ignore_data_skip)
                 if checkpoint
                 else TrainerStart()
             )
@@ -392,8 +393,8 @@ class _Distributed(TrainerBase):
         is_main = checkpoints is not None and self.is_world_process_zero()
         if checkpoints and is_main and self.args.load_best_model_at_end and state.best_model_checkpoint is None:
             run.replace_lost_best(checkpoints)
-        if text := result.share("best checkpoint", dumps_note({name: getattr(state, name) for name in BEST}, float)):
-            vars(state).update({name: value for name, value in json.loads(text).items() if name in BEST})
+        if best := result.share(BEST_CHECKPOINT, {name: getattr(state, name) for name in BEST}):
+            vars(state).update({name: value for name, value in best.items() if name in BEST})
         own_loss = vars(self)["_total_loss_scalar"] + vars(self)["_tr_loss"].item()
         run.logs.before_end(result.ending.others if result.ending else None, own_loss, examples=args[1])
         with run.own_rotation() if is_main else contextlib.nullcontext():

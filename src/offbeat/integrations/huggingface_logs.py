@@ -6,14 +6,12 @@ log, and no worker waits for it. The figures at the end cover all steps.
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
-from .._base.json import dumps_note
 from ..replica.harness import Harness
 from ..runtime.protocol.accounts.done import Tally
-
-TOTALS = "tokens and operations before the run"
+from ..runtime.protocol.accounts.note_table import EARLIER_WORK
+from ..runtime.protocol.accounts.note_values import Work
 
 
 class RunLogs:
@@ -27,8 +25,8 @@ class RunLogs:
         self._unlogged = Tally() if earlier.steps else self._known  # the others' steps since the last logged loss
         self._steps = self._unlogged_steps = 0  # of this process
         if harness.replica.main and harness.has_several:  # a restarted trainer has the totals of its last checkpoint
-            start = dumps_note([state.num_input_tokens_seen, state.total_flos])
-            state.num_input_tokens_seen, state.total_flos = json.loads(harness.first_note(TOTALS, start))
+            start = Work(state.num_input_tokens_seen, state.total_flos)
+            state.num_input_tokens_seen, state.total_flos = harness.notes.agree(EARLIER_WORK, start) or start
             self._add_totals(self._before)
         self._end: dict[str, float] = {}
 

@@ -19,14 +19,16 @@ from ..replica.data.passes import PassPlan
 from ..replica.harness import Harness
 from ..replica.replica import Replica
 from ..replica.result import Result
+from ..runtime.protocol.accounts.note_values import TrainerStart
 from .huggingface_checkpoints import (
     EvaluatedCopies,
     RunCheckpoints,
-    TrainerStart,
     checkpoints_in,
     digest_of,
+    is_here,
     is_leftover,
     remember_run,
+    start_at,
 )
 from .huggingface_flow import RunFlow
 from .huggingface_logs import RunLogs
@@ -111,7 +113,7 @@ class TrainerRun:
         if replica.main:
             is_other = given and not checkpoints.is_own(Path(given))
             own = (
-                TrainerStart.at(Path(given), steps_per_epoch, self.trainer.args.ignore_data_skip)
+                start_at(Path(given), steps_per_epoch, self.trainer.args.ignore_data_skip)
                 if given and is_other
                 else TrainerStart()
             )
@@ -138,8 +140,8 @@ class TrainerRun:
             return
         _restore_callbacks(self.trainer.callback_handler.callbacks, progress.callbacks)
         state.best_metric, state.best_global_step = best.metric, best.step
-        state.best_model_checkpoint = best.path if best.is_here else None
-        if best.place and not best.is_here:
+        state.best_model_checkpoint = best.path if is_here(best) else None
+        if best.place and not is_here(best):
             text = f"the best model so far, of step {best.step} with the metric {best.metric:.6g}, was saved as {best.place}"
             text += ", and is not on this machine"
             if self.copies is not None and (step := self.copies.nearest(best.step)) is not None:
@@ -174,7 +176,7 @@ class TrainerRun:
         callbacks = dict[str, list[Any]]()
         for callback in (one for one in self.trainer.callback_handler.callbacks if isinstance(one, ExportableState)):
             callbacks.setdefault(type(callback).__name__, []).append(callback.state())
-        note = self.harness.note if self.result is None else self.result.share
+        note = self.harness.notes.write if self.result is None else self.result.share
         self.checkpoints.record(step, self.trainer.state, callbacks, note)
 
     def keep_copy(self) -> None:

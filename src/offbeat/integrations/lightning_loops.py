@@ -20,6 +20,7 @@ from ..replica.data.passes import PassPlan
 from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.harness import Harness
 from ..replica.result import Result
+from ..runtime.protocol.accounts.note_table import CALLBACKS
 from .lightning_callbacks import CallbackStates
 from .trainers import Steps, extend, run_identity
 
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
     from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop as EpochLoopBase
 else:
     FitLoopBase = EpochLoopBase = OptimizationBase = object  # see `extend`
-
-NOTE = "callbacks"
 
 
 def attach(trainer: Any) -> None:
@@ -101,7 +100,7 @@ class LightningFit:
         """Let the scheduler of ``config`` count the steps or epochs of the run."""
         trainer, harness, scheduler = self.trainer, self.harness, config.scheduler
         is_automatic = trainer.lightning_module.automatic_optimization
-        by_hand = self.harness.steps_due(scheduler, f"scheduler {len(self._schedulers)} of the module")
+        by_hand = self.harness.steps_due(scheduler, f"{len(self._schedulers)} of the module")
 
         def due(is_after_step: bool = True) -> int:
             if is_automatic:
@@ -124,7 +123,7 @@ class LightningFit:
     def restore_callbacks(self) -> None:
         """Let a restarted worker 0 know its best checkpoints, and its patience."""
         if self.replica.main and not self.harness.is_alone:
-            for text in self.states.load(self.harness.note(NOTE), saves=True):
+            for text in self.states.load(self.harness.notes.read(CALLBACKS) or "", saves=True):
                 self.harness.warn_host(text, text)
 
     def note_callbacks(self) -> None:
@@ -132,7 +131,7 @@ class LightningFit:
         if self.replica.main and self.is_training and not self.harness.is_alone:
             noted, self._noted = self._noted, self.states.dump()
             if noted != self._noted:
-                self.harness.note(NOTE, self._noted)
+                self.harness.notes.write(CALLBACKS, self._noted)
 
     def finish(self) -> Result:
         """Wait for the other workers, and put the result of the run into the model, unless that is done."""
@@ -247,7 +246,7 @@ class _FitLoop(FitLoopBase):
                 callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
                 callback._save_last_checkpoint(trainer, metrics)
         super().on_run_end()
-        states = result.share(NOTE, fit.states.dump())
+        states = result.share(CALLBACKS, fit.states.dump()) or ""
         if not fit.replica.main:
             fit.states.load(states, saves=False)
 

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
 import secrets
 import sys
 from collections.abc import Generator, Sequence
-from dataclasses import is_dataclass
-from types import UnionType
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, TypeVar, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -19,11 +16,11 @@ from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.harness import Harness
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
+from ..runtime.protocol.accounts.note_table import IDENTITY
 
 T = TypeVar("T")
 DATA_STATE = "offbeat_data_state.json"
 """The file with the `Replica.data_state` in the folder of a library's checkpoint."""
-IDENTITY = "identity of the run"
 
 
 def extend(instance: T, mixin: type) -> T:
@@ -85,31 +82,10 @@ def run_identity(harness: Harness) -> str:
     """A random text that marks the checkpoints of a launched run. Worker 0 draws it, and resumes and takeovers keep it."""
     if harness.replica.id:
         harness.run_epoch()  # waits until worker 0 has begun, and so has written its notes
-    text = harness.first_note(IDENTITY, None if harness.replica.id else secrets.token_hex(16))
+    text = harness.notes.agree(IDENTITY, secrets.token_hex(16)) or ""
     if not re.fullmatch(r"[0-9a-f]{0,32}", text):  # it becomes a part of file names
         raise ValueError(f"the run's identity is {text[:50]!r}, which offbeat has not drawn: start another run")
     return text or secrets.token_hex(16)  # worker 0 is no trainer, so no checkpoint is the run's
-
-
-def noted(text: str, kind: type[T]) -> T:
-    """The value in the ``text`` of a note, or the default of its ``kind``. Another machine may have written anything."""
-    try:
-        return cast(T, _converted(json.loads(text), kind)) if text else kind()
-    except (ValueError, TypeError, KeyError) as error:
-        raise ValueError(
-            f"the run has a note that offbeat has not written ({str(error)[:200]}): start another run"
-        ) from None
-
-
-def _converted(value: Any, kind: Any) -> Any:
-    """A ``value`` of JSON as a dataclass or a plain type. Raises ``TypeError`` or ``KeyError`` if it is none."""
-    if isinstance(kind, type) and is_dataclass(kind):
-        fields = get_type_hints(kind)
-        return kind(**{name: _converted(part, fields[name]) for name, part in _converted(value, dict).items()})
-    kinds = get_args(kind) if isinstance(kind, UnionType) else [kind]
-    if not any(isinstance(value, get_origin(one) or one) for one in kinds):
-        raise TypeError(f"{value!r} is no {kind}")
-    return value
 
 
 class Steps:

@@ -15,6 +15,7 @@ from torch import Tensor
 from ..runtime.protocol.accounts.done import Tally
 from ..runtime.protocol.accounts.requests import AskTally
 from .data.passes import PassPlan
+from .data.run_notes import RunNotes
 from .data.schedulers import StepsDue
 from .data.shard import Shard
 from .data.sharing.micro_batches import MicroBatches
@@ -66,13 +67,9 @@ class Harness:
         """Ask whether a worker has ended the run for all workers."""
         return self._passes.stopped()
 
-    def note(self, name: str, text: str | None = None) -> str:
-        """The run's note of this ``name``, after it was set to ``text`` if there is one."""
-        return self._passes.note(name, text)
-
-    def first_note(self, name: str, text: str | None) -> str:
-        """As `note`, but a text that the run has already stays."""
-        return self._passes.first_note(name, text)
+    @property
+    def notes(self) -> RunNotes:
+        return self._passes.notes
 
     def warn_once(self, kind: str, text: str) -> None:
         """Log ``text``, unless a warning of this ``kind`` was logged before."""

@@ -38,7 +38,7 @@ from ...trace import Event as Gradient
 from ..io.actor import Actor
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.course import End
-from ..protocol.accounts.notes import OUTPUT
+from ..protocol.accounts.note_table import OUTPUT
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
 from ..protocol.hosting.admission import Parse
@@ -697,7 +697,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         else:
             text += "that is a guest's copy of the run: any later minibatches are repeated, and the trace begins here"
         text += time.strftime(". It was saved %a %H:%M:%S", time.localtime(path.stat().st_mtime))
-        if any(series >= 0 for series, _ in self.machine.leases.passes):
+        if any(key.is_in_epoch for key in self.machine.leases.passes):
             text += f", in epoch {self.machine.leases.epoch()}"
         self.board.log.warning(text)
         return True
@@ -791,7 +791,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "has_passed": self.has_passed,
                 "end": machine.end.value,
                 "ending": self.ending,
-                "output": machine.dispatcher.notes.read(OUTPUT),
+                "output": machine.dispatcher.notes.value(OUTPUT) or "",
                 "shortage": machine.shortage,
                 "notices": self.board.notices(),
             }
