@@ -22,6 +22,8 @@ DATA = torch.randn(96, 4, 40, generator=torch.Generator().manual_seed(0))
 class Team:
     """Scripts that train on `DATA`, and count what each worker computes."""
 
+    layer = nn.Linear
+
     def __init__(self, clock, method=None, wish="auto", dtype=torch.float32, latency=0.0002):
         clock.world.random_delay = lambda: latency
         self.run = clock.serve(RunConfig(method or ob.Automatic(), has_invitation=True, has_launcher=True))
@@ -30,7 +32,7 @@ class Team:
 
     def replica(self, worker):
         torch.manual_seed(0)
-        model = nn.Linear(40, 20).to(self.dtype)
+        model = self.layer(40, 20).to(self.dtype)
         place = None if worker is None else self.run.rendezvous(worker, "guest" * worker, share_steps=self.wish)
         return ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.5), rendezvous=place)
 
@@ -95,7 +97,32 @@ def test_a_run_says_why_it_takes_whole_steps(clock, options, guest, words):
     clock.together(lambda: team.train(0, data=data), lambda: team.train(1, **guest, data=data))
     assert team.has_said(words)
     assert team.steps[1] > 0
+    assert not team.has_said("shared ones need")
     assert team.steps[0] + team.steps[1] == team.run.machine.leases.used == 48
+
+
+@pytest.mark.parametrize("script", [{"accumulate": 1}, {"shares": False}])
+def test_a_run_without_micro_batches_to_share_says_so(clock, script):
+    team = Team(clock)
+    clock.map(lambda worker: team.train(worker, **script, data=DATA.repeat(2, 1, 1)), range(2))
+    assert team.has_said("They take whole steps, because shared ones need gradient accumulation")
+
+
+@pytest.mark.parametrize("change", [0.0, 1.0])
+def test_a_buffer_that_the_forward_pass_trains_is_named(clock, change):
+    class Counting(nn.Linear):
+        def __init__(self, *sizes):
+            super().__init__(*sizes)
+            self.register_buffer("codes", torch.zeros(3))
+
+        def forward(self, x):
+            self.codes.data.add_(change)
+            return super().forward(x)
+
+    team = Team(clock)
+    team.layer = Counting
+    clock.map(team.train, range(2))
+    assert team.has_said("changes the buffer codes") == bool(change)
 
 
 def test_forced_sharing_refuses_a_guest_that_does_not_fit(clock):

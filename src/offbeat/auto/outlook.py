@@ -29,6 +29,7 @@ HELD_BACK = 0.75
 SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
 THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
+WHY_WHOLE = "They take whole steps, because shared ones need gradient accumulation, and in your own loop share_steps()"
 SHARED = ", but they share cores, so one alone would be faster than it is here"
 FEWER, LARGER = "train fewer parameters (as with LoRA)", "use larger minibatches"
 OWN_CORES = "give each worker a core of its own"
@@ -52,6 +53,7 @@ class Outlook:
         self._messages = 0  # in a row for which that has held
         self._forecast_exchange = QUICK  # the seconds that the last forecast has named
         self._costs: dict[int, Costs] = {}  # of each worker's last message; the newest comes last
+        self._may_share = False  # whether the script has offered micro-batches, so that the run has named its way
         self._crowding = 0.0  # the last `Costs.crowding` that was known
         self._began: dict[int, float] = {}  # when each worker's first exchange began
 
@@ -59,6 +61,7 @@ class Outlook:
         """The message to show after a gradient; empty if there is none. The run has ``total`` minibatches and its
         current pass ``in_pass``, if these are known. A pass ends with an exchange that does not overlap with steps."""
         figures, overall = event.extra, event.extra.get("worth", 0.0)
+        self._may_share |= "micro_batches" in figures
         if figures.get("exchange", math.nan) >= 0:
             self._began.setdefault(event.worker, event.seconds - figures["exchange"])
         if figures.get("cost_crowding", 0.0) > 0:
@@ -86,7 +89,8 @@ class Outlook:
             return ""
         self._gains, self._forecast_exchange = seen[1], max(figures["exchange"], QUICK)
         figures["crowding"] = self._crowding
-        return f"{_facts(figures)}; {_verdict(figures, overall, shortest, event.compute, *self._advice(figures))}"
+        text = f"{_facts(figures)}; {_verdict(figures, overall, shortest, event.compute, *self._advice(figures))}"
+        return f"{text}. {WHY_WHOLE}" if is_first and not self._may_share else text
 
     def _advice(self, figures: Mapping[str, float]) -> tuple[str, list[str]]:
         """A clause that names the bottleneck of the exchanges, empty if it is unknown, and the cures."""

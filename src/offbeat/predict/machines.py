@@ -89,7 +89,7 @@ def estimated_throughput(fit: Fit, workers: int, preset: Preset = None) -> float
 
 
 def estimated_sharing(fit: Fit, micro_batches: int, workers: int, preset: Preset = None) -> tuple[float, bool]:
-    """The speed-up of shared steps with so many ``micro_batches``, and whether the automatic mode would choose them."""
+    """The speed-up of shared steps of ``micro_batches`` parts, and whether the automatic mode would choose them."""
     network = machines_like(fit, workers, preset).network
     wire = codings(fit.parameters, torch.float32)[-1].bytes / network.bandwidth
     pace, sizes = fit.alone / micro_batches, [1.0] * micro_batches

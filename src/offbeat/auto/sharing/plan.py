@@ -20,7 +20,7 @@ class WorkerSpeed(NamedTuple):
     wire: float = 0.0  # of its messages, if they had the host's link to themselves
 
     def seconds(self, size: float, helpers: int) -> float:
-        """Until the main worker has its gradient of this ``size``, if so many ``helpers`` use the link."""
+        """Until the main worker has its gradient of this ``size``, if this number of ``helpers`` use the link."""
         return self.delay + helpers * self.wire + size * self.pace
 
 

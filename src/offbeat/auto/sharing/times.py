@@ -35,7 +35,7 @@ class HelperTimes:
         self._wires: dict[bool, deque[float]] = {}
 
     def add(self, timing: Timing, began: float, size: float, coding: Coding, helpers: int) -> None:
-        """Add a job of this ``size``, one of so many ``helpers`` that were given out at the time ``began``."""
+        """Add a job of this ``size``, given out at the time ``began``. ``helpers`` is the number of jobs in that deal."""
         per_byte = timing.wire / coding.gradient_bytes
         self.jobs += 1
         self._paces.append(max(timing.computed, INSTANT) / size)

@@ -27,7 +27,7 @@ from .state import counting_entries, load_state
 SCHEDULED = tuple(map(Setting.named, ("lr", "momentum", "betas[0]", "betas[1]", "weight_decay")))
 """The settings that schedules change."""
 PIECES, BITS = 4, 14
-"""A setting travels as a sum of so many numbers with so many bits. Then float32 has the exact mean of equal settings,
+"""The number of terms in which a setting travels, and their bits. Then float32 has the exact mean of equal settings,
 for up to 1,024 peers."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -37,6 +37,8 @@ class LeaderPart(StepPart):
         statistics: Statistics,
     ) -> None:
         super().__init__(0)
+        self.on_end: Callable[[], None] = lambda: None
+        """Called when the gradient of a step with helpers is complete."""
         ticket = worker.book.last_begun
         assert ticket is not None
         self._lease = ticket.lease
@@ -64,6 +66,7 @@ class LeaderPart(StepPart):
             self._present = self._run_dealer()
         if self._is_dealt and self._present is None:
             self._statistics.end()
+            self.on_end()
         return self._present
 
     def _run_dealer(self) -> int | None:

@@ -77,7 +77,7 @@ def _buffers(layer: Any) -> tuple[Tensor, Tensor, Tensor]:
 
 
 def _factors(momentum: float | None, count: float, calls: float) -> tuple[float, float]:
-    """a and b for so many ``calls`` of a layer that has had ``count`` before. Without a momentum it takes the mean."""
+    """a and b for ``calls`` calls of a layer that has had ``count`` before. Without a momentum it takes the mean."""
     if calls <= 0:
         return 1.0, 1.0
     return (count, count + calls) if momentum is None else ((1 - momentum) ** calls, 1.0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 from torch import nn
@@ -16,6 +17,7 @@ from ....runtime.protocol.accounts.requests import ShareSteps
 from ....runtime.worker.lease_book import Share, Stage
 from ....runtime.worker.sharing_worker import SharingWorker
 from ..passes import Passes
+from .buffers import buffer_sums, warning_of_changes
 from .helper import HelperPart
 from .leader import LeaderPart
 from .micro_batches import MicroBatches, StepPart
@@ -49,7 +51,9 @@ class SharedSteps:
         worker = passes.worker
         self._worker = worker if isinstance(worker, SharingWorker) and worker.terms.has_several else None
         self._is_main = worker.terms.worker == MAIN
+        self._model = model
         self._statistics = Statistics(model)
+        self._has_watched_buffers = False
         self._scaler: Any = None
         self._obstacle = "--share-steps never says so" if wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
@@ -73,7 +77,7 @@ class SharedSteps:
     # passes
 
     def begin_pass(self, micro_batches: int) -> int:
-        """Begin a pass for training, with so many ``micro_batches`` in a step. Returns `AskJob.micro_batches`."""
+        """Begin a pass for training, whose steps have ``micro_batches`` parts. Returns `AskJob.micro_batches`."""
         if micro_batches != self._micro_batches:
             self._micro_batches = micro_batches
             self._declare()
@@ -126,7 +130,15 @@ class SharedSteps:
         if worker.role is not Role.LEADS or not self.deals or worker.book.last_begun is None:
             return StepPart(len(micro_batches))
         scale = self._scaler and self._scaler.get_scale()
-        return LeaderPart(micro_batches, scale, self._dealer, worker, self._passes, self._statistics)
+        part = LeaderPart(micro_batches, scale, self._dealer, worker, self._passes, self._statistics)
+        if self._dealer.helpers and not self._has_watched_buffers:
+            self._has_watched_buffers = True
+            part.on_end = partial(self._compare_buffers, buffer_sums(self._model))
+        return part
+
+    def _compare_buffers(self, before: dict[str, float]) -> None:
+        if warning := warning_of_changes(before, buffer_sums(self._model)):
+            self._passes.warn_host("shared buffers", warning)
 
     def _helper_part(self, job: HelperJob) -> StepPart:
         assert self._worker is not None
