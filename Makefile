@@ -50,7 +50,7 @@ test-matrix: install
 	$(BIN)/python -m pytest $(PARALLEL) -m matrix --share-of=$(shell git rev-parse HEAD)
 
 # All tests with the whole matrix. Then both Trainers and the dependencies at the lowest versions that pyproject.toml allows.
-OLDEST := transformers==5.8.0 huggingface_hub==1.33.0 tokenizers==0.22.2 accelerate==1.10.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0
+OLDEST := transformers==5.6.0 huggingface_hub==1.33.0 tokenizers==0.22.2 accelerate==1.10.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0
 test-all: install
 	$(BIN)/python -m pytest $(PARALLEL) --hypothesis-profile fresh
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target build/oldest $(OLDEST)

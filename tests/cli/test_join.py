@@ -110,8 +110,12 @@ def test_a_guest_trains_and_gets_the_model_and_no_output_has_the_invitation(
 
 
 def test_a_notice_names_the_machine_at_all_terminals_and_in_the_trace(home: Home) -> None:
-    host = home.host("launch", "train.py", "--warn")
-    guest = home.guest("laptop", "train.py", "--warn")
+    (settings := home.folder / "settings.json").write_text('{"alpha": 16, "r": 8}')
+    host = home.host("launch", "train.py", "--warn", str(settings))
+    settings.write_text('{"alpha": 32, "r": 8}')
+    guest = home.guest("laptop", "train.py", "--warn", str(settings))
+    for terminal in host, guest:
+        home.shows(terminal, "the configuration at laptop differs from that at desktop in alpha: copy")
     notice = "laptop (worker 1): DataLoader worker 0 is slow"
     home.shows(host, notice)
     home.shows(guest, notice)

@@ -58,6 +58,12 @@ def test_bad_input_is_named(commands: Path, words: str, text: str, capsys: pytes
     assert text in " ".join(capsys.readouterr().err.split())
 
 
+def test_an_old_transformers_is_refused_before_the_program_starts(commands, monkeypatch, capsys):
+    monkeypatch.setattr("importlib.metadata.version", lambda name: "4.56.2")
+    assert main(["launch", "--trainer", "tune"]) == 2
+    assert "transformers 4.56.2 is too old" in capsys.readouterr().err
+
+
 def test_the_hook_imports_nothing_and_runs_the_users_own_sitecustomize(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("print('own')")
     code = "import sys; print(type(sys.meta_path[0]).__name__, {'torch', 'offbeat'} & set(sys.modules))"

@@ -586,8 +586,8 @@ def test_repeated_minibatches_are_refused_for_several_workers(others: Any, serve
 
 def test_an_old_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ours = trainer(tmp_path)
-    monkeypatch.setattr("offbeat.integrations.huggingface.transformers.__version__", "5.7.2")
-    with pytest.raises(ValueError, match=r"transformers 5.7.2 is too old: pip install 'transformers>=5.8'"):
+    monkeypatch.setattr("offbeat.integrations.huggingface.transformers.__version__", "4.56.2")
+    with pytest.raises(ValueError, match=r"transformers 4.56.2 is too old.* 'transformers>=5.6'"):
         distribute(ours, ob.methods.LocalSGD())
 
 

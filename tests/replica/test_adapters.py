@@ -21,8 +21,8 @@ def base(folder=None):
     return transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=2000, **SIZES))
 
 
-def adapted(model):
-    return peft.get_peft_model(model, peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
+def adapted(model, **config):
+    return peft.get_peft_model(model, peft.LoraConfig(r=2, task_type="CAUSAL_LM", **config))
 
 
 def trained(serve: Serve, model):
@@ -32,6 +32,7 @@ def trained(serve: Serve, model):
         for _ in replica.steps(2):
             replica.step(lambda: (loss := model(TOKENS, labels=TOKENS).loss, loss.backward())[0])
     run.join()
+    assert not any("written without" in line for line in run.log_lines)
     return run.folder
 
 
@@ -44,6 +45,20 @@ def test_a_pretrained_base_stays_out_of_the_runs_folder(serve: Serve, tmp_path) 
     for loaded in again, peft.PeftModel.from_pretrained(base(tmp_path / "base"), folder):
         assert torch.equal(loaded(TOKENS).logits, model(TOKENS).logits)
     assert not torch.equal(base(tmp_path / "base")(TOKENS).logits, model(TOKENS).logits)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "config", "words"),
+    [
+        (torch.float16, {}, "same dtype everywhere.* such as float16"),
+        (torch.bfloat16, {"lora_alpha": 4}, "lora_alpha is 4 in the worker's adapter and 8 in the run's"),
+        (torch.bfloat16, {"use_rslora": True}, "use_rslora is True"),
+    ],
+)
+def test_a_worker_with_other_settings_is_told_which(serve: Serve, dtype, config, words) -> None:
+    run = serve(RunConfig(ob.ASGD()))
+    with ob.Replica(adapted(base().bfloat16()), rendezvous=run.rendezvous(0)), pytest.raises(ValueError, match=words):
+        ob.Replica(adapted(base().to(dtype), **config), rendezvous=run.rendezvous(1))
 
 
 def test_the_run_keeps_a_random_base_because_no_script_could_load_it(serve: Serve) -> None:

@@ -56,7 +56,8 @@ class JoinCommand(Command):
     name: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: its host name)")] = None
     """The name of this machine in the run."""
     own: Annotated[str, arg(metavar="FLAG,FLAG", help_behavior_hint="(default: none)")] = ""
-    """Flags of the script whose values may differ from the host's, without their dashes, as in batch,data-dir."""
+    """Flags of the script whose values may differ from the host's, without their dashes, as in batch,data-dir.
+    Settings in its YAML or JSON files can be named too."""
     model: bool = True
     """Download the trained model at the end of the run."""
     copy: bool = True
@@ -154,6 +155,8 @@ class JoinCommand(Command):
                     + self._takeover(folder, guest.status)
                 )
             tell(f"this machine is {guest.name} in the run at {guest.address}")
+            if guest.warning:
+                tell(guest.warning)
             with unblocked_output(), board() as show_status:
                 end = LocalRun(
                     folder,

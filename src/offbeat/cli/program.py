@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import importlib.metadata
 import importlib.util
 import os
 import shutil
@@ -9,6 +11,8 @@ import sys
 import sysconfig
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+
+from .._base.transformers_version import require_supported
 
 STARTUP = Path(__file__).parents[1] / "integrations" / "startup"
 
@@ -37,15 +41,22 @@ def checked(script: Sequence[str]) -> Sequence[str]:
 
 def worker_command(script: Sequence[str], is_trainer: bool) -> list[str]:
     """The command that runs ``script``. Raises ``ValueError`` if there is no such program."""
-    if is_trainer and importlib.util.find_spec("transformers") is None:
-        raise ValueError(
-            "--trainer is for programs with a Trainer of transformers: pip install transformers accelerate"
-        )
+    if is_trainer:
+        _require_transformers()
     if is_trainer and (file := installed(script[0])):
         return [file, *script[1:]]
     if is_trainer and script[0] != "-m" and not Path(script[0]).is_file():
         raise ValueError(f"{script[0]}: there is no such file or command; install it in the environment of offbeat")
     return [sys.executable, *checked(script)]
+
+
+def _require_transformers() -> None:
+    if importlib.util.find_spec("transformers") is None:
+        raise ValueError(
+            "--trainer is for programs with a Trainer of transformers: pip install transformers accelerate"
+        )
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):  # a checkout, which each worker checks
+        require_supported(importlib.metadata.version("transformers"))
 
 
 def trainer_variables(variables: Mapping[str, str]) -> dict[str, str]:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
-import re
+import os
 import sys
 from collections.abc import Iterator
 from itertools import chain, islice
@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from .._base.json import dumps, dumps_note
+from .._base.transformers_version import numbers, require_supported
 from ..core.method import Method
 from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
@@ -46,6 +47,9 @@ from .trainers import DATA_STATE, Steps, extend
 
 try:
     import transformers
+
+    if os.environ.get("OFFBEAT_SERVER"):  # a launched script learns this before it loads its model
+        require_supported(transformers.__version__)
     from transformers.trainer_utils import has_length
 
     from .huggingface_run import TrainerRun
@@ -58,8 +62,6 @@ else:
     TrainerBase = object  # see `extend`
 
 T = TypeVar("T", bound=transformers.Trainer)
-OLDEST = (5, 8)
-"""The first version of transformers that has the inner methods and attributes which are used here."""
 SHORT_STEP = (5, 27, 1)
 """The first version that takes a step on the last minibatches of a stream. Earlier ones add them to the next step."""
 BEST = "best_metric", "best_global_step", "best_model_checkpoint"
@@ -95,9 +97,7 @@ def distribute(
     Raises ``ValueError`` if the trainer has settings that are not supported.
     """
     args = trainer.args
-    if _version() < OLDEST:
-        oldest = ".".join(map(str, OLDEST))
-        raise ValueError(f"transformers {transformers.__version__} is too old: pip install 'transformers>={oldest}'")
+    require_supported(transformers.__version__)
     if args.world_size > 1:
         raise ValueError(
             f"the Trainer has found {args.world_size} processes, which it would keep in lockstep: start the script "
@@ -123,10 +123,6 @@ def distribute(
 def distribute_by_default(trainer: transformers.Trainer) -> None:
     """`distribute` for ``offbeat launch --trainer``. The script may still call that itself, with its own arguments."""
     vars(distribute(trainer))["_offbeat"].is_by_default = True
-
-
-def _version() -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", transformers.__version__)[:3]))
 
 
 @contextlib.contextmanager
@@ -196,7 +192,8 @@ class _Distributed(TrainerBase):
         super()._init_training_state(max_steps, steps_per_epoch, epochs, run.resumed, trial)
         if run.start.data is not None:
             replica.load_data_state(run.start.data)
-        run.plan = PassPlan(start=run.start.skipped, stop=max_steps, short_step=_version() >= SHORT_STEP)
+        short_step = numbers(transformers.__version__) >= SHORT_STEP
+        run.plan = PassPlan(start=run.start.skipped, stop=max_steps, short_step=short_step)
         if run.checkpoints is not None:
             run.continue_progress(run.checkpoints)
         run.begin_logs()

@@ -154,6 +154,8 @@ class GuestLauncher(Process):
         self.first, self.name = self._news.first, self._news.name
         """The number of its first worker, and its name in the run."""
         self.request.name, self.request.first = self.name, self.first
+        self.warning = self._news.warning
+        """The host's, about the settings of this machine; empty if it has none."""
 
     @property
     def status(self) -> dict[str, Any]:

@@ -550,7 +550,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _write_last(self, watch: Callable[[], None]) -> bool:
         """Write the last snapshot and the model, with retries for a while. Returns whether both are written."""
         reporter = WriteReporter("the model", self.folder, self.board.log)
-        if omission := self.machine.model_state.omission:
+        is_adapter = self.machine.admission.description.library == "peft"  # `export` says what its file lacks
+        if not is_adapter and (omission := self.machine.model_state.omission):
             self.log.warning(omission)
         self.ending = "writing the model"
         pages.trim()

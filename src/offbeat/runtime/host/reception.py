@@ -21,7 +21,7 @@ from ..._base.files import replace_text
 from ..._base.json import dumps
 from ..._base.throughput import Names
 from ..io.reactor import Owner, Reactor
-from ..protocol.accounts.seats import Program, ProgramDifference, Seat, Seats
+from ..protocol.accounts.seats import Program, ProgramDifference, Seat, Seats, other_settings
 from ..protocol.tensors.description import ModelDescription
 from ..protocol.wire import frames as f
 from ..protocol.wire.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
@@ -58,7 +58,7 @@ class Reception:
         self.is_open = True  # whether workers may connect
         self.stays = False  # whether `hand_out` also waits for guests that may still come
         self.result: f.FinalModel | None = None  # once it is written
-        self.refusals: list[str] = []  # of guests, for the host's terminal
+        self.refusals: list[str] = []  # and warnings of guests, for the host's terminal
         self.carried = Counter[int]()  # bytes of each worker's payloads, in both directions
         self._seats, self._first = Seats(), resident  # all programs are compared with that of the first machine
         self._stored: Program | None = None  # see `resume`
@@ -111,10 +111,12 @@ class Reception:
         self._opened.pop(link, None)
         seat = self._guests.get(link)
         if isinstance(frame, f.Guest):
+            is_new = seat is None
             if (seat := seat or self._seat(link, frame)) is not None:
                 seat.seen, seat.round_trip, seat.has_ended = now, frame.round_trip, frame.has_ended
                 status = dumps(self.status() | {"refusals": [], "shortage": ""})  # these are about other machines
-                link.send(f.News(seat.name, seat.workers.start, self.timeout, status, self.result))
+                warning = self._compare_settings(frame, seat) if is_new else ""
+                link.send(f.News(seat.name, seat.workers.start, self.timeout, status, self.result, warning))
         elif seat is not None and isinstance(frame, f.AskResult) and self.result is not None:
             try:
                 with open(self.folder / MODEL, "rb") as file:
@@ -135,9 +137,7 @@ class Reception:
         has_begun = bool(status["gradients"])
         if found := self._differences(guest, has_begun, "here"):
             what = "; ".join(each.what for each in self._differences(guest, has_begun, "there"))
-            text = f"{guest.name} is refused: {what}"
-            self.log.warning(text)
-            self.refusals = [*self.refusals[-9:], text]
+            self._tell(f"{guest.name} is refused: {what}")
             self._close(link, "\n".join(map(str, found)), "refused")
             return None
         if self._is_vacant(has_begun):
@@ -154,6 +154,23 @@ class Reception:
             if guest is self._first:
                 replace_text(self.folder / PROGRAM, msgspec.json.encode(guest.program).decode())
         return seat
+
+    def _compare_settings(self, guest: f.Guest, seat: Seat) -> str:
+        """Log and return a warning if a guest's files have other settings. It may stay, since paths often differ."""
+        first = self._first or guest
+        names = other_settings(guest.settings, first.settings, guest.own)
+        if not names:
+            return ""
+        text = (
+            f"the configuration at {seat.name} differs from that at {first.name} in {', '.join(names)}: copy the file "
+            f"from {first.name}, or join with --may-differ {','.join(names)} if that is meant"
+        )
+        self._tell(text)
+        return text
+
+    def _tell(self, text: str) -> None:
+        self.log.warning(text)
+        self.refusals = [*self.refusals[-9:], text]
 
     def _is_vacant(self, has_begun: bool) -> bool:
         """Whether the next guest's program becomes the run's. One that has come and gone without a step may have been a

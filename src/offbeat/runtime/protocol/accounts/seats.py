@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import NamedTuple
@@ -15,6 +15,8 @@ NAME = r"[\w.-]{1,64}"
 """What the name of a machine looks like."""
 MAX_WORKERS = 1024
 """The most workers of one machine."""
+MAX_SETTINGS = 256
+"""The most settings in a program's files that are compared."""
 
 
 class Option(NamedTuple):
@@ -70,6 +72,11 @@ class Program(NamedTuple):
                 cure = f", or join with --may-differ {flag.lstrip('-')} if it is meant to differ" if flag else ""
                 found.append(ProgramDifference(f"the script gets {what} at {where}", f"pass the same{cure}"))
         return found
+
+
+def other_settings(ours: Mapping[str, str], theirs: Mapping[str, str], own: Collection[str]) -> list[str]:
+    """The names in which two `Guest.settings` differ, except those that are a guest's ``own``."""
+    return [name for name in sorted({*ours, *theirs}) if ours.get(name) != theirs.get(name) and name not in own]
 
 
 def options_of(arguments: Sequence[str]) -> list[Option]:

@@ -21,7 +21,7 @@ from ....core.rates import local_rule
 from ....core.server_optimizer import served_with
 from ....model.layout import Layout, ParameterEntry
 from ..config import RunConfig
-from ..tensors.description import ModelDescription, difference
+from ..tensors.description import SAME_DTYPE, ModelDescription, difference
 from ..wire.frames import Hello
 from ..wire.framing import DTYPES
 
@@ -140,7 +140,9 @@ class Admission:
                 "no modules in the order of a set, which differs between processes"
             )
         if different := description.difference(self.description, layout):
-            raise Refusal(f"{different}: load the model with the same dtype everywhere")
+            raise Refusal(f"{different}: {SAME_DTYPE}")
+        if different := description.scale_difference(self.description):
+            raise Refusal(f"{different}: set the same value everywhere")
         if self.parameters and hello.problem != self.problem:
             ours, theirs = (text[:300] or "a script of its own" for text in (self.problem, hello.problem))
             raise Refusal(f"the worker trains {theirs}, and the run {ours}: give the same task and settings everywhere")

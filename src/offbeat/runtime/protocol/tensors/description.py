@@ -23,6 +23,12 @@ SMALL = 4 << 20
 """The most bytes of frozen parameters and buffers that the first worker sends to any host: see `StateAccount.small`."""
 AVERAGE = "offbeat's average/"
 """What the names of the tensors of `Replica.moving_average` begin with. They travel like those that a script has added."""
+SAME_DTYPE = (
+    "load the model with the same dtype everywhere. If the program chooses by the GPU, set one that all of them have, "
+    "such as float16"
+)
+ADAPTER_SCALE = "lora_alpha", "alpha", "alpha_pattern", "use_rslora"
+"""The entries of PEFT's configurations that scale an adapter, and show in no tensor."""
 
 
 class StateEntry(NamedTuple):
@@ -136,6 +142,21 @@ class ModelDescription(NamedTuple):
             if ours != theirs:
                 return f"parameter {entry} is of {ours} in the worker's model and of {theirs} in the run's"
         return ""
+
+    def scale_difference(self, run: ModelDescription) -> str:
+        """The first entry of `ADAPTER_SCALE` that differs from the ``run``'s, for a message; empty if there is none."""
+        ours = self._adapter_config()
+        theirs = run._adapter_config()
+        for key in ADAPTER_SCALE:
+            if key in ours and key in theirs and ours[key] != theirs[key]:
+                return f"{key} is {ours[key]!s:.200} in the worker's adapter and {theirs[key]!s:.200} in the run's"
+        return ""
+
+    def _adapter_config(self) -> dict[str, Any]:
+        if self.library == "peft":
+            with contextlib.suppress(msgspec.DecodeError, RecursionError):
+                return msgspec.json.decode(self.config, type=dict[str, Any])
+        return {}
 
     def content(self) -> dict[str, Any]:
         """The fields as plain values, to be saved in a file for `restored`."""

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ....kernels.vector import dense
-from .description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, difference
+from .description import AVERAGE, SAME_DTYPE, STATE_DTYPES, StateAccount, StateEntry, difference
 from .digests import digest
 from .tensor_bytes import as_bytes
 
@@ -115,12 +115,14 @@ class ModelState:
             self.account, self.digests, self.small = account, list(account.earlier or account.digests), account.small
             self.data, self.sums, self.in_vault = {}, {}, set()
         if different := difference(account.entries, self.entries, "of frozen parameters and buffers, number"):
-            raise ValueError(f"{different}: start the same script everywhere")
+            is_same_model = _without_dtypes(account.entries) == _without_dtypes(self.entries)
+            raise ValueError(f"{different}: {SAME_DTYPE if is_same_model else 'start the same script everywhere'}")
         differ = [k for k, own in enumerate(account.digests) if own is not None and self._differs(k, own, account)]
         if quantized := sorted(set(differ).intersection(account.sealed)):
             raise ValueError(
                 f"{self.entries[quantized[0]]} is quantized, and differs from the first worker's ({len(quantized)} such "
-                "tensors do): load the same checkpoint and revision everywhere, and quantize it in the same way"
+                "tensors do): load the same checkpoint and revision everywhere, and quantize it in the same way. Kinds "
+                'of devices round FP4 differently, so set bnb_4bit_quant_type="nf4", or load a quantized checkpoint'
             )
         return differ
 
@@ -222,6 +224,10 @@ class ModelState:
             return {}
         first = {self.entries[k].name: (self.entries[k], data) for k, data in self.data.items()}
         return first | {name: (changed.entry, changed.data) for name, changed in self.changed.items()}
+
+
+def _without_dtypes(entries: Sequence[StateEntry]) -> list[StateEntry]:
+    return [entry._replace(dtype="") for entry in entries]
 
 
 def average(buffers: dict[int, dict[int, Tensor]]) -> dict[int, Tensor]:

@@ -29,7 +29,7 @@ from ....trace import Load
 from ..accounts.jobs import HelperJob
 from ..accounts.minibatches import Lease, Opening
 from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response
-from ..accounts.seats import MAX_WORKERS, NAME, Program
+from ..accounts.seats import MAX_SETTINGS, MAX_WORKERS, NAME, Program
 from ..accounts.shared_rates import SharedRates
 from ..fields import Count, Endpoint, Members, Short
 from ..tensors.description import ModelDescription, StateAccount, TensorChange
@@ -753,6 +753,8 @@ class Guest(Frame, tag=57):
     """Seconds of a round trip, as it has measured them."""
     has_ended: bool = False
     """Whether its scripts have ended by themselves, without an error."""
+    settings: Annotated[dict[Short, Short], Meta(max_length=MAX_SETTINGS)] = {}
+    """A digest of each setting in the files that its script gets, by name."""
 
 
 class FinalModel(NamedTuple):
@@ -776,6 +778,8 @@ class News(Frame, tag=58):
     """That of the run, as JSON."""
     result: FinalModel | None = None
     """None until the run is over, and its model is written."""
+    warning: str = ""
+    """For the guest's terminal, in the first answer."""
 
 
 class AskResult(Frame, tag=59):
