@@ -94,7 +94,7 @@ bench: install
 	$(BIN)/python -m benchmarks
 
 performance: bench
-	$(BIN)/python -m benchmarks.page docs/performance.md
+	$(BIN)/python -m benchmarks.support.page docs/performance.md
 
 # The site, into build/site. A warning ends it; with --quiet it would not.
 docs: install

@@ -21,9 +21,9 @@ from rich.table import Table
 
 from offbeat.report import png
 
-from .measure import Row
-from .picture import draw
-from .record import OUT, Record
+from .support.measure import Row
+from .support.picture import draw
+from .support.record import OUT, Record
 
 
 def benchmarks() -> dict[str, ModuleType]:

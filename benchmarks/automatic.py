@@ -33,11 +33,11 @@ from matplotlib.figure import Figure
 from offbeat.tasks.data import DataMissing, folder
 from offbeat.tasks.mnist import load
 
-from .alone import ALONE, final_losses, speed_up
-from .measure import Curve, Row
 from .peers.ours_automatic import EPOCHS, network, normalised
-from .record import Record
-from .systems import SCRIPTS, TIMEOUT, Failed, last_line
+from .support.alone import ALONE, final_losses, speed_up
+from .support.measure import Curve, Row
+from .support.record import Record
+from .support.systems import SCRIPTS, TIMEOUT, Failed, last_line
 
 SEEDS = 0, 1, 2
 MINIBATCHES, LENGTHS = 160, (80, 160, 240)

@@ -18,7 +18,7 @@ from offbeat.kernels import cores
 from offbeat.kernels.vector import Vector, evaluate
 from offbeat.kernels.visits import transaction
 
-from .measure import Row, seconds
+from .support.measure import Row, seconds
 
 METHODS = ob.DanaGA(), ob.GapAware(), ob.GEM(), ob.SparseLoCo(ob.SGD(1.0))
 PARAMETERS, WORKERS, REPEATS = 30_000_000, 4, 5

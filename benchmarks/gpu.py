@@ -26,8 +26,8 @@ from offbeat.tasks.cifar import crop_and_flip
 from offbeat.tasks.recipe import OnDevice
 from offbeat.tasks.resnet import resnet20
 
-from .measure import Row, over, seconds
-from .visits import exchange_seconds
+from .support.measure import Row, over, seconds
+from .support.visits import exchange_seconds
 
 WORKERS, GRADIENTS, REPEATS = 32, 400, 5
 IMAGES, EPOCHS = 50_000, 160

@@ -49,12 +49,12 @@ import offbeat as ob
 from offbeat.tasks.data import DataMissing, folder
 from offbeat.tasks.language import SHAKESPEARE
 
-from .alone import ALONE, final_losses, speed_up
-from .measure import Curve, Row
-from .namespaces import BRIDGE, HOST, PORT, RATE, admit_only, machines
 from .peers.finetuner import Job, load
-from .record import OUT, Record
-from .systems import SCRIPTS, Failed, last_line
+from .support.alone import ALONE, final_losses, speed_up
+from .support.measure import Curve, Row
+from .support.namespaces import BRIDGE, HOST, PORT, RATE, admit_only, machines
+from .support.record import OUT, Record
+from .support.systems import SCRIPTS, Failed, last_line
 
 MODEL, CONTEXT, VALIDATION = "distilbert/distilgpt2", 64, 32
 """The model, the tokens in a piece of the text, and the pieces that are not trained on."""
@@ -184,7 +184,7 @@ def speed_ups(case: Case, result: Result, curve: Curve, whole: Result | None) ->
         return [Row("speed-up", "x", (math.nan,), case.title, f"measure the case {ALONE}")]
     return [
         speed_up("speed-up at the same loss", curve, ((result.seconds, result.loss),), case.title, case.aim),
-        Row("speed-up for the same minibatches", "x", (whole.seconds / result.seconds,), case.title),
+        Row("throughput", "x", (whole.seconds / result.seconds,), case.title),
     ]
 
 

@@ -28,8 +28,8 @@ from offbeat.kernels import cores
 from offbeat.kernels.vector import Vector, evaluate
 from offbeat.methods.added_moves.codecs import CODECS
 
-from .measure import Row, seconds
-from .systems import SCRIPTS
+from .support.measure import Row, seconds
+from .support.systems import SCRIPTS
 
 PARAMETERS, REPEATS, PATIENCE = 30_000_000, 7, 300.0
 NAMES = ("4 bits", 1.0), ("ternary", 1.0), ("sparse, 0.91 bits", 4.0), ("sparse, 0.31 bits", 4.0)

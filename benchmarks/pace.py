@@ -35,9 +35,9 @@ from typing import Any
 
 import offbeat as ob
 
-from .fleet import FAILURES, fleet, round_of
-from .measure import Row
-from .record import Record
+from .support.fleet import FAILURES, fleet, round_of
+from .support.measure import Row
+from .support.record import Record
 
 SCRIPT = "paced.py"
 PATIENCE = 900.0

@@ -5,7 +5,7 @@
 Without the first four options, two and four PCs run two jobs that accumulate, two that do not, and a hard one.
 
 Each PC is a network namespace behind a link of a real rate. The first runs `offbeat launch --invite`, the others
-`offbeat join`, and no method is named. They train a small recipe of `benchmarks/recipes.py` on real data. Its model gets
+`offbeat join`, and no method is named. They train a small recipe of `benchmarks/support/recipes.py` on real data. Its model gets
 *ballast*, parameters without a gradient, up to the size of the case's model, and each step is padded with sleep to the
 time that a home GPU is assumed to need. So rounds, compression and delays are those of the large model, and a real
 model learns under them. A case whose minibatches take longer than 0.1 s runs that many times smaller and faster.
@@ -44,10 +44,10 @@ from typing import Any
 
 import torch
 
-from . import recipes
-from .alone import needed_alone
-from .fleet import FAILURES, fleet, round_of
-from .measure import Row
+from .support import recipes
+from .support.alone import needed_alone
+from .support.fleet import FAILURES, fleet, round_of
+from .support.measure import Row
 
 SCRIPT = "racer.py"
 ACCUMULATING_SCRIPT = "accumulating_racer.py"

@@ -37,10 +37,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .fleet import FAILURES, fleet
-from .jobs import JOBS
-from .measure import Row, over
 from .race import AVERAGES_IN_A_PERIOD
+from .support.fleet import FAILURES, fleet
+from .support.jobs import JOBS
+from .support.measure import Row, over
 from .worth import keep_freed_memory, worth_of
 
 TRAINER, LOOP = (Path(__file__).parent / "peers" / name for name in ("job_trainer.py", "job_loop.py"))

@@ -12,7 +12,7 @@ from __future__ import annotations
 import torch
 
 import offbeat as ob
-from benchmarks.measure import Row, seconds
+from benchmarks.support.measure import Row, seconds
 from offbeat.simulator.simulation import Simulation, run_all
 from offbeat.tasks import DataMissing, Recipe, Supervised
 

@@ -26,12 +26,23 @@ from typing import NamedTuple
 
 import offbeat as ob
 
-from . import finetuning
-from .measure import Row
 from .peers.stack import LR, PERIOD, size
-from .record import OUT, Record
-from .stacks import BARE_DILOCO, BARE_GLOO, DDP, GRADIENTS, PLAIN, POST_LOCAL, TORCHFT_DILOCO, Launched, cost, states
-from .systems import System
+from .support import finetuning
+from .support.measure import Row
+from .support.record import OUT, Record
+from .support.stacks import (
+    BARE_DILOCO,
+    BARE_GLOO,
+    DDP,
+    GRADIENTS,
+    PLAIN,
+    POST_LOCAL,
+    TORCHFT_DILOCO,
+    Launched,
+    cost,
+    states,
+)
+from .support.systems import System
 
 TINY = 10_000
 """Parameters of the model with which the memory that does not depend on the model is measured."""

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import offbeat as ob
 
-from .measure import Row
 from .peers.ddp_straggler import LR, MOMENTUM, WARM_UP
-from .systems import TIMEOUT, Failed, System, free_ports
+from .support.measure import Row
+from .support.systems import TIMEOUT, Failed, System, free_ports
 
 SEEDS = (0, 1, 2)
 WORKERS, GRADIENTS, SECONDS, SLOW = 4, 1200, 0.02, 4.0

@@ -34,8 +34,8 @@ from offbeat.runtime.protocol.tensors.parcel import Parcel
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Event, Link, Opened, Received
 
-from .measure import Row
-from .namespaces import command
+from .support.measure import Row
+from .support.namespaces import command
 
 RATES, ROUND_TRIP = (100, 1000), 0.1
 """Mbit/s of the links, and seconds of the round trip of a distant one."""

@@ -12,7 +12,7 @@ For a job that accumulates, the worth is cut off at 1. Beside it stands DDP with
 workers. That takes the steps of one machine, so its speed-up is derived from its bytes. With all three values of
 `--share-steps`, the automatic choice is compared with the better forced one.
 
-A run takes a few minutes of one core. This benchmark needs the extra `trainers`, and the data of `benchmarks/jobs.py`.
+A run takes a few minutes of one core. This benchmark needs the extra `trainers`, and the data of `benchmarks/support/jobs.py`.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from offbeat.core.descent import AdamState
 from offbeat.core.schedule import rate
 from offbeat.reproduce.auto import AUTO, EQUAL, Case
 
-from . import jobs
-from .alone import needed_alone
-from .divided import derived_speed_up
-from .jobs import CLIP, JOBS
-from .measure import Row, over
+from .support import jobs
+from .support.alone import needed_alone
+from .support.divided import derived_speed_up
+from .support.jobs import CLIP, JOBS
+from .support.measure import Row, over
 
 LINK = 7.0
 """The steps for which the dense model is on a link."""
@@ -149,7 +149,10 @@ def loss_alone(name: str, seed: int, steps: int, factor: float = 1.0) -> float:
 
 def worth_of(name: str, seed: int, steps: int, loss: float) -> float:
     """The worth of a run of a job that has ended with ``loss`` after so many ``steps``."""
-    return needed_alone(steps, loss, partial(loss_alone, name, seed), JOBS[name].micro_batches > 1)[0] / steps
+    needed, note = needed_alone(steps, loss, partial(loss_alone, name, seed), JOBS[name].micro_batches > 1)
+    if note:
+        print(f"{name}, seed {seed}: the worth of {needed / steps:.2f} is {note}", flush=True)
+    return needed / steps
 
 
 class Trial(NamedTuple):

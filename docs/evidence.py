@@ -14,7 +14,7 @@ from pathlib import Path
 
 from PIL import Image
 
-from benchmarks.page import made_with, markdown
+from benchmarks.support.page import made_with, markdown
 from offbeat._base.json import number
 from offbeat.reproduce import STUDIES, Finding, Published, texts
 

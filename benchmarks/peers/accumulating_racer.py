@@ -10,10 +10,10 @@ from contextlib import nullcontext
 import torch
 from torch import Tensor, nn
 
-from benchmarks.divided import BACKWARD, share_of
 from benchmarks.peers.racer import race_parser, with_ballast
 from benchmarks.peers.starting_line import RANK, SIZE, hand_in, wait_for_all
-from benchmarks.recipes import build
+from benchmarks.support.divided import BACKWARD, share_of
+from benchmarks.support.recipes import build
 
 BUCKETS = 16
 """The pieces in which DDP sends a gradient."""

@@ -1,4 +1,4 @@
-"""A job of `benchmarks.jobs` on several machines over gloo: with DDP, or with ``--period`` by torch's post-local SGD.
+"""A job of `benchmarks.support.jobs` on several machines over gloo: with DDP, or with ``--period`` by torch's post-local SGD.
 
 The machines divide the micro-batches of a job that accumulates. Otherwise each one takes a whole step of the job.
 """
@@ -14,9 +14,9 @@ from torch import distributed, nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.utils.data import DataLoader
 
-from benchmarks.jobs import CLIP, JOBS
 from benchmarks.peers.gradient_clock import GradientClock
 from benchmarks.peers.starting_line import RANK, SIZE, hand_in, wait_for_all
+from benchmarks.support.jobs import CLIP, JOBS
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""An ordinary program for a Hugging Face Trainer, with a job of `benchmarks.jobs`. It does not know offbeat."""
+"""An ordinary program for a Hugging Face Trainer, with a job of `benchmarks.support.jobs`. It does not know offbeat."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any
 from torch.utils.data import Subset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from benchmarks.jobs import CLIP, JOBS, WARM_SHARE
 from benchmarks.peers.gradient_clock import GradientClock
 from benchmarks.peers.starting_line import FOLDER, RANK, hand_in, report_ready, wait_for_all
+from benchmarks.support.jobs import CLIP, JOBS, WARM_SHARE
 
 
 class Stopwatch(TrainerCallback):

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.peers.starting_line import RANK, hand_in, wait_for_all
-from benchmarks.recipes import Recipe, build
+from benchmarks.support.recipes import Recipe, build
 
 TENSORS = 48
 

@@ -1,4 +1,4 @@
-"""What a script knows of the `benchmarks.fleet.Fleet` that has started it."""
+"""What a script knows of the `benchmarks.support.fleet.Fleet` that has started it."""
 
 from __future__ import annotations
 

@@ -12,14 +12,15 @@ import pytest
 import torch
 
 import offbeat as ob
-from benchmarks import automatic, gpu, internet, namespaces, pace, page, race, real, recipes, stacks, straggler, worth
+from benchmarks import automatic, gpu, internet, pace, race, real, straggler, worth
 from benchmarks.__main__ import benchmarks, main
-from benchmarks.alone import needed_alone, seconds_alone, speed_up
-from benchmarks.divided import derived_speed_up, share_of
-from benchmarks.jobs import JOBS, Characters, Job, Material
-from benchmarks.measure import Row, over
-from benchmarks.picture import draw
-from benchmarks.record import Record
+from benchmarks.support import namespaces, page, recipes, stacks
+from benchmarks.support.alone import needed_alone, seconds_alone, speed_up
+from benchmarks.support.divided import derived_speed_up, share_of
+from benchmarks.support.jobs import JOBS, Characters, Job, Material
+from benchmarks.support.measure import Row, over
+from benchmarks.support.picture import draw
+from benchmarks.support.record import Record
 from offbeat.report import png
 from offbeat.tasks.data import DataMissing
 from offbeat.trace import Notice
@@ -117,7 +118,7 @@ def test_the_internet_benchmark_keeps_each_case_until_it_is_repeated(
     internet.keep("equal", partial(equal, seconds=100.0))
     rows = internet.rows()
     found = {row.what: row.median for row in rows if row.group == internet.CASES["equal"].title}
-    assert (found["speed-up at the same loss"], found["speed-up for the same minibatches"]) == pytest.approx((2, 4))
+    assert (found["speed-up at the same loss"], found["throughput"]) == pytest.approx((2, 4))
     assert (found["learner 1 computes"], found["code"], found["until its first notice"]) == (80, 0.31, 30)
     assert png(partial(internet.draw, replace(RECORD, rows=tuple(rows)))).startswith(b"\x89PNG")
 
@@ -280,3 +281,14 @@ def test_a_second_benchmark_leaves_the_machines_of_the_first_alone(monkeypatch: 
     with pytest.raises(FileExistsError, match="another benchmark is running"), namespaces.machines(["1gbit"]):
         pass
     assert not commands
+
+
+def test_the_index_has_each_benchmark() -> None:
+    lines = (ROOT / "benchmarks/README.md").read_text("utf-8").splitlines()
+    assert sorted(line.split("`")[1] for line in lines if line.startswith("| `")) == sorted(benchmarks())
+
+
+def test_a_supporting_module_keeps_its_earlier_name() -> None:
+    from benchmarks.jobs import JOBS as EARLIER
+
+    assert list(EARLIER) == list(JOBS)

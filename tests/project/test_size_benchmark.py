@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 import offbeat as ob
-from benchmarks import finetuning, footprint, size, stacks
-from benchmarks.measure import Row
+from benchmarks import size
 from benchmarks.peers import stack
-from benchmarks.record import Record
-from benchmarks.stacks import Cost, Launched
-from benchmarks.systems import Failed, Start, System
+from benchmarks.support import finetuning, footprint, stacks
+from benchmarks.support.measure import Row
+from benchmarks.support.record import Record
+from benchmarks.support.stacks import Cost, Launched
+from benchmarks.support.systems import Failed, Start, System
 from tests.support.pretrained import TEXT, save_tiny_model
 from tests.support.runs import ForkServer, is_alive, time_limit, wait_until
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import race, recipes
+from benchmarks import race
+from benchmarks.support import recipes
 from offbeat.tasks import TinyShakespeare
 from tests.system.clusters.namespaces import missing
 

@@ -14,10 +14,10 @@ from pathlib import Path
 import torch
 
 import offbeat as ob
+from benchmarks.peers.stack import PERIOD
 from offbeat.core.tree import leaves
 
 from .footprint import watch
-from .peers.stack import PERIOD
 from .systems import SCRIPTS, Failed, Start, System, WithLighthouse, free_ports
 
 TORCHFT = "torchft-nightly opentelemetry-sdk==1.39.*"

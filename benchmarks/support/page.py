@@ -1,4 +1,4 @@
-"""Writes the tables of a page of results: ``python -m benchmarks.page [PAGE]``, by default docs/performance.md.
+"""Writes the tables of a page of results: ``python -m benchmarks.support.page [PAGE]``, by default docs/performance.md.
 
 Each ``runs/bench/NAME.json`` with a figure becomes ``NAME.md`` in the folder that has the page's name. Its picture is
 copied to the folder ``images`` beside the page. The tables of other benchmarks stay as they are. The page itself is not
@@ -57,7 +57,7 @@ def made_with(record: Mapping[str, Any]) -> str:
 
 def description_of(name: str) -> str:
     """The docstring of a benchmark as Markdown, with fences around its indented commands."""
-    paragraphs = (inspect.getdoc(import_module(f"{__package__}.{name}")) or "").split("\n\n")
+    paragraphs = (inspect.getdoc(import_module(f"benchmarks.{name}")) or "").split("\n\n")
     return "\n\n".join(f"```text\n{text.strip()}\n```" if text.startswith(" ") else text for text in paragraphs)
 
 
@@ -70,7 +70,7 @@ def main(page: Path, results: Path = OUT) -> None:
         if all(math.isnan(row.median) for row in record.rows):
             continue
         (tables / f"{record.name}.md").write_text(text_of(record, description_of(record.name)), encoding="utf-8")
-        if hasattr(import_module(f"{__package__}.{record.name}"), "PUBLISHED"):
+        if hasattr(import_module(f"benchmarks.{record.name}"), "PUBLISHED"):
             record.write(tables)
         picture = Image.open(path.with_suffix(".png")).quantize(48)  # looks the same, with a fifth of the bytes
         picture.save(images / f"bench-{record.name}.png", optimize=True)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import torch
 
-SCRIPTS = Path(__file__).parent / "peers"
+SCRIPTS = Path(__file__).parents[1] / "peers"
 ENVIRONMENTS = Path("runs/bench/environments")
 TIMEOUT = 240.0
 """Seconds after which a system counts as hanging."""

@@ -18,7 +18,7 @@ import offbeat as ob
 
 from . import namespaces
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 ENDING = 30.0
 """Seconds for the processes to end when they are asked to."""
 

@@ -23,7 +23,7 @@ from .footprint import watch
 from .measure import Row
 from .systems import Failed, Start
 
-EXAMPLES = Path(__file__).parent.parent / "examples"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 WORKERS, KILLED, AFTER = 3, 1, 12
 """Worker `KILLED` is killed when the run has `AFTER` gradients."""
 GIGABYTES = 16.0

@@ -1,0 +1,1 @@
+"""What the benchmarks share: jobs, emulated machines, rivals, and records of results."""
