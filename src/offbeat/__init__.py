@@ -1,5 +1,7 @@
 """offbeat trains PyTorch models without lockstep: with asynchronous, gossiping and rarely synchronised workers.
 
+import atexit
+from ._base.last_words import leave_last_words
 import offbeat as ob
 
 run = ob.simulate(ob.methods.DanaZero(lr=0.05), ob.tasks.Digits(), ob.Cluster(workers=32), gradients=4000)
@@ -16,6 +18,7 @@ from .core.old_names import OldModules
 __version__ = "0.7.0"
 
 sys.meta_path.append(OldModules())
+atexit.register(leave_last_words)
 
 if TYPE_CHECKING:
     from .api import *  # noqa: F403

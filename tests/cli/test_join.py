@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
+import secrets
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -19,7 +22,6 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.cli.invitation import Invitation
 from offbeat.launcher import copies
-from offbeat.launcher.local_run import free_port
 from offbeat.runtime.host import snapshot
 from tests.support.gate import Gate
 from tests.support.runs import Processes, gradient_counts, wait_until
@@ -364,3 +366,11 @@ def test_a_run_waits_when_its_own_worker_is_stopped_and_its_guest_leaves(home: H
     home.gate.open()
     home.ends(host, 0)
     assert "incomplete" not in home.processes.output(host)
+
+
+def free_port() -> int:
+    """A free port, outside the range from which the system assigns ports, for a test of `--port`."""
+    while True:
+        port = 10_000 + secrets.randbelow(20_000)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port

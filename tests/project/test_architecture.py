@@ -56,7 +56,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "names": (ALL_PARTS, ANY_PACKAGE),
     "cli": (ALL_PARTS, ANY_PACKAGE),
     "__main__": (ALL_PARTS, ANY_PACKAGE),
-    "__init__": ({"api", "core", "methods"}, set()),
+    "__init__": ({"_base", "api", "core", "methods"}, set()),
     "api": (ALL_PARTS, {"torch"}),
 }
 

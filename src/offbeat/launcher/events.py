@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from .._base.last_words import LastWords
 from ..runtime.protocol.accounts.course import End
 
 # events
@@ -20,6 +21,7 @@ class Exited:
     """Its exit status, or minus the number of the signal that has killed it."""
     lines: tuple[str, ...] = ()
     """The end of its output."""
+    words: LastWords = field(default_factory=LastWords)
 
 
 @dataclass(frozen=True)

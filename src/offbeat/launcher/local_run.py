@@ -8,7 +8,6 @@ import logging
 import os
 import secrets
 import signal
-import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.awake import kept_awake, may_fall_asleep
 from .._base.children import TICK, await_output
 from .._base.json import numbers
+from .._base.last_words import VARIABLE, LastWords
 from .._base.log import LAUNCH, printable
 from .._base.stopping import Request, stop_signals
 from .._base.token import read_token
@@ -85,6 +85,8 @@ class LocalRun:
     """Takes the place of the server if another machine hosts the run."""
     first_worker: int = 0
     """The number of the first worker."""
+    is_trainer: bool = False
+    """Whether the workers run under ``--trainer``."""
     _announced: set[str] | None = field(default=None, init=False)  # the names of the notices in the last status
 
     def run(self) -> Supervisor:
@@ -100,13 +102,19 @@ class LocalRun:
         self._token = read_token() or secrets.token_urlsafe(32)
         self._addresses: dict[str, str] = {}
         supervisor = self._supervisor = Supervisor(
-            self.shards, self.workers, self.restarts, str(logs), self.grace, self.first_worker, self.guest is not None
+            self.shards,
+            self.workers,
+            self.restarts,
+            str(logs),
+            self.grace,
+            self.first_worker,
+            self.guest is not None,
+            self.is_trainer,
         )
         self._processes = {name: Process(Path(record.log)) for name, record in supervisor.processes.items()}
         self._servers = [server.name for server in supervisor.servers]
         if self.guest is not None:
             self._processes[self._servers[0]] = self.guest
-        self._commands = {worker.name: self._worker_command() for worker in supervisor.workers}
         signals: list[int] = []  # handlers only append: a lock might be held by the code that they interrupt
         handlers = {n: signal.signal(n, lambda number, frame: signals.append(number)) for n in stop_signals()}
         self._awake = contextlib.ExitStack()
@@ -152,7 +160,7 @@ class LocalRun:
             code = process.poll()
             yield from self._read(name, process.lines())
             if code is not None:
-                yield Exited(name, code, without_report(process.tail()))
+                yield Exited(name, code, without_report(process.tail()), LastWords.take(self._words_file(name)))
 
     def _read(self, name: str, lines: Iterable[bytes]) -> Iterator[Event]:
         """Handle the output of a server (its status as JSON, at first with its address) or of a worker (text)."""
@@ -216,6 +224,8 @@ class LocalRun:
 
     def _start(self, name: str, process: Process) -> None:
         environment = {**os.environ, **self.environment, "OFFBEAT_TOKEN": self._token, "OFFBEAT_STOP_STATUS": "0"}
+        environment[VARIABLE] = str(self._words_file(name))
+        LastWords.take(self._words_file(name))  # of a process that has outlived an earlier launcher
         number = name.split()[1]
         if name in self._servers:
             folder = self.folder if self.shards == 1 else self.folder / f"shard-{number}"
@@ -232,15 +242,19 @@ class LocalRun:
         environment["OFFBEAT_WORKER_FOLDER"] = str((self.folder / "workers" / local).resolve())
         environment |= self.each_worker[int(number) - self.first_worker] if self.each_worker else {}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # so that the log has each line as soon as it is printed
-        process.start(self._commands[name], environment)
+        process.start(self._worker_command(), environment)
+
+    def _words_file(self, name: str) -> Path:
+        return Path(self._supervisor.processes[name].log).with_suffix(".exit").resolve()
 
     def _worker_command(self) -> Sequence[str]:
         """The command of a worker, or of torchrun that starts its ranks."""
         if self.ranks == 1:
             return self.worker
-        master = ["--master-addr", "127.0.0.1", "--master-port", str(free_port())]
+        # torchrun binds any port for its store, and tells the ranks which
+        store = ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
         python, *script = self.worker
-        return [python, "-m", "torch.distributed.run", "--nproc-per-node", str(self.ranks), *master, *script]
+        return [python, "-m", "torch.distributed.run", "--nproc-per-node", str(self.ranks), *store, *script]
 
 
 def without_report(tail: tuple[str, ...]) -> tuple[str, ...]:
@@ -252,11 +266,3 @@ def without_report(tail: tuple[str, ...]) -> tuple[str, ...]:
 def _as_displayed(line: bytes) -> str:
     """What a terminal shows of a line with carriage returns, such as a progress bar: the text after the last one."""
     return line.decode(errors="replace").rstrip("\r").rpartition("\r")[2]
-
-
-def free_port() -> int:
-    """A free port, outside the range from which the system assigns ports, because it is used later and at restarts."""
-    while True:
-        port = 10_000 + secrets.randbelow(20_000)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port

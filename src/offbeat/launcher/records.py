@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import builtins
 import math
-import os
-import re
 import signal
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
-from pathlib import Path
+
+from .._base.last_words import LastWords, Status
 
 SHOWN_LINES = 8
 """Lines at the end of a process's output that are shown to the user."""
@@ -17,25 +15,10 @@ HEALTHY = 60.0
 """After a process has run for this number of seconds, the pause before its restart is reset to `PAUSE`."""
 PAUSE, MAX_PAUSE = 0.25, 10.0
 """Seconds before the first restart, and at most; they double with each restart."""
+QUICK = 30.0
+"""A process that fails within this number of seconds of its start has failed at the start."""
 CRASHED = 0xC000_0000
 """Exit statuses from this one on are errors of Windows, such as an access violation."""
-PROGRAM_ERRORS = (
-    TypeError,
-    ValueError,
-    NameError,
-    ImportError,
-    SyntaxError,
-    AttributeError,
-    LookupError,
-    AssertionError,
-    NotImplementedError,
-)
-"""Exceptions that the same program raises again when it is restarted."""
-PACKAGE = Path(__file__).parent.parent
-REFUSAL = re.compile(rf'^  File "{re.escape(f"{PACKAGE}{os.sep}")}.*\n +raise .*\n(?:    .*\n)*ValueError: (.*)', re.M)
-"""The end of a traceback whose last frame is a ``raise`` of offbeat."""
-TRACEBACK = "Traceback (most recent call last):"
-"""It may follow a progress bar in the same line."""
 
 
 class ProcessState(Enum):
@@ -61,6 +44,7 @@ class ProcessRecord:
     ended: float = 0.0
     code: int = -1  # of the last exit, as in `Exited`
     lines: tuple[str, ...] = ()  # the end of its output then
+    words: LastWords = field(default_factory=LastWords)
 
     terminated: bool = False  # it was asked to stop
     killed: bool = False  # by the launcher
@@ -78,8 +62,8 @@ class ProcessRecord:
     restart_at: float = 0.0
     restarts: float = 0.0  # a leaky bucket: the limit for an hour leaks out in an hour
     counted: float = 0.0  # when the bucket was last updated
-    failure: str = ""  # the last error before a first step, without its numbers
-    failures: int = 0  # how often in a row it was the same
+    failure: int = 0  # the last `status`
+    failures: int = 0  # how often in a row it has failed at its start with that one
 
     @property
     def has_ended_itself(self) -> bool:
@@ -101,31 +85,31 @@ class ProcessRecord:
         return lines or f" (it has printed nothing; its log is {self.log})"
 
     @property
-    def error(self) -> str:
-        """The line of the exception at the end of a traceback, or else the last line of the output."""
-        start = max((i for i, line in enumerate(self.lines) if line.endswith(TRACEBACK)), default=-1)
-        below = [line for line in self.lines[start + 1 :] if line.strip() and not line[0].isspace()]
-        return (below[0] if start >= 0 else below[-1]) if below else ""
-
-    @property
-    def is_program_error(self) -> bool:
-        """Whether `error` is one that a restart would not cure."""
-        kind = getattr(builtins, self.error.partition(":")[0].strip(), None)
-        return isinstance(kind, type) and issubclass(kind, PROGRAM_ERRORS)
+    def status(self) -> int:
+        """Its exit status, or the finer one of its `LastWords`."""
+        is_finer = self.code > 0 and self.words.status is not Status.UNKNOWN
+        return self.words.status if is_finer else self.code
 
     @property
     def refusal(self) -> str:
-        """The message of a ``ValueError`` that offbeat has raised on purpose, which says what to change; else empty.
+        """What offbeat has told its script to change; empty unless that is why it has ended."""
+        return self.words.refusal if self.code > 0 else ""
 
-        It need not be the last `error`: a command that has started the script adds its own.
-        """
-        found = REFUSAL.findall("\n".join(self.lines)) if self.code > 0 else []
-        return found[-1] if found else ""
+    @property
+    def has_failed_at_start(self) -> bool:
+        """Whether it has ended with an error before it trained. A helper trains for hours without a step of its own."""
+        if self.code <= 0 or self.stepped:
+            return False
+        if self.status == Status.WRONG_PROGRAM or self.ended - self.started < QUICK:
+            return True
+        return not (self.is_server or self.joined or self.status == Status.CUT_OFF)
 
     def count_failure(self) -> None:
-        """Count a failure before the first step. An error that differs from the last one starts a new count."""
-        same = re.sub(r"0x[0-9a-f]+|\d+", "#", self.error)
-        self.failures, self.failure = (self.failures + 1 if same == self.failure else 1), same
+        """Count its end among the `failures`."""
+        if self.status != self.failure:
+            self.failures = 0
+        self.failure = self.status
+        self.failures = self.failures + 1 if self.has_failed_at_start else 0
 
     def count_restart(self, per_hour: int) -> bool:
         """Count a restart. Returns whether the limit ``per_hour`` still allows it."""

@@ -18,6 +18,7 @@ import math
 from collections.abc import Mapping
 from enum import Enum, auto
 
+from .._base.last_words import Status
 from ..runtime.protocol.accounts.course import End
 from ..runtime.shutdown import GRACE, INCOMPLETE
 from .events import (
@@ -47,10 +48,8 @@ GUEST_END_PATIENCE = 120.0
 """The same at a guest, whose host may wait for workers that are restarted."""
 STATUS_WAIT = 10.0
 """Seconds to wait for a status that shows whether a dead worker had left the run."""
-QUICK = 30.0
-"""A process that fails within this number of seconds of its start has failed at the start."""
 TRIES, PROGRAM_TRIES = 3, 2
-"""Allowed identical failures at the start: `TRIES` in general, `PROGRAM_TRIES` for an error in the script."""
+"""Allowed failures at the start with one status: `TRIES` in general, `PROGRAM_TRIES` for an error in the script."""
 JOIN_TIME = 45.0
 """Seconds after which the user is told what a script may lack that has not joined."""
 HOW_TO_JOIN = (
@@ -58,7 +57,10 @@ HOW_TO_JOIN = (
     "Trainer, by offbeat's Accelerator (both in docs/recipes/programs.md), or by OffbeatStrategy in Lightning "
     "(docs/recipes/lightning.md). Without that, each copy trains alone, and all write the same files"
 )
-NEVER_JOINED = f"the scripts have ended without joining the run. {HOW_TO_JOIN}"
+NO_TRAINER = (
+    "No Trainer of transformers has begun to train, which is when a program joins under --trainer. One with another "
+    "kind of trainer, such as unsloth's on a Mac, cannot join, and trains alone (docs/recipes/programs.md)"
+)
 
 
 class Phase(Enum):
@@ -91,9 +93,11 @@ class Supervisor:
         grace: float = GRACE,
         first_worker: int = 0,
         is_guest: bool = False,
+        is_trainer: bool = False,
     ) -> None:
         """``logs`` is the folder of the processes' logs. ``grace``: seconds that workers have to leave when asked to.
-        ``first_worker`` is the number of the first one. ``is_guest``: whether another machine hosts the run."""
+        ``first_worker`` is the number of the first one. ``is_guest``: whether another machine hosts the run.
+        ``is_trainer``: whether the workers run under ``--trainer``."""
 
         def record(kind: str, number: int) -> ProcessRecord:
             return ProcessRecord(f"{kind} {number}", number, kind == "server", f"{logs}/{kind}-{number}.log")
@@ -102,6 +106,8 @@ class Supervisor:
         self.workers = [record("worker", first_worker + i) for i in range(workers)]
         self.processes = {p.name: p for p in (*self.servers, *self.workers)}
         self.restarts, self.grace, self.is_guest = restarts, grace, is_guest
+        self._hint = NO_TRAINER if is_trainer else HOW_TO_JOIN
+        self._never_joined = f"the scripts have ended without joining the run. {self._hint}"
         self.phase = Phase.STARTING
         self.ending = RunOutcome.OVER
         self.why = ""
@@ -175,12 +181,17 @@ class Supervisor:
     def _on_exited(self, event: Exited, now: float) -> None:
         p = self.processes[event.name]
         p.code, p.lines, p.ended, p.deadline = event.code, event.lines, now, math.inf
-        p.listening, was_listening, p.state = False, p.listening, ProcessState.ENDED
+        p.words = event.words
+        was_listening = p.listening
+        p.listening = False
+        p.state = ProcessState.ENDED
         if p.returns and self.phase is Phase.RUNNING:
             p.state, p.restart_at = ProcessState.WAITING, now
             p.returns = p.terminated = p.killed = False
         elif p.terminated or p.killed:
-            if not (p.killed or self.is_cut_off(p.name)) and (p.code > 0 or (p.is_server and p.code)):
+            has_failed = p.code != 0 if p.is_server else p.code > 0
+            is_expected = p.killed or self.is_cut_off(p.name)
+            if has_failed and not is_expected:
                 self._report(f"{p.name} {p.outcome} when it was asked to end:{p.output}")
         elif not p.is_server:
             p.state = ProcessState.DEAD if p.code else ProcessState.ENDED
@@ -313,7 +324,7 @@ class Supervisor:
         if is_absent and any(now > w.started + JOIN_TIME for w in running):
             self._reported_absence = True
             self._report(
-                f"no script has joined the run after {JOIN_TIME:g} s, which is fine if it still loads. {HOW_TO_JOIN}"
+                f"no script has joined the run after {JOIN_TIME:g} s, which is fine if it still loads. {self._hint}"
             )
         if any(worker.state is not ProcessState.ENDED for worker in self.workers):
             self._idle = None
@@ -324,18 +335,10 @@ class Supervisor:
         has_others = self._status.is_busy or (may_return and not self.workers[0].refusal)  # guests have the same script
         if not succeeded and (self.is_guest or not has_others):
             self._stop(now, RunOutcome.FAILED, "no worker is left" + (" on this machine" if self.is_guest else ""))
-        elif (
-            self.is_guest and not self._joined and self._status.made > max(w.ended for w in self.workers) + END_PATIENCE
-        ):
-            self._stop(now, RunOutcome.FAILED, NEVER_JOINED)
-        elif (
-            self._status.ending
-            or self._status.is_busy
-            or (self.is_guest and self._status.end in (End.AWAITS_START, End.AWAITS_MAIN))
-            or self._status.made <= first.started
-            or not all(server.listening for server in self.servers)
-        ):
-            self._idle = None  # the server writes the model, or is restarted and resumes from its snapshot first
+        elif self.is_guest and self._has_never_joined:
+            self._stop(now, RunOutcome.FAILED, self._never_joined)
+        elif self._is_host_occupied:
+            self._idle = None
             self._reported_wait &= not self._status.is_busy
         elif self._idle is None:
             self._idle = now
@@ -360,7 +363,20 @@ class Supervisor:
         else:
             few = "" if len(succeeded) == len(self.workers) else f" ({', '.join(succeeded)} with status 0)"
             self._report(f"all workers have ended{few}, not all by the end of their loops: the run is over")
-            self._stop(now, RunOutcome.OVER, "" if any(self._status.joins.values()) else NEVER_JOINED)
+            self._stop(now, RunOutcome.OVER, "" if any(self._status.joins.values()) else self._never_joined)
+
+    @property
+    def _has_never_joined(self) -> bool:
+        """Whether a status from well after the end of all workers shows that none has joined."""
+        return not self._joined and self._status.made > max(w.ended for w in self.workers) + END_PATIENCE
+
+    @property
+    def _is_host_occupied(self) -> bool:
+        """Whether the host has other workers, waits for its own, writes the model, or resumes from its snapshot."""
+        status = self._status
+        awaits_main = self.is_guest and status.end in (End.AWAITS_START, End.AWAITS_MAIN)
+        is_restarting = status.made <= self.servers[0].started or not all(server.listening for server in self.servers)
+        return any((status.is_busy, awaits_main, status.ending, is_restarting))
 
     @property
     def _is_interrupted(self) -> bool:
@@ -417,7 +433,8 @@ class Supervisor:
 
     def _decide_restart(self, p: ProcessRecord, now: float) -> None:
         over = self.phase is Phase.CLOSING
-        if not p.is_server and not over and self._status.made <= p.ended and now < p.ended + STATUS_WAIT:
+        is_status_due = self._status.made <= p.ended and now < p.ended + STATUS_WAIT
+        if is_status_due and not (p.is_server or over):
             return  # the next status shows whether the worker had left the run
         if not p.is_server and p.number in self._status.finished:
             self._abandon(p, f"{p.name} {p.outcome} after it had left the run: it is not started again:{p.output}")
@@ -437,12 +454,8 @@ class Supervisor:
             return "after the host had sent it away"
         if p.refusal and not p.is_server:
             return "because offbeat has refused what its script does"
-        program = p.is_program_error
-        if p.code > 0 and not p.stepped and (program or p.ended - p.started < QUICK):
-            p.count_failure()
-        else:
-            p.failures = 0
-        if p.failures >= (PROGRAM_TRIES if program else TRIES):
+        p.count_failure()
+        if p.failures >= (PROGRAM_TRIES if p.status == Status.WRONG_PROGRAM else TRIES):
             return f"{p.failures} times in the same way before its first step"
         if not p.count_restart(self.restarts):
             return f"once more; {self.restarts} restarts an hour are allowed (--restarts)"

@@ -1,0 +1,89 @@
+"""The exit status by which a script tells its launcher whether a restart could help.
+
+Python ends with status 1 after any exception, and so do the commands that may have started the script, such as torchrun.
+So the script leaves a finer status in a file that its launcher has named.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+from enum import IntEnum
+from opcode import opname
+from pathlib import Path
+from typing import NamedTuple
+
+from .json import dumps
+
+VARIABLE = "OFFBEAT_PARENT_FILE"
+"""The environment variable that names the file."""
+PACKAGE = Path(__file__).parents[1]
+PROGRAM_ERRORS = (
+    TypeError,
+    ValueError,
+    NameError,
+    ImportError,
+    SyntaxError,
+    AttributeError,
+    LookupError,
+    AssertionError,
+    NotImplementedError,
+)
+"""Exceptions that the same program raises again when it is restarted."""
+
+
+class Status(IntEnum):
+    """Why a script has failed. The numbers are those of ``sysexits.h``."""
+
+    UNKNOWN = 1
+    WRONG_PROGRAM = 70  # see `PROGRAM_ERRORS`
+    CUT_OFF = 75  # a connection has failed, which may work later
+    REFUSED = 78  # by offbeat, with a message that says what to change
+
+
+class LastWords(NamedTuple):
+    status: Status = Status.UNKNOWN
+    refusal: str = ""
+
+    @classmethod
+    def of(cls, error: BaseException) -> LastWords:
+        """Those of a script that ends with ``error``. A library may have raised that in the place of a refusal."""
+        for each in error, error.__cause__, error.__context__:
+            if each is not None and _is_refusal(each):
+                return cls(Status.REFUSED, str(each))
+        if isinstance(error, ConnectionError):
+            return cls(Status.CUT_OFF)
+        return cls(Status.WRONG_PROGRAM if isinstance(error, PROGRAM_ERRORS) else Status.UNKNOWN)
+
+    @classmethod
+    def take(cls, path: Path) -> LastWords:
+        """Read and delete the file, if there is one."""
+        try:
+            content = path.read_bytes()
+            path.unlink()
+            status, refusal = json.loads(content)
+            return cls(Status(status), str(refusal))
+        except (OSError, ValueError, TypeError):
+            return cls()
+
+
+def leave_last_words() -> None:
+    """At the exit of a launched process, write the file. The first failure counts, since others follow from it."""
+    error = getattr(sys, "last_value", None)
+    if error is not None and (path := os.environ.get(VARIABLE)):
+        with contextlib.suppress(OSError), open(path, "x", encoding="utf-8") as file:
+            file.write(dumps(LastWords.of(error)))
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Whether this is a ``ValueError`` from a ``raise`` in this package."""
+    last = error.__traceback__
+    if type(error) is not ValueError or last is None:
+        return False
+    while last.tb_next is not None:
+        last = last.tb_next
+    code = last.tb_frame.f_code
+    is_on_purpose = opname[code.co_code[last.tb_lasti]] == "RAISE_VARARGS"
+    return is_on_purpose and Path(code.co_filename).is_relative_to(PACKAGE)
