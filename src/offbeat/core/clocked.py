@@ -12,6 +12,7 @@ from torch import Tensor
 
 from .descent import Tempo
 from .method import Message, ServerMethod
+from .units import NO_STEPS, Steps
 
 Action = Literal["step", "overlap", "push", "wait"]
 """What a worker does next: take a step; take a step and then look for its reply; send its message; wait for the reply."""
@@ -53,9 +54,15 @@ class Costs(NamedTuple):
     wire: float  # seconds for which these were crossing the link, without latency and without waits for a processor
     worker: float  # seconds for which the worker was decoding that reply and encoding the message
     host: float  # seconds for which the server was computing in its last round, for all workers
-    minibatches: float = 0.0  # of the whole run; 0: unknown
+    total: Steps = NO_STEPS  # of the whole run; 0: unknown
     crowding: float = 0.0  # the share of its time without a core, when the worker was ready to run; 0: unknown
-    earlier: float = 0.0  # minibatches in the script's checkpoint from which the run has begun; not in a trace
+    earlier: Steps = NO_STEPS  # in the script's checkpoint from which the run has begun; not in a trace
+    was_held: bool = False  # whether the worker has had to wait for minibatches in between; not in a trace
+
+    @property
+    def minibatches(self) -> float:
+        """`total`, as earlier releases have named it."""
+        return self.total
 
     def figures(self) -> dict[str, float]:
         """The costs as figures for the message's event in a trace."""
@@ -64,15 +71,16 @@ class Costs(NamedTuple):
     @classmethod
     def of(cls, figures: Mapping[str, float]) -> Costs | None:
         """The costs among the ``figures`` of an event; None if it has none."""
-        values = [figures.get(f"cost_{name}", math.nan) for name in TRACED_COSTS]
+        values: list[Any] = [figures.get(f"cost_{name}", math.nan) for name in TRACED_COSTS]
         return None if any(map(math.isnan, values)) else cls(*values)
 
     def cleaned(self) -> Costs:
         """The costs with 0 in place of each number that is negative or not finite."""
-        return Costs(*(value if 0 <= value < math.inf else 0.0 for value in self))
+        return Costs._make(value if 0 <= value < math.inf else 0.0 for value in self)
 
 
-TRACED_COSTS = Costs._fields[: Costs._fields.index("earlier")]
+TRACED_COSTS = "bytes", "wire", "worker", "host", "minibatches", "crowding"
+"""The first fields of `Costs`, as traces name them."""
 
 
 @dataclass(frozen=True)

@@ -90,6 +90,8 @@ class RunCheckpoints:
         self.progress = self.read_progress()
         self.done = self.progress.step
         """The step up to which earlier processes have evaluated and saved."""
+        self._found = {path: _stamps(path) for path in checkpoints_in(folder)} if is_main else {}
+        """The checkpoints that were there before this process trained, and their files."""
 
     def _adopt(self, before: int) -> None:
         """Mark the checkpoints that an earlier release has written in this run, after the time ``before``."""
@@ -123,30 +125,68 @@ class RunCheckpoints:
         """This run's complete checkpoints by step, in rising order, except those of steps that it has to repeat."""
         return {step: path for path, step in self._own().items() if saved_step(path) and step <= self.progress.step}
 
+    def _path(self, step: int | None) -> Path:
+        return self.folder / f"checkpoint-{step}"
+
+    def make_room(self, step: int) -> None:
+        """Free the name of a checkpoint that is about to be saved, so that callbacks overwrite no earlier file."""
+        if step > self.done and self._path(step) in self._found:
+            self._renew(self._path(step))
+
     def begin(self, step: int, best_step: int | None) -> Path:
-        """Make the empty folder of a checkpoint. The trainer will take whatever has the number ``best_step`` for the best."""
-        path, best = self.folder / f"checkpoint-{step}", self.folder / f"checkpoint-{best_step}"
-        if not self.is_own(best) and digest_of(best) != (self.progress.best.digest or None):
-            self.vacate(best)
-        return self.claim(path)
+        """Make the folder of a checkpoint, which has only what callbacks have written into it. The trainer will take
+        whatever has the number ``best_step`` for the best."""
+        path = self._path(step)
+        best = self._path(best_step)
+        is_known_best = digest_of(best) == (self.progress.best.digest or None)
+        if best != path and not (self.is_own(best) or is_known_best):
+            self._vacate(best)
+        if path in self._found:
+            self._renew(path)
+        elif (path / STATE).exists() and not self.is_own(path):  # another program saves into the same folder
+            self._vacate(path)
+        (path / STATE).unlink(missing_ok=True)  # it is incomplete while it is saved a second time
+        return self._mark(path)
 
     def claim(self, path: Path) -> Path:
         """Make ``path`` an empty folder of this run."""
-        self.vacate(path)
-        path.mkdir(parents=True)
+        self._vacate(path)
+        return self._mark(path)
+
+    def _mark(self, path: Path) -> Path:
+        path.mkdir(parents=True, exist_ok=True)
         replace_text(path / RUN, self.identity)
         return path
 
-    def vacate(self, path: Path) -> None:
+    def _renew(self, path: Path) -> None:
+        """Take out of a checkpoint what it had before this process trained."""
+        found = self._found.pop(path)
+        files = _stamps(path)
+        new = {name for name, stamp in files.items() if found.get(name) != stamp}
+        if not new:
+            self._vacate(path)
+        elif self.is_own(path) or new == files.keys():
+            for name in files.keys() - new:
+                remove(path / name)
+        else:
+            aside = self._move_aside(path)
+            for name in new:
+                (path / name).parent.mkdir(parents=True, exist_ok=True)
+                (aside / name).rename(path / name)
+
+    def _vacate(self, path: Path) -> None:
         """Delete a checkpoint of this run, and move any other one aside."""
         if self.is_own(path):
             shutil.rmtree(path)
         elif path.exists():
-            (self.folder / ASIDE).mkdir(exist_ok=True)
-            names = (self.folder / ASIDE / (f"{path.name}-{k}" if k > 1 else path.name) for k in count(1))
-            path.rename(next(name for name in names if not name.exists()))
-            text = f"{path} is not of this run. Such checkpoints move to {self.folder / ASIDE} if it needs their names"
-            self.harness.warn_host("aside", text)
+            self._move_aside(path)
+
+    def _move_aside(self, path: Path) -> Path:
+        (self.folder / ASIDE).mkdir(exist_ok=True)
+        names = (self.folder / ASIDE / (f"{path.name}-{k}" if k > 1 else path.name) for k in count(1))
+        text = f"{path} is not of this run. Such checkpoints move to {self.folder / ASIDE} if it needs their names"
+        self.harness.warn_host("aside", text)
+        return path.rename(next(name for name in names if not name.exists()))
 
     def rotate(self, limit: int | None, newest: int, best: str | None) -> None:
         """Delete this run's checkpoints beyond ``limit``, but neither the ``newest`` nor the ``best``. Those of steps that
@@ -263,6 +303,11 @@ def checkpoints_in(folder: Path) -> dict[Path, int]:
     """The folders that are named like checkpoints, with their numbers, in rising order."""
     names = (re.fullmatch(r"checkpoint-([0-9]+)", path.name) for path in folder.glob("checkpoint-*"))
     return {folder / name[0]: int(name[1]) for name in sorted(filter(None, names), key=lambda name: int(name[1]))}
+
+
+def _stamps(folder: Path) -> dict[Path, int]:
+    """When each file below a folder was last written, by its relative path."""
+    return {path.relative_to(folder): path.stat().st_mtime_ns for path in folder.rglob("*") if path.is_file()}
 
 
 def _is_same(path: Path, other: str) -> bool:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..replica.data.following import advance, follows
 from ..replica.harness import Harness
+from .huggingface_checkpoints import RunCheckpoints
 from .trainers import Steps
 
 if TYPE_CHECKING:
@@ -65,9 +66,16 @@ class RunFlow:
     epoch_length: int  # its minibatches, as the trainer counts them
     lacking: int  # how many more minibatches than the present step a full one has
 
-    def __init__(self, trainer: Any, harness: Callable[[], Harness], after_step: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        harness: Callable[[], Harness],
+        checkpoints: Callable[[], RunCheckpoints | None],
+        after_step: Callable[[], None],
+    ) -> None:
         self.trainer, self.after_step = trainer, after_step
         self._harness = harness  # which exists only once the trainer has joined
+        self._checkpoints = checkpoints
         self.fillers = 0
         """How many minibatches of the present step only fill it up, and are still to be hidden from the callbacks."""
         self.is_rest_of_stream = False
@@ -84,10 +92,30 @@ class RunFlow:
 
     def begin(self, step: int) -> None:
         """Begin a training whose ``global_step`` is ``step``."""
-        self._begun = self._ended = step
+        self._begun = step
+        self._ended = step
+        args = self.trainer.args
+        if args.save_strategy == "steps":
+            self.harness.expect_interval(int(self.trainer.state.save_steps))
+        if args.eval_strategy == "steps":
+            self.harness.expect_interval(int(self.trainer.state.eval_steps))
+        if self._own_callbacks():
+            self.harness.expect_interval(1)
+
+    def _own_callbacks(self) -> list[str]:
+        """The names of the program's own callbacks for steps. They may write a file at any step."""
+        names = []
+        for callback in self.trainer.callback_handler.callbacks:
+            hooks = (getattr(callback, event, None) for event in ("on_step_begin", "on_step_end"))
+            if not all(str(getattr(hook, "__module__", "")).startswith("transformers.") for hook in hooks):
+                names.append(type(callback).__name__)
+        return names
 
     def begin_step(self, control: Any, tell: Tell) -> Any:
         """Go through the others' steps, and begin this worker's. One for a minibatch that is late has no number."""
+        args = self.trainer.args
+        if "epoch" in (args.save_strategy, args.eval_strategy):
+            self.harness.expect_interval(self.epoch_length // args.gradient_accumulation_steps)
         step = min(self.harness.position, self.trainer.state.max_steps)
         if step - 1 > self._ended:
             control = self._go_to(step - 1, control, tell)
@@ -111,6 +139,8 @@ class RunFlow:
                 control.should_training_stop = True
                 text = f"epoch {steps.epoch} has too few minibatches for a step: the training ends at step {steps.end}"
                 self.harness.warn_once("empty", text)
+        if self.trainer.args.save_strategy == "epoch":
+            self._make_room(self.trainer.state.global_step)
         return tell("on_epoch_end", control)
 
     def _go_to(self, step: int, control: Any, tell: Tell, lacking: int = 0) -> Any:
@@ -124,8 +154,12 @@ class RunFlow:
             trainer._initial_global_step += step - counted
         if follows(trainer.lr_scheduler) and self.steps.exhausted:  # for checkpoints, after the others' last steps
             advance(trainer.lr_scheduler, step)
-        for number in range(self._ended + 1, step + 1):
-            with self._quiet_if_past(number, step):
+        numbers = range(self._ended + 1, step + 1)
+        past = numbers[: sum(not self.harness.is_near(number, 0, step) for number in numbers)]
+        if past and self.harness.replica.main:
+            self._report_past(past)
+        for number in numbers:
+            with self._as_other_process() if number in past else contextlib.nullcontext():
                 control = self._tell_begin(number, control, tell)
                 self._show(number, lacking if number == step else 0)
                 control = self._noting(number, tell("on_step_end", control))
@@ -137,7 +171,18 @@ class RunFlow:
         if number <= self._begun:
             return control
         self._begun, self.trainer.state.global_step = number, number - 1
+        state = self.trainer.state
+        if self.trainer.args.save_strategy == "steps":
+            is_multiple = state.save_steps > 0 and number % state.save_steps == 0
+            if is_multiple or number == state.max_steps:
+                self._make_room(number)
         return self._noting(number, tell("on_step_begin", control))
+
+    def _make_room(self, step: int) -> None:
+        """The trainer will save at ``step``, and its callbacks may write into that checkpoint first."""
+        checkpoints = self._checkpoints()
+        if checkpoints is not None and self.trainer.state.is_world_process_zero:
+            checkpoints.make_room(step)
 
     def _show(self, step: int, lacking: int) -> None:
         """Put the trainer's state at the end of a ``step``."""
@@ -145,14 +190,21 @@ class RunFlow:
         minibatches = (step - steps.first) * self.trainer.args.gradient_accumulation_steps - lacking
         state.global_step, state.epoch = step, max(0.0, steps.epoch + min(1.0, minibatches / self.epoch_length))
 
+    def _report_past(self, past: range) -> None:
+        if names := ", ".join(self._own_callbacks()):
+            text = (
+                f"it has missed the steps {past[0]} to {past[-1]}, in which is_world_process_zero is false for {names}"
+            )
+            self.harness.warn_host(text, text)
+
     @contextlib.contextmanager
-    def _quiet_if_past(self, number: int, step: int) -> Iterator[None]:
+    def _as_other_process(self) -> Iterator[None]:
         """A worker 0 that has been away is not the main process for steps that are long past, so that its callbacks
-        write no file about them with the model of ``step``."""
+        write no file about them with a later model."""
         state = self.trainer.state
         was = state.is_world_process_zero, state.is_local_process_zero
-        if not self.harness.is_near(number, 0, step):
-            state.is_world_process_zero = state.is_local_process_zero = False
+        state.is_world_process_zero = False
+        state.is_local_process_zero = False
         try:
             yield
         finally:

@@ -1,13 +1,14 @@
 """What the main worker does once in every n steps of the run, and at its end: `Replica.every`.
 
 The main worker takes only some of the run's steps, so it acts at its first one after each multiple. The run keeps its
-very last minibatch for that worker, whose loop therefore reaches the end, even after a restart.
+very last minibatch for that worker, whose loop therefore reaches the end, even after a restart. The others
+wait before they would leave it too far behind: see `Attendance`.
 """
 
 from __future__ import annotations
 
+from ..runtime.protocol.accounts.minibatches import NEAR
 from ..runtime.protocol.accounts.note_table import INTERVALS
-from .data.cursor import NEAR
 from .data.passes import Passes
 from .kept import KeptObjects
 
@@ -21,7 +22,7 @@ class Intervals:
         self._listed: int | None = None  # the run's step at the last call of `new_steps`
         self._is_early = False  # whether the script asks before its step
         self._answers: dict[int, tuple[object, list[int]]] = {}  # by interval: when the last call was, and its result
-        if not passes.worker.terms.worker:  # now, because the script may first ask when the worker has left
+        if passes.is_main:  # now, because the script may first ask when the worker has left
             kept.add(INTERVALS, self._reached)
             if self._reached:  # after a restart, before the script's first step
                 passes.expect_intervals()
@@ -39,26 +40,34 @@ class Intervals:
         passes, step = self.passes, self.passes.global_step
         passes.expect_intervals()
         passes.keep_last(passes.worker.book.current_pass)
-        if passes.worker.terms.worker or passes.steps_to_repeat() > NEAR:
+        passes.attendance.expect_interval(interval)
+        if not passes.is_main or passes.steps_to_repeat() > NEAR:
             return []
-        if (
-            passes.is_at_end and passes.cursor.is_before_step
-        ):  # a minibatch that was handed back may follow the last one
+        if passes.is_at_end and passes.cursor.is_before_step:
+            # a minibatch that was handed back may follow the last one
             step = max(passes.position - 1, passes.cursor.reached)
         self._is_early = step < passes.position
         now = step, passes.guard.steps  # the run's step stands still at a minibatch that is out of order
         if self._answers.get(interval, (None,))[0] != now:  # else two places in the script ask at the same step
-            last = self._reached.get(interval, passes.cursor.origin - self._is_early)
-            steps = list(range(last + interval - last % interval, step + 1, interval))
-            if passes.is_at_end and last < step and step % interval:
-                steps.append(step)
-            if steps:
-                self._reached[interval] = step
-                self.kept.hurry()
-            if missed := [due for due in steps if not (passes.alone or passes.cursor.is_near(due, interval, step))]:
-                passes.report_missed(f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}")
-            self._answers[interval] = now, steps[len(missed) :]
+            self._answers[interval] = now, self._advance(interval, step)
         return [] if passes.ranks.rank else list(self._answers[interval][1])
+
+    def _advance(self, interval: int, step: int) -> list[int]:
+        """The steps up to ``step`` that have become due, except those that the worker has missed."""
+        passes = self.passes
+        last = self._reached.get(interval, passes.cursor.origin - self._is_early)
+        steps = list(range(last + interval - last % interval, step + 1, interval))
+        has_just_ended = passes.is_at_end and last < step
+        if has_just_ended and step % interval:
+            steps.append(step)
+        if steps:
+            self._reached[interval] = step
+            self.kept.hurry()
+        if passes.alone:
+            return steps
+        if missed := [due for due in steps if not passes.attendance.is_near(due, interval, step)]:
+            passes.report_missed(f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}")
+        return steps[len(missed) :]
 
     def close(self) -> None:
         """Name the run's last step if the script has not had it, as when it was stopped in that step."""

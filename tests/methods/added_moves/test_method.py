@@ -223,7 +223,7 @@ def test_the_gain_of_a_round_holds_when_a_worker_leaves(no_warm_up):
 def test_a_run_from_a_checkpoint_does_not_warm_up_again(earlier, rate):
     server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=32), Slope().x0())
     states = {k: server.method.init(server.join(k)) for k in range(2)}
-    server.inform(0, Costs(0, 0, 0, 0, minibatches=2000, earlier=earlier))
+    server.inform(0, Costs(0, 0, 0, 0, total=2000, earlier=earlier))
     codecs_of_rounds(server, states)
     hub = server.state
     steep = hub.situation._replace(feedback=hub.situation.feedback._replace(onset=1.0))

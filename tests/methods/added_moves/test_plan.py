@@ -66,7 +66,7 @@ def planned(setups, seed, start_up=0.0):
                 new = new._replace(seconds=new.seconds + start_up, host=new.host + start_up)
             exchanges[k] = usual.updated(new, setup.prices, setup.step)
         paces = [Pace(setup.step * draw.uniform(0.99, 1.01), each, k == 0) for k, each in enumerate(exchanges)]
-        planner = Planner(paces, setup.prices, 100.0, minibatches=setup.minibatches, position=position)
+        planner = Planner(paces, setup.prices, 100.0, total=setup.minibatches, position=position)
         position += sum(turn.work for turn in planner.plan(choice).turns)
         choice = planner.choice(choice)
         plans.append(planner.plan(choice))
@@ -232,7 +232,7 @@ def test_costs_pass_through_the_figures_of_an_event_and_a_wrong_one_counts_as_0(
     server.join(0)
     server.inform(0, wrong)
     assert all(map(math.isfinite, server.state.timetable.rows[0].costs))
-    assert server.state.timetable.minibatches == 7
+    assert server.state.timetable.total == 7
 
 
 def overlapping_pace(loses: float, seed: int) -> Pace:
@@ -260,7 +260,7 @@ def test_an_exchange_that_hides_in_a_step_does_not_make_dense_messages_seem_quic
     """LoRA on 20 Mbit/s. A dense exchange is on the wire for more than three steps."""
     setup, guest = Setup(1.2, 1.1, 20), ExchangeTimes(0.08, 0.18, 0.01, 0.06, 0.02, TERNARY, 15)
     paces = [Pace(setup.step, guest._replace(wire=0.0), True), Pace(setup.step, guest)]
-    planner = Planner(paces, setup.prices, 100.0, minibatches=200, position=70)
+    planner = Planner(paces, setup.prices, 100.0, total=200, position=70)
     assert planner.plan(Choice(0, True)).turns[1].exchange > 3 * setup.step
     assert planner.choice(Choice(TERNARY, True)) == Choice(TERNARY, True)
 
@@ -272,6 +272,6 @@ def test_noisy_steps_do_not_trade_short_rounds_for_waiting_or_for_dense_messages
     guest = ExchangeTimes(0.25, 0.18, 0.02, 0.07, blocked, TERNARY, 20)
     near = guest._replace(seconds=0.09, wire=0.0)
     paces = [Pace(1.4, each, each is near, 1.4, contention) for each in (near, guest)]
-    planner = Planner(paces, Setup(1.2, 1.4, 20).prices, 60.0, minibatches=200, position=90)
+    planner = Planner(paces, Setup(1.2, 1.4, 20).prices, 60.0, total=200, position=90)
     assert planner.choice(Choice(TERNARY, True)) == Choice(TERNARY, True)
     assert planner.choice(Choice(TERNARY, False)).codec != DENSE

@@ -54,7 +54,7 @@ class Fleet(NamedTuple):
     candidates: Mapping[int, Candidate]
     planner: Planner
     codec: int
-    work: float  # the minibatches of the present round
+    work: float  # the steps of the present round
     now: float
 
     @property
@@ -137,8 +137,8 @@ class Fleet(NamedTuple):
 
     @property
     def _left(self) -> float:
-        """The minibatches that the run has yet to use. If its length is unknown, it is taken to be in its middle."""
-        total, position = self.planner.minibatches, self.planner.position
+        """The steps that the run has yet to take. If its length is unknown, it is taken to be in its middle."""
+        total, position = self.planner.total, self.planner.position
         return total - position if 0 < position <= total else YOUTH + position
 
     def _catching_up(self, place: int) -> float:

@@ -25,6 +25,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ...core.sketch import no_sketch
+from ...core.units import NO_STEPS, Steps
 
 BOLDNESS = 0.2
 """The fraction by which the gain exceeds what the agreement allows, as long as that is small."""
@@ -32,10 +33,10 @@ FIRST_AGREEMENT = 0.25
 """The agreement until it is measured, which may take a good part of a run with long rounds. It allows a gain of 1.8
 for two workers, and of less than 4.6 for any number."""
 WARM_UP, WARM_RATE, FULL_ONSET = 180, 0.5, 0.2
-"""The factor of the learning rate is at most 1 after `WARM_UP` minibatches, and in proportion before and after, but not
+"""The factor of the learning rate is at most 1 after `WARM_UP` steps, and in proportion before and after, but not
 below `WARM_RATE`. That holds in full if `Feedback.onset` is at least `FULL_ONSET`."""
 SHORT_RUN = 1000
-"""A run with fewer minibatches cannot make up for a slow start. Its warm-up shrinks with the square of its length. That
+"""A run with fewer steps cannot make up for a slow start. Its warm-up shrinks with the square of its length. That
 holds for two workers. More cut the script's own warm-up shorter, so the limit falls in proportion, to half for four."""
 TOLERATED, RAMP = 0.35, 80
 """The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker."""
@@ -160,9 +161,9 @@ class Feedback(NamedTuple):
             rate, momentum = rate / (1 - momentum), 0.0
         return Gain(total, rate, divisor, momentum)
 
-    def warmed(self, gain: Gain, size: float, position: float, total: float = 0.0) -> Gain:
+    def warmed(self, gain: Gain, size: float, position: Steps, total: Steps = NO_STEPS) -> Gain:
         """The ``gain`` of workers with the combined speed ``size``, as far as the warm-up allows it after ``position`` of
-        ``total`` minibatches (0: unknown). The server's momentum does not make up for the lower rate, because that does
+        ``total`` steps (0: unknown). The server's momentum does not make up for the lower rate, because that does
         the same harm."""
         short = SHORT_RUN * min(1.0, max(0.5, 2 / size))
         length = WARM_UP * min(1.0, (total or math.inf) / short) ** 2

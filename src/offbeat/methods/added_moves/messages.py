@@ -21,8 +21,8 @@ class Orders(NamedTuple):
     """What the server tells a worker for a round."""
 
     version: int = 0  # rounds that are merged
-    position: float = 0.0  # minibatches in them
-    stride: float = 1.0  # minibatches of the run for each step of this worker
+    position: float = 0.0  # steps in them
+    stride: float = 1.0  # steps of the run for each step of this worker
     rate: float = 1.0  # `Tempo.rate`
     size: float = 1.0  # `Tempo.size`
     seconds: float = 0.0  # for steps, from the reply to the message

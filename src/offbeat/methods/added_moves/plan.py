@@ -1,7 +1,7 @@
 """Plans a round from measured times: its length, its codec, and whether steps overlap exchanges.
 
 Each plan has an expected *speed-up*: the steps that it gets done, relative to the fastest worker alone, divided by how
-many more minibatches training then needs. It needs more because workers learn late what the others have learned
+many more steps training then needs. It needs more because workers learn late what the others have learned
 (`delay_cost`), and because of the errors of compression. `docs/decisions/automatic.md` has the reasons for the constants.
 """
 
@@ -12,13 +12,14 @@ from collections.abc import Sequence
 from statistics import fmean, median_low
 from typing import NamedTuple
 
+from ...core.units import NO_STEPS, Steps
 from .codecs import DENSE, TERNARY, Price
 from .times import Pace
 
 DELAY_COST, YOUTH_COST, YOUTH, MEMORY_POWER = 0.001, 3.0, 200, 0.75
 """See `delay_cost`."""
-GROWN = 500
-"""A `Choice` lasts, so it is made as if the run had used at least so many minibatches."""
+GROWN = Steps(500)
+"""A `Choice` lasts, so it is made as if the run had taken at least so many steps."""
 FEW_OTHERS = 0.25
 """Rounds are planned as if the other workers did at least this fraction of the fastest worker's work. That keeps rounds
 short enough for a worker that joins."""
@@ -93,10 +94,10 @@ class Seconds(NamedTuple):
     blocked: float
 
 
-def delay_cost(position: float, size: float) -> float:
-    """The fraction of extra minibatches that a run needs, per minibatch that others process during a worker's delay.
+def delay_cost(position: Steps, size: float) -> float:
+    """The fraction of extra steps that a run needs, per step that others take during a worker's delay.
 
-    The run has used ``position`` minibatches, and its workers take ``size`` times the steps of the fastest one. A young
+    The run has taken ``position`` steps, and its workers take ``size`` times the steps of the fastest one. A young
     model changes fast, so a delay costs most at first. It costs more with many workers, whose gain comes from a server's
     momentum with a long memory.
     """
@@ -110,8 +111,8 @@ class Planner(NamedTuple):
     prices: Sequence[Price]
     stable_seconds: float  # since the set of workers last changed
     fixed: Pinned = Pinned()
-    minibatches: float = 0.0  # of the whole run; 0: unknown
-    position: float = 0.0  # minibatches that have reached the server
+    total: Steps = NO_STEPS  # of the whole run; 0: unknown
+    position: Steps = NO_STEPS  # that have reached the server
     has_untimed: bool = False  # whether a worker has joined, maybe one without a pace, whose steps and link are unknown
     crowding: float = 0.0  # see `Costs`
 
@@ -182,7 +183,7 @@ class Planner(NamedTuple):
             (self._evaluate(choice, times, seconds) for seconds in sorted(lengths)), key=lambda each: each.speedup
         )
         if self.fixed.seconds is None and choice.overlaps:
-            rounds = (self.minibatches - self.position) / sum(turn.work for turn in plan.turns)
+            rounds = (self.total - self.position) / sum(turn.work for turn in plan.turns)
             step, exchange = min(times).step, max(each.exchange for each in times)
             if 1 < rounds < 1 + min(exchange + step, plan.seconds) / plan.seconds:
                 last = self._evaluate(choice, times, rounds * plan.seconds + 2 * step)
@@ -211,7 +212,7 @@ class Planner(NamedTuple):
 
     def _score(self, plan: Plan) -> float:
         """The speed-up of ``plan`` over the whole run, whose last exchange overlaps with nothing."""
-        run = self.minibatches * plan.seconds / sum(turn.work for turn in plan.turns) or math.inf
+        run = self.total * plan.seconds / sum(turn.work for turn in plan.turns) or math.inf
         return (
             plan.speedup
             / (1 + median_low(turn.exchange for turn in plan.turns) / run)

@@ -15,6 +15,7 @@ from torch import Tensor
 from ...core.compression import Malformed
 from ...core.sketch import no_sketch
 from ...core.tree import unused
+from ...core.units import Steps
 from .codecs import DENSE, no_bytes
 from .gain import Changes, Feedback, Gain
 from .leaving import is_flush_cheap, refinements_after
@@ -154,7 +155,7 @@ class Hub(NamedTuple):
         s, move = self._noted(own, report)._as_move(own, msg)
         s, own = s._added(own.after(move), move, arrival.is_late)
         timetable, waits = s.timetable.arrived(own.place, arrival)
-        situation = s.situation._replace(position=s.situation.position + report.steps)
+        situation = s.situation._replace(position=Steps(s.situation.position + report.steps))
         return s._replace(timetable=timetable, situation=situation), own._replace(
             round=version, release=version + waits
         )

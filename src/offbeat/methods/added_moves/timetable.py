@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from ...core.clocked import Costs
+from ...core.units import NO_STEPS, Steps
 from .codecs import DENSE, Price
 from .fleet import Candidate, Fleet
 from .gain import Feedback, Gain, whole_workers
@@ -31,8 +32,8 @@ FIRST_OVERLAP = 8
 """The steps that are expected during an exchange that may take long, until one has been timed."""
 FIRST_QUEUE = 10.0
 """The most seconds for which the first round waits for a message that is next in the queue at the host's link."""
-SAVED = "version", "now", "began", "changed", "minibatches", "crowding"
-"""The numbers of a timetable that a snapshot has."""
+SAVED = {name: name for name in ("version", "now", "began", "changed", "crowding")} | {"total": "minibatches"}
+"""The numbers of a timetable that a snapshot has, and their names there."""
 NO_COSTS = Costs(0.0, 0.0, 0.0, 0.0)
 
 
@@ -40,7 +41,7 @@ class Situation(NamedTuple):
     """What the plan of a round depends on besides times."""
 
     feedback: Feedback = Feedback()
-    position: float = 0.0  # minibatches that have arrived
+    position: Steps = NO_STEPS  # that have arrived
     keeps_momentum: bool = False  # `Report.keeps_momentum` of the last message with steps
 
 
@@ -151,8 +152,8 @@ class Timetable:
     messages: int = 0  # that have arrived in it
     closes: float = 0.0  # when it ends, if it has a message
     changed: float = 0.0  # when the number of workers in the plan last changed
-    minibatches: float = 0.0  # `Costs.minibatches`
-    earlier: float = 0.0  # `Costs.earlier`
+    total: Steps = NO_STEPS  # `Costs.total`
+    earlier: Steps = NO_STEPS  # `Costs.earlier`
     crowding: float = 0.0  # the last `Costs.crowding` that was known
 
     @property
@@ -252,7 +253,7 @@ class Timetable:
         """The timetable with the ``costs`` of the message that arrives next."""
         new = self._with_row(place, self.rows[place]._replace(costs=costs._replace(host=max(costs.host, INSTANT))))
         crowding = min(1.0, costs.crowding) or self.crowding
-        return replace(new, minibatches=costs.minibatches, earlier=costs.earlier, crowding=crowding)
+        return replace(new, total=costs.total, earlier=costs.earlier, crowding=crowding)
 
     def arrived(self, place: int, message: Arrival) -> tuple[Timetable, bool]:
         """The timetable with a message that arrives now, and whether its sender waits for the end of the round.
@@ -286,7 +287,8 @@ class Timetable:
         usual, costs, report = row.pace.exchange, row.costs, message.report
         codec = self.round.codec if message.codec is None else message.codec
         both_ways, sent = 2 * self.prices[codec].bytes, max(costs.bytes, 1.0)
-        if message.codec is not None and not row.stands_by:
+        has_idled = row.stands_by or costs.was_held
+        if message.codec is not None and not has_idled:
             # a worker that has missed rounds gets all their updates, which it would not if the rounds waited for it
             surplus = costs.wire * max(0.0, 1 - (both_ways + ENVELOPES) / sent)
             seconds = max(self.now - message.replied - report.fresh_seconds - surplus, INSTANT)
@@ -357,9 +359,10 @@ class Timetable:
     def _gain(self, plan: Plan, situation: Situation) -> Gain:
         feedback, works = situation.feedback, [turn.work for turn in plan.turns]
         gain = feedback.gain(plan.size, whole_workers(works), situation.keeps_momentum, plan.late)
-        middle = self.earlier + situation.position + sum(works) / 2
-        gain = feedback.warmed(gain, plan.size, middle, self.minibatches and self.earlier + self.minibatches)
-        rounds = (self.minibatches or situation.position) / sum(works)
+        middle = Steps(self.earlier + situation.position + sum(works) / 2)
+        whole = Steps(self.earlier + self.total) if self.total else NO_STEPS
+        gain = feedback.warmed(gain, plan.size, middle, whole)
+        rounds = (self.total or situation.position) / sum(works)
         return gain if situation.keeps_momentum else feedback.steadied(gain, max(works), rounds)
 
     def expected(self) -> list[int]:
@@ -388,7 +391,7 @@ class Timetable:
             pace = row.pace._replace(step=fastest) if row.is_misjudged else row.pace
             candidates[place] = Candidate(pace, is_needed, row.since, behind)
         has_untimed = any(not (self._is_timed(row) or row.stands_by) for row in self.rows.values())
-        run = self.minibatches, situation.position, has_untimed, self.crowding
+        run = self.total, situation.position, has_untimed, self.crowding
         planner = Planner((), self.prices, math.inf, self.fixed, *run)
         return Fleet(candidates, planner, self.round.codec, self.round.work, self.now)
 
@@ -396,9 +399,8 @@ class Timetable:
 
     def saved(self) -> dict[str, Any]:
         """What a snapshot has of a timetable without workers."""
-        return {name: getattr(self, name) for name in SAVED} | {"round": self.round.figures()}
+        return {stored: getattr(self, name) for name, stored in SAVED.items()} | {"round": self.round.figures()}
 
     def restored(self, saved: Mapping[str, Any]) -> Timetable:
-        return replace(
-            self, round=RoundPlan.of(saved["round"]), **{name: saved[name] for name in SAVED if name in saved}
-        )
+        numbers = {name: saved[stored] for name, stored in SAVED.items() if stored in saved}
+        return replace(self, round=RoundPlan.of(saved["round"]), **numbers)

@@ -110,7 +110,7 @@ class Mover(NamedTuple):
         )
 
     def stepped(self, rule: Rule, g: Tensor) -> Mover:
-        """The worker after a step with the gradient ``g`` [d]. The rule's schedule counts the minibatches of all."""
+        """The worker after a step with the gradient ``g`` [d]. The rule's schedule counts the steps of all."""
         orders, report = self.orders, self.report
         position = orders.position + (orders.stride * (report.fresh_steps + 0.5) - 0.5)
         state, x = rule.step(self.rule._replace(step=count(self.x) + position), self.x, g)

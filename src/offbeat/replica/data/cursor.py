@@ -5,10 +5,12 @@ A *position* counts the minibatches of all passes and all workers, from 1 on. Wi
 
 from __future__ import annotations
 
-from ...runtime.protocol.accounts.minibatches import EPOCHS, Key
+from ...runtime.protocol.accounts.minibatches import EPOCHS, NEAR, Key
 
-NEAR = 16
-"""Steps of the run that may pass between two of the main worker's, in the ordinary course of a run."""
+
+def tolerance(interval: int) -> int:
+    """The steps by which a model may be late for a file that is written once in an ``interval``."""
+    return max(interval // 2, NEAR)
 
 
 class Cursor:
@@ -109,4 +111,4 @@ class Cursor:
 
     def is_near(self, due: int, interval: int, step: int) -> bool:
         """Whether the model at ``step`` may stand for that of the step ``due``, which is a multiple of ``interval``."""
-        return step - self._lead - due <= max(interval // 2, NEAR)
+        return step - self._lead - due <= tolerance(interval)

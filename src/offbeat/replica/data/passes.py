@@ -20,11 +20,19 @@ from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
-from .cursor import NEAR, Cursor
+from .attendance import Attendance
+from .cursor import Cursor, tolerance
+from .run_length import RunLength
 from .run_notes import RunNotes
 from .script_epoch import ScriptEpochs, script_epoch
 from .skips import Skips
 from .sources import Clones
+
+ACCUMULATES = (
+    "its script takes one step for {0} minibatches. global_step, every and max_steps count these minibatches, and a worker "
+    "cannot tell which is its last one of a pass. To count steps, loop over replica.shard(loader, accumulate={0}): see "
+    "docs/recipes/gradients.md"
+)
 
 
 class PassPlan(NamedTuple):
@@ -72,6 +80,8 @@ class Passes:
         self.is_main = worker.terms.worker == 0
         self.notes = RunNotes(self.request, self.is_main)
         self.cursor = Cursor(max_steps)
+        self.attendance = Attendance(worker, self.cursor, self.request)
+        self.length = RunLength(self.notes, self.is_main, self.run_epoch, self.warn_host)
         self.clones: Clones = weakref.WeakKeyDictionary()
         self.leased: dict[object, int] = {}
         """Passes over leased data that have not ended, with their numbers; the innermost last."""
@@ -119,10 +129,11 @@ class Passes:
         if epochs.step != 1 or epochs.start < 0:
             raise ValueError(f"epochs: {epochs} must go up by one, from 0 or more")
         self.model.offer_initial()
+        epochs = self.length.epochs(epochs)
         resumed = self._resumed
         first = max(self.run_epoch(len(epochs) if resumed is None else epochs.stop), epochs.start)
         self._first_epoch = epochs.start if self._first_epoch is None else self._first_epoch
-        if resumed is not None and not self._is_outrun and first <= resumed.passes and resumed.number < epochs.stop:
+        if resumed is not None and self._may_continue(resumed, first, epochs.stop):
             first = max(resumed.number, epochs.start)  # other workers may have been in the epoch before or after
         elif first > epochs.start:
             text = f"the run is at epoch {first}, and this worker begins there"
@@ -145,10 +156,20 @@ class Passes:
         finally:
             self._current = None
 
+    def _may_continue(self, resumed: Done, run_epoch: int, stop: int) -> bool:
+        """Whether a script whose epochs end before ``stop`` can continue in that of its checkpoint."""
+        is_left_behind = self._is_outrun or run_epoch > resumed.passes
+        return resumed.number < stop and not is_left_behind
+
+    @property
+    def has_host(self) -> bool:
+        """Whether the worker is in a launched run, and has not left it."""
+        return not (self.alone or self.worker.left)
+
     def reach_epoch(self, epoch: int) -> None:
         """Record that the script has come to an ``epoch``. The terminal names those that the main worker has missed."""
         last, self._main_epoch = self._main_epoch, epoch
-        if self.alone or self.worker.terms.worker or self.worker.left or last == epoch:
+        if last == epoch or not (self.is_main and self.has_host):
             return
         first = self.notes.read(MAIN_EPOCH) if last is None else last + 1
         has_all_numbers = last is None or self.has_plain_epochs  # a script's own loop may leave some out
@@ -166,7 +187,7 @@ class Passes:
             self.warn_host("ahead", f"its checkpoint, of step {step}, is ahead of the run, which keeps its own place")
             return
         beyond = run.minibatches - max(done.minibatches, (done.number + 1) * run.length)
-        self._is_outrun = run.oldest > max(done.oldest, done.number + 1) or beyond > max(run.length // 2, NEAR)
+        self._is_outrun = run.oldest > max(done.oldest, done.number + 1) or beyond > tolerance(run.length)
         self._resumed = done
         key = Key(done.series, done.number)
         self.cursor.resume(key, first, step, start)
@@ -244,6 +265,7 @@ class Passes:
 
     def expect_plain_epochs(self) -> None:
         self.has_plain_epochs = True
+        self.attendance.expect_epochs()
 
     def expect_objects(self) -> None:
         """Record that the script has registered objects, which the run restores."""
@@ -255,7 +277,8 @@ class Passes:
 
     def keep_last(self, opening: Opening | None) -> None:
         """If the script has intervals, and ``opening`` is the run's last pass, tell the host so, once."""
-        if not self._keeps_last or self.alone or self.worker.left or self.running != 1 or self.cursor.end is None:
+        is_last_pass = self.running == 1 and self.cursor.end is not None
+        if not (self._keeps_last and is_last_pass and self.has_host):
             return
         if opening is not None and self._announced != opening:
             self._announced = opening
@@ -336,6 +359,7 @@ class Passes:
             prepare(lease.number, position - 1)
         self.minibatches += 1
         self.cursor.begin(position, None if committed is None else committed + self.worker.book.uncommitted)
+        self.attendance.note_position()
 
     def steps_to_repeat(self) -> float:
         """How far the run may be behind `position`, because it went back while this worker was cut off."""
@@ -350,11 +374,15 @@ class Passes:
             self._announced = None
             self.cursor.rejoin()
             self.notes.remind_host()
+            self.attendance.tell_host()
 
     def note_step(self) -> None:
         """Record that the worker has taken a step."""
         self.guard.stepped()
         self.cursor.step()
+        counts_steps = self.cursor.max_steps is not None or self._keeps_last
+        if self.skips.per_step > 1 and (counts_steps or self.worker.terms.has_several):
+            self.warn_host("accumulates", ACCUMULATES.format(self.skips.per_step))
 
     def request(self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""

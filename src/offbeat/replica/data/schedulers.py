@@ -163,11 +163,8 @@ class Schedulers:
         self._find_loaded()
         for due in self._dues:
             due.before_minibatch(passes, minibatches)
-            if (
-                due.is_past_end(minibatches)
-                and self.passes.cursor.max_steps is None
-                and self.passes.worker.terms.has_several
-            ):
+            may_miscount = self.passes.cursor.max_steps is None and self.passes.worker.terms.has_several
+            if due.is_past_end(minibatches) and may_miscount:
                 self.passes.warn_host("past its end", PAST_END.format(type(due.scheduler).__name__, minibatches))
         self.rates.before_minibatch(passes)
 
@@ -213,8 +210,7 @@ class StepsDue:
             unit, due = self.unit, steps_taken(self.scheduler) + 1
         else:
             unit, due = Per.CALL, steps_taken(self.scheduler) + passes.worker.terms.workers
-        is_in_run = not (passes.alone or passes.worker.left)
-        if is_in_run and unit is not None and unit != self.unit:
+        if passes.has_host and unit is not None and unit != self.unit:
             self.unit = unit
             passes.notes.write(SCHEDULER_UNIT.of(self.name), unit)
         return due

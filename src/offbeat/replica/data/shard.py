@@ -85,7 +85,11 @@ class Shard(Generic[T]):
     def _training_plan(self) -> PassPlan:
         """The plan of a pass for training, within the steps that the script has set for the run."""
         passes, plan = self._passes, self._plan
-        stop = passes.cursor.max_steps if self._is_watched else plan.stop
+        stop = passes.length.stop(passes.cursor.max_steps if self._is_watched else plan.stop)
+        if self._is_watched:
+            passes.cursor.stop_at(stop)
+        if passes.is_at_limit:
+            passes.length.note_pass_after_end()
         return plan._replace(start=max(plan.start, passes.cursor.start), stop=stop)
 
     def _pass(self, key: Key, skip: int) -> Generator[T]:

@@ -53,6 +53,8 @@ class Skips:
         self.worker, self.modules, self.monitor = worker, list(modules), monitor
         self.count = 0
         """Minibatches of training passes that were skipped."""
+        self.per_step = 1
+        """The minibatches whose gradients the script has added up for its last step."""
         self._gradients = GradientTrace(parameters)
         self._habits = defaultdict[tuple[int, int | None], Habit](Habit)
         self._habit = Habit()  # that of the last pass
@@ -118,6 +120,7 @@ class Skips:
         """
         if not is_own:
             self._notice_dropped()
+        self.per_step = len(self._accumulated) + (self._current is not None)
         habit, has_minibatch = self._habit, bool(self._current or self._accumulated)
         if self._current is not None and self._pass != self._trained:
             assert self._pass is not None

@@ -101,6 +101,8 @@ class StreamedPass:
                 checked = passes.worker.now()
                 if passes.stopped():
                     return
+                if passes.attendance.has_interval:
+                    passes.request(AskPlace(self.opening))  # waits if this worker is far beyond the main one
             repeated = []
             yield index, item
         yield from repeated  # so that the body of the loop runs in a pass that a restarted script goes through again

@@ -18,6 +18,7 @@ from ...core.clocked import ClockedMethod, Costs, Extent
 from ...core.method import Message, ServerMethod
 from ...core.server import NotFinite
 from ...core.tree import leaves
+from ...core.units import Minibatches
 from ...kernels.vector import is_large
 from ...trace import Decision, Notice, Operations
 from .accounts.requests import AskStandby
@@ -189,8 +190,18 @@ class ClockedServerMachine(ServerMachine):
         if not self._is_near(session):
             self._turns.observe(session.reply_bytes, report.wire)
         crowding = 0.0 if report.load is None else report.load.crowding
-        costs = Costs(size, wire, report.coding, self.computed - before, self.leases.foreseen or 0, crowding)
-        self.started.inform(session.worker, costs._replace(earlier=self.leases.skipped))
+        usage = self.records.usage_with(session.worker, report, visit.push.gradients)
+        costs = Costs(
+            size,
+            wire,
+            report.coding,
+            self.computed - before,
+            total=usage.steps_for(self.leases.foreseen),
+            crowding=crowding,
+            earlier=usage.steps_for(Minibatches(self.leases.skipped)),
+            was_held=self.leases.roster.stay(session.worker).was_held,
+        )
+        self.started.inform(session.worker, costs)
         return costs.figures()
 
     def _not_finite(self, session: WorkerSession, visit: Visit, error: NotFinite) -> Refusal:

@@ -535,6 +535,7 @@ class HostMachine(ABC, Generic[S]):
         session.joins = self.joins[worker] = self.joins.get(worker, 0) + 1
         self.dispatcher.join(worker)
         self.dispatcher.may_wait = self.may_pause
+        self.dispatcher.tether.may_hold = self.may_pause or self.is_clocked
         self._on_join(session)
         self.records.add_worker(session)
         self._admit_queued()

@@ -134,6 +134,7 @@ class Driver(ABC):
         self.front: Lease | None = None  # the last `Bulletin.front`
         self.role = Role.STEPS  # its `Bulletin.role`
         self.run_round = RunRound()  # and its `Bulletin.round`
+        self.slips = 0  # the most `Bulletin.slips` in this incarnation
         self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
         self.nonfinite = 0  # how many gradients in a row were not finite
         self.joins = 0  # how often the worker has joined, each time as a new incarnation
@@ -267,6 +268,7 @@ class Driver(ABC):
         """Keep what an answer says about the run."""
         self.learn_rates(bulletin.shared_rates)
         self.role = bulletin.role or self.role
+        self.slips = max(self.slips, bulletin.slips)
         self.wants_sample |= bulletin.wants_sample
         if bulletin.front is not None:
             self.front, self.run_round = bulletin.front, bulletin.round
@@ -276,6 +278,7 @@ class Driver(ABC):
     def _begin_anew(self) -> None:
         """Forget the leases and the report of the previous incarnation."""
         self.book.rejoin()
+        self.slips = 0
         self.report, self.front = Progress(), None
 
     def _skip_gradient(self, problem: str, step: int) -> None:

@@ -62,11 +62,11 @@ class ReplayedTimetable(Timetable):
         """The plan for the workers in ``places``, and whether it rests on a timed exchange."""
         paces, stable = [self.rows[place].pace for place in places], self.stable_seconds(len(places))
         is_untimed = any(not row.pace.exchange.timed for row in self.rows.values())
-        planner = _Planner(paces, self.prices, stable, self.fixed, self.minibatches, is_untimed, self.crowding)
+        planner = _Planner(paces, self.prices, stable, self.fixed, self.total, is_untimed, self.crowding)
         may_compress = self.far or self.fixed.keeps_codec or planner.may_compress_nearby
         present = Choice(self.round.codec if may_compress else DENSE, self.round.overlaps)
         choice = planner.choice(present, not situation.feedback.compared)
-        return planner.plan(choice, self.minibatches - situation.position), planner.is_measured
+        return planner.plan(choice, self.total - situation.position), planner.is_measured
 
 
 class ReplayedHub(Hub):

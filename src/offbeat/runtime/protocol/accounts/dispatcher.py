@@ -10,12 +10,13 @@ from .done import Tallies
 from .epoch_sums import EpochSums
 from .jobs import Role
 from .leases import Leases
-from .minibatches import Opening
+from .minibatches import MAIN, Opening
 from .note_table import TABLE
 from .notes import Notes
 from .pass_table import KEPT
 from .samples import Samples
 from .shared_rates import SharedRates, newer
+from .tether import Tether
 
 
 class Dispatcher:
@@ -26,6 +27,7 @@ class Dispatcher:
         self.notes = Notes(TABLE)
         self.name_of: Callable[[int], str] = "worker {}".format  # in notices; a host adds the worker's machine
         self.samples = Samples(KEPT, lambda worker: self.name_of(worker))
+        self.tether = Tether(leases)
         self.sums = EpochSums()
         self.tallies = Tallies()
         self.shared_rates: SharedRates | None = None  # the newest that a script has set
@@ -57,12 +59,17 @@ class Dispatcher:
         try:
             self.leases.take_back(worker, request.handback)
             self._finished.setdefault(worker, []).extend(request.handback.finished)
+            if worker == MAIN and _is_progress(request):
+                self.tether.note_progress()
             if self._must_wait(worker, request):
                 return request.answer_kind(bulletin=r.Bulletin(waits=True))
             warning = ""
             if (opening := opened_by(request)) is not None:
                 self.leases.repeat(worker, self._finished.pop(worker))
                 warning = self.leases.open(worker, opening)
+                wants_more = isinstance(request, r.AskPlace if opening.partitions else r.LeaseRequest)
+                if wants_more and self.tether.holds_within(worker, opening):
+                    return request.answer_kind(bulletin=r.Bulletin(waits=True))
             answer = cast(r.A, self._carry_out(worker, cast(r.AnyRequest, request)))
             answer.bulletin.warning = answer.bulletin.warning or warning
         except ValueError as error:
@@ -84,7 +91,7 @@ class Dispatcher:
         if opening is None:
             return False
         stay.is_ahead = leases.is_ahead(worker, opening.key) and self._will_be_reached(worker)
-        return stay.is_ahead
+        return stay.is_ahead or self.tether.holds_before(worker, opening.key)
 
     def _will_be_reached(self, worker: int) -> bool:
         """Whether others would bring the run to the pass of a worker that waits there."""
@@ -105,7 +112,7 @@ class Dispatcher:
         leases = self.leases
         match request:
             case r.LeaseRequest():
-                grant = leases.grant(worker, request)
+                grant = leases.grant(worker, request, self.tether.allowance(worker))
                 if grant.leases:  # they are all of one pass
                     self.sums.note_taker(grant.leases[0].key, worker)
                 return grant
@@ -123,6 +130,8 @@ class Dispatcher:
             case r.AskEpoch(epochs):
                 leases.expect_epochs(epochs)
                 return r.RunEpoch(leases.epoch(worker), leases.stopped, complete=leases.left <= 0)
+            case r.StayNear(slack):
+                self.tether.tie(slack)
             case r.StopRun():
                 leases.stopped = True
             case r.AskDone(series):
@@ -156,6 +165,7 @@ class Dispatcher:
         bulletin.wants_sample, bulletin.front = self.samples.wants(worker), self.leases.front(worker)
         if bulletin.front is not None:
             bulletin.round = self.leases.round(worker)
+        bulletin.slips = self.tether.slips
         bulletin.role = self.role_of(worker)
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.roster.present)
 
@@ -175,6 +185,13 @@ class Dispatcher:
         self.samples.load(state.get("samples", ()))
         self.tallies.load(state.get("tallies", {}))
         self.shared_rates = SharedRates(*state["rates"]) if state.get("rates") else None
+
+
+def _is_progress(request: r.HostRequest[Any]) -> bool:
+    """Whether a request shows that its script trains, or may wait for others. It neither saves nor evaluates then."""
+    if isinstance(request, r.LeaseRequest) and request.opening is not None:
+        return request.opening.key.has_positions or not request.served
+    return isinstance(request, r.AddPart)
 
 
 def opened_by(request: r.HostRequest[Any]) -> Opening | None:

@@ -9,6 +9,8 @@ from ..fields import Count
 
 MAIN = 0
 """The number of the main worker."""
+NEAR = 16
+"""Steps of the run that may pass between two of the main worker's, in the ordinary course of a run."""
 EPOCHS = 0
 """The series of the first pass in each epoch. Series 1, 2, ... are its later passes."""
 COUNTED = -1

@@ -122,6 +122,10 @@ class Pass(SavedPass):
         partition = worker % self.partitions, self.partitions
         self.streamed[partition] = max(items, self.streamed.get(partition, 0))
 
+    def progress_of(self, worker: int) -> int:
+        """How many of the first items of this stream a worker needs no longer."""
+        return self.streamed.get((worker % self.partitions, self.partitions), 0)
+
     def has_partition_of(self, worker: int) -> bool:
         """Whether a worker has begun this stream."""
         return any(partition == worker % partitions for partition, partitions in self.streamed)

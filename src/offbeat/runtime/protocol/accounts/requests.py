@@ -60,6 +60,8 @@ class Bulletin(msgspec.Struct, array_like=True):
     """By which the worker knows how far beyond the `front` the others may be."""
     role: Role | None = None
     """That of the worker; None: the answer does not say."""
+    slips: Count = 0
+    """Grows whenever other workers have gone far beyond the main one, and the `Tether` has not held them."""
 
     def __post_init__(self) -> None:
         self.refused = self.refused and printable(self.refused)  # it becomes the text of an exception
@@ -234,6 +236,13 @@ class AskEpoch(HostRequest[RunEpoch]):
     """How many epochs the worker's script trains for; 0: unknown."""
 
 
+class StayNear(HostRequest[Noted]):
+    """Requests that the other workers stay near the main one, whose script saves or evaluates: see `Tether`."""
+
+    slack: Count | None = None
+    """The minibatches that they may take without it; None: it acts only at the ends of epochs."""
+
+
 class StopRun(HostRequest[Noted]):
     """Ends the run for all workers."""
 
@@ -322,5 +331,6 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | ShareSteps | AskJob
+    | StayNear
 )  # fmt: skip
 AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment

@@ -22,6 +22,8 @@ class Stay:
     is_ahead: bool = False  # whether it waits until the run has come to its pass
     is_starved: bool = False  # whether it got nothing for its present loop
     completed: Opening | None = None  # the last pass that had nothing more for it
+    messages: int = 0  # with minibatches, since the main worker's last progress: see `Tether`
+    was_held: bool = False  # whether it has waited for that since its last message
 
     @property
     def key(self) -> Key | None:

@@ -13,12 +13,13 @@ from ...._base.log import printable
 from ....auto.best import BestModel
 from ....auto.pilot import Pilot
 from ....auto.watchdog import Vitals
+from ....core.units import Minibatches, Steps, Usage
 from ....trace import Event as Gradient
 from ....trace import Incident, Load, Note, Notice, Traffic
 from ..accounts.course import Course
 from ..accounts.dispatcher import Dispatcher, opened_by
 from ..accounts.done import Tally
-from ..accounts.minibatches import Lease, remedy
+from ..accounts.minibatches import MAIN, Lease, remedy
 from ..accounts.requests import A, CompareData, HostRequest, LeaseRequest, Tell
 from ..wire import frames as f
 from ..wire.events import INFO, WARNING, Effect, Log, Record
@@ -35,6 +36,12 @@ MAX_NOTICES = 200
 """How many notices are kept, and how many different warnings about workers are announced."""
 QUIET = 20
 """How many times as long as usual a gradient takes when the log reports it."""
+NOTICEABLE = 10.0
+"""Seconds of a wait for the main worker after which the terminal names it."""
+HELD = (
+    "the other workers wait for {}, which would otherwise miss its next checkpoint. To keep them busy, save and evaluate "
+    "less often, or launch on the fastest machine"
+)
 AHEAD = (
     "its script is at pass {}, and waits until the run has come there. If the run has not just gone back to a "
     "checkpoint, the script has read a file of another training: delete that, and start it again"
@@ -49,6 +56,7 @@ class Records:
     ) -> None:
         self.course, self.config, self._emit, self._clock = course, course.config, emit, clock
         self.dispatcher, self.leases = dispatcher, dispatcher.leases
+        dispatcher.tether.now = clock
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
         self.inherited: dict[int, int] = {}  # those before a takeover, when other machines had these numbers
         self.helped = defaultdict[int, float](float)  # steps of worker 0 that each has computed; negative at worker 0
@@ -95,6 +103,10 @@ class Records:
             session.last_active = self._clock()
             if any(stay.reached and not stay.is_ahead for stay in self.leases.roster.present.values()):
                 self.tell(session, AHEAD.format(opening.number))
+        elif bulletin.waits and self.leases.roster.stay(session.worker).was_held:
+            session.last_active = self._clock()
+            if self.dispatcher.tether.waited > NOTICEABLE:
+                self.announce_once(HELD.format(self.dispatcher.name_of(MAIN)))
         if bulletin.refused:
             self.refused += 1
             self.tell(session, f"it is refused: {bulletin.refused}")
@@ -129,6 +141,7 @@ class Records:
         else:
             self.leases.offer(session.worker, report.skipped, report.trained)
             self.leases.use(session.worker, report.used)
+            self.dispatcher.tether.note_used(session.worker, report.used)
             self.dispatcher.learn_rates(report.shared_rates)
             self.add_failures(session, report.failed)
 
@@ -143,6 +156,12 @@ class Records:
         if aside:
             self.trace(Incident(self._clock(), session.worker, "set aside", len(aside)))
             self.warn(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
+
+    def usage_with(self, worker: int, report: f.Progress, steps: int) -> Usage:
+        """That of the run, once it has recorded a ``report`` about so many ``steps``."""
+        held = self.leases.roster.stay(worker).held  # the items of a partition are not counted
+        used = self.leases.used + sum(lease in held for lease in report.used)
+        return Usage(Minibatches(used), Steps(sum(self.steps.values()) + steps))
 
     def add_gradients(
         self,
@@ -168,6 +187,9 @@ class Records:
         self.dispatcher.tallies.add(session.worker, Tally.of(losses, *map(sum, zip(*report.work, strict=True))))
         if warning := self.checks.observe(session.worker, report):
             self.announce(Notice(now, sum(self.steps.values()), "alarm", warning))
+        usage = self.usage_with(session.worker, report, count)
+        total = round(usage.steps_for(self.leases.foreseen))
+        in_pass = round(usage.steps_for(self.leases.pass_length))
         for k in range(count):
             figures = extra if k == count - 1 else {}
             if k in report.shared:
@@ -188,7 +210,7 @@ class Records:
                     entry, vitals, report.objective, self.kept.standing if self.kept.best else None
                 ):
                     self.announce(alarm)
-                if outlook := self.pilot.forecast(entry, self.leases.foreseen, self.leases.pass_length):
+                if outlook := self.pilot.forecast(entry, total, in_pass):
                     self.announce(outlook)
                 self.kept.judge(self.pilot.watchdog)
         if report.load is not None and (load := checked_load(report.load, now, session.worker)):

@@ -1,0 +1,85 @@
+"""`RunLength`: the main worker's script says for how many steps and epochs the run trains, whichever is ready first.
+
+Machines may disagree, as when a program derives its ``max_steps`` from a shuffle without a seed. A script may also train in
+phases, so only the first limit that it sets is compared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ...runtime.protocol.accounts.note_table import EPOCH_RANGE, MAX_STEPS
+from ...runtime.protocol.accounts.note_values import EpochRange
+from .run_notes import RunNotes
+
+MAX_EMPTY = 1000
+"""How many passes a script may begin after the run's last step, in order to come to its own."""
+
+
+class RunLength:
+    """``await_start`` returns when the main worker has begun. ``warn`` is `Passes.warn_host`."""
+
+    def __init__(
+        self, notes: RunNotes, is_main: bool, await_start: Callable[[], object], warn: Callable[[str, str], None]
+    ) -> None:
+        self._notes = notes
+        self._is_main = is_main
+        self._await_start = await_start
+        self._warn = warn
+        self._stops: dict[int | None, int | None] = {}  # the script's first limit, and what stands for it
+        self._has_epochs = False
+        self._empty = 0  # see `MAX_EMPTY`
+
+    def stop(self, own: int | None, may_grow: bool = False) -> int | None:
+        """The step at which this worker ends, if its script has this limit of its ``own``. It ``may_grow`` unless the
+        script has made a schedule for it."""
+        if not self._stops:
+            self._stops[own] = self._first_stop(own, may_grow)
+        return self._stops.get(own, own)
+
+    def _first_stop(self, own: int | None, may_grow: bool) -> int | None:
+        if self._is_main:
+            if own is not None:
+                self._notes.write(MAX_STEPS, int(own))
+            return own
+        self._await_start()
+        main = self._notes.read(MAX_STEPS)
+        if main is None or main == own:
+            return own
+        stop = main if own is None or may_grow else min(own, main)
+        self._warn("length", _differs("max_steps", own, main, stop, has_schedule=not may_grow))
+        return stop
+
+    def epochs(self, own: range) -> range:
+        """Those of its script's ``own`` epochs that this worker goes through."""
+        if self._has_epochs:
+            return own
+        self._has_epochs = True
+        if self._is_main:
+            self._notes.write(EPOCH_RANGE, EpochRange(own.start, own.stop))
+            return own
+        self._await_start()
+        main = self._notes.read(EPOCH_RANGE)
+        is_other_phase = main is not None and own.start >= main.stop
+        if main is None or is_other_phase or main.stop == own.stop:
+            return own
+        stop = min(own.stop, main.stop)
+        self._warn("epochs", _differs("number of epochs", own.stop, main.stop, stop, has_schedule=True))
+        return range(own.start, stop)
+
+    def note_pass_after_end(self) -> None:
+        """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take."""
+        self._empty += 1
+        for own, stop in self._stops.items():
+            if own != stop and self._empty > MAX_EMPTY:
+                raise ValueError(
+                    f"max_steps = {own}: the run has ended at step {stop}, as worker 0 has set it, and this script does "
+                    "not leave its loop: give all machines the same settings"
+                )
+
+
+def _differs(what: str, own: int | None, main: int, stop: int, has_schedule: bool) -> str:
+    text = f"its {what} is {own}, and that of worker 0 is {main}, which counts: it ends after {stop}"
+    if has_schedule:
+        text += ". A schedule that its script has made keeps its length: give all machines the same settings"
+    return text
