@@ -172,6 +172,7 @@ class JoinCommand(Command):
                     invited=lambda: invitation.token,
                     guest=guest,
                     first_worker=guest.first,
+                    is_trainer=self.trainer,
                 ).run()
         if end.why:
             err.print(f"offbeat: {shown(end.why)}\nlogs are in {shown(folder / 'logs')}")

@@ -335,6 +335,7 @@ class LaunchCommand(Command):
                 on_line=line_printer(self.show),
                 each_worker=each_worker,
                 invited=partial(self._show_invitation, folder) if self.invite else None,
+                is_trainer=self.trainer,
             )
             end = run.run()
         if end.why:

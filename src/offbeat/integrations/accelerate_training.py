@@ -286,6 +286,8 @@ class AccelerateTraining(StepCount):
         self._has_epochs = True
         if not (self._loaders and self.accelerator._optimizers):
             raise ValueError("epochs: call accelerator.prepare with the model, the optimizer and the loader before it")
+        if epochs and not self._is_over:
+            epochs = self._join().length.epochs(epochs)
         first, is_noted = self._go_to_run(epochs) if epochs and not self._is_over else epochs.start, False
         for epoch in range(first, epochs.stop):
             number, steps = self._number, self._first
@@ -367,6 +369,7 @@ class AccelerateTraining(StepCount):
         start, skipped = (0, _length(prepared) or 0) if self._may_skip else (self._first + loader.skip // size, 0)
         self._may_skip = False
         self._unloaded = []
+        accelerator.max_steps = harness.length.stop(accelerator.max_steps)
         stop = accelerator.max_steps
         harness.stop_at(stop)
         if self._joined_in is None:

@@ -174,10 +174,18 @@ class _Distributed(TrainerBase):
 
     # the beginning
 
+    def set_initial_training_values(self, args: Any, *more: Any, **named: Any) -> Any:
+        """Join the run, and take the steps of worker 0 before a schedule or an interval is derived from them."""
+        *_, own = super().set_initial_training_values(args, *more, **named)
+        self._offbeat.join()
+        if (steps := self._offbeat.harness.length.stop(own, may_grow=True)) != own:
+            args.max_steps = steps
+        return super().set_initial_training_values(args, *more, **named)
+
     def _init_training_state(
         self, max_steps: int, steps_per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
     ) -> tuple[int, int]:
-        """Join the run. ``checkpoint`` says where a new run starts; a run in progress keeps its own position."""
+        """``checkpoint`` says where a new run starts; a run in progress keeps its own position."""
         run = self._offbeat
         replica, run.checkpoints, run.copies = run.join(), None, None
         run.origin = run.resumed = checkpoint

@@ -42,7 +42,7 @@ class TrainerRun:
     def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
         self.trainer = trainer
         self.options = options
-        self.flow = RunFlow(trainer, lambda: self.harness, self._after_step)
+        self.flow = RunFlow(trainer, lambda: self.harness, lambda: self.checkpoints, self._after_step)
         self.own_optimizer: Any = None
         self.asked_for: Any = None  # the script's ``resume_from_checkpoint``
         self.origin: str | None = None  # that checkpoint, if the run has begun at it and this is worker 0

@@ -217,6 +217,7 @@ class _FitLoop(FitLoopBase):
             is_within = self.epoch_progress.current.started > self.epoch_progress.current.processed
             done = batches.current.ready // trainer.accumulate_grad_batches if is_within else 0
             fit.place = FitPlace(self.epoch_progress.current.processed, trainer.global_step - done, done)
+        _agree_with_main(self, fit)
         fit.restore_callbacks()
         _count_earlier_steps(self.epoch_loop, fit.harness.earlier_steps)
         _follow_run(self, fit)
@@ -249,6 +250,18 @@ class _FitLoop(FitLoopBase):
         states = result.share(CALLBACKS, fit.states.dump()) or ""
         if not fit.replica.main:
             fit.states.load(states, saves=False)
+
+
+def _agree_with_main(loop: Any, fit: LightningFit) -> None:
+    """Train no longer than worker 0, and let it miss no validation within an epoch."""
+    trainer = loop.trainer
+    length = fit.harness.length
+    if (stop := length.stop(None if trainer.max_steps < 0 else trainer.max_steps)) is not None:
+        loop.epoch_loop.max_steps = stop
+    if trainer.max_epochs >= 0:
+        loop.max_epochs = len(length.epochs(range(trainer.max_epochs)))
+    if trainer.enable_validation and (trainer.val_check_batch or math.inf) < trainer.num_training_batches:
+        fit.harness.expect_interval(int(trainer.val_check_batch) // trainer.accumulate_grad_batches)
 
 
 def _follow_run(loop: Any, fit: LightningFit) -> None:

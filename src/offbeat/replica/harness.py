@@ -15,6 +15,7 @@ from torch import Tensor
 from ..runtime.protocol.accounts.done import Tally
 from ..runtime.protocol.accounts.requests import AskTally
 from .data.passes import PassPlan
+from .data.run_length import RunLength
 from .data.run_notes import RunNotes
 from .data.schedulers import StepsDue
 from .data.shard import Shard
@@ -96,8 +97,16 @@ class Harness:
         return self._passes.ahead_at is not None
 
     def is_near(self, due: int, interval: int, step: int) -> bool:
-        """See `Cursor.is_near`."""
-        return self._cursor.is_near(due, interval, step)
+        """See `Attendance.is_near`."""
+        return self._passes.attendance.is_near(due, interval, step)
+
+    def expect_interval(self, steps: int) -> None:
+        """Let the other workers wait before the main one would miss what it does once in so many ``steps``."""
+        self._passes.attendance.expect_interval(steps)
+
+    @property
+    def length(self) -> RunLength:
+        return self._passes.length
 
     def count_from(self, origin: int) -> None:
         """Let `Replica.every` begin after the step ``origin``."""

@@ -9,6 +9,7 @@ from ..auto.outlook import why_standing_by
 from ..core.clocked import ClockedMethod, Costs, Standby
 from ..core.loops import SERVER, Gradient, hurried_loop, last_messages, returning_loop
 from ..core.method import Message
+from ..core.units import Steps
 from ..trace import Decision, Notice, Trace
 from .network import span
 from .server_visits import ServerVisits
@@ -154,7 +155,7 @@ class ClockedVisits(ServerVisits):
         download, processors = worker.download, self.transport.processors
         host = processors.machines.service * (len(self.server.own) - len(self._standing_by)) if processors else 0.0
         size, wire = download.bytes + upload.bytes, download.wire + upload.wire
-        costs = Costs(size, wire, upload.handling, host, self.run.minibatches)
+        costs = Costs(size, wire, upload.handling, host, Steps(self.run.minibatches))
         self._arrive(worker, msg, computed._replace(costs=costs))
 
     def _send_reply(self, worker: SimulatedWorker, reply: Message) -> None:
