@@ -1,18 +1,18 @@
 """offbeat trains PyTorch models without lockstep: with asynchronous, gossiping and rarely synchronised workers.
 
-import atexit
-from ._base.last_words import leave_last_words
 import offbeat as ob
 
 run = ob.simulate(ob.methods.DanaZero(lr=0.05), ob.tasks.Digits(), ob.Cluster(workers=32), gradients=4000)
 print(run.summary())
 """
 
+import atexit
 import sys
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from ._base.last_words import leave_last_words
 from .core.old_names import OldModules
 
 __version__ = "0.7.0"

@@ -297,3 +297,18 @@ class MembershipRules(RuleBasedStateMachine):
 
 MembershipRules.TestCase.settings = settings(max_examples=200, stateful_step_count=40, deadline=None)
 TestMembership = MembershipRules.TestCase
+
+
+@pytest.mark.parametrize("lags", [False, True])
+def test_old_changes_of_members_are_forgotten_once_all_peers_are_beyond_them(lags: bool) -> None:
+    members = founded(ROUNDS, 0, 1)
+    for step in range(1, 200, 2):
+        members.enter(Peer(2), step)
+        for peer in (0, 2) if lags else (0, 1, 2):
+            members.begin(peer, step)
+        assert members.members_of(step) == (0, 1, 2)
+        members.leave(2)
+    if lags:
+        assert [members.members_of(step) for step in range(4)] == [(0, 1), (0, 1, 2)] * 2
+    else:
+        assert len(members._views) <= RoundMembership.PAST_VIEWS + 2

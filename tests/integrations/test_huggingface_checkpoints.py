@@ -17,6 +17,7 @@ import offbeat as ob
 from offbeat.integrations.trainers import Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
+from offbeat.runtime.protocol.accounts import tether
 from offbeat.runtime.protocol.accounts.note_table import EARLIER_CHECKPOINTS, IDENTITY, TRAINER_PROGRESS, TRAINER_START
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import Clock, VirtualRun
@@ -179,9 +180,12 @@ def test_a_worker_folder_of_another_run_does_not_hide_the_checkpoint_of_a_new_on
     torch.testing.assert_close(weights(ours), weights(plain))
 
 
-@pytest.mark.parametrize("is_restarted", [True, False], ids=["a restart", "a long step"])
-def test_missed_checkpoints_are_named_and_not_written(clock: Clock, tmp_path: Path, is_restarted: bool) -> None:
+@pytest.mark.parametrize("is_restarted", [True, False], ids=["a restart", "a step that hangs"])
+def test_missed_checkpoints_are_named_and_not_written(
+    clock: Clock, tmp_path: Path, is_restarted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Another worker takes 72 steps after the third of worker 0."""
+    monkeypatch.setattr(tether, "PATIENCE", 1.0)
     run, out, args = clock.serve(CONFIG), tmp_path / "out", {"max_steps": 100, "save_steps": 40, "eval_steps": 40}
     args |= {"data": examples(200)}
 
@@ -200,6 +204,7 @@ def test_missed_checkpoints_are_named_and_not_written(clock: Clock, tmp_path: Pa
     worker(run, out, callbacks=[] if is_restarted else [At(3, overtake)], **args).train()
     assert sorted(int(name.split("-")[1]) for name in models(out)) == [76 if is_restarted else 77, 80, 100]
     assert any("missed the checkpoints of step 40" in text for text in run.notices())
+    assert is_restarted or any("is_world_process_zero is false for At" in text for text in run.notices())
 
 
 @pytest.mark.parametrize("has_copies", [True, False], ids=["with copies", "without"])
@@ -301,3 +306,57 @@ def test_ordinary_overflows_are_skipped_as_by_the_plain_trainer(
     distribute(ours, ALONE.method, rendezvous=run and run.rendezvous(0)).train()
     assert ours.accelerator.scaler.get_scale() == plain.accelerator.scaler.get_scale() < 1e38
     torch.testing.assert_close(weights(ours), weights(plain))
+
+
+class Extra(transformers.TrainerCallback):  # type: ignore[misc,name-defined]
+    """Writes ``text`` into each checkpoint before the trainer does. It asks for one at step 7."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        control.should_save |= state.global_step == 7
+        if control.should_save and state.is_world_process_zero:
+            (folder := Path(args.output_dir, f"checkpoint-{state.global_step}", "more")).mkdir(
+                parents=True, exist_ok=True
+            )
+            (folder / "extra").write_text(self.text)
+
+
+@pytest.mark.parametrize("has_other", [False, True], ids=["an empty folder", "another experiment"])
+def test_what_a_callback_writes_stays_in_its_checkpoint(clock: Clock, tmp_path: Path, has_other: bool) -> None:
+    out = tmp_path / "out"
+    other = experiment(out, max_steps=15, callbacks=[Extra("theirs")]) if has_other else {}
+    worker(run := clock.serve(CONFIG), out, max_steps=15, callbacks=[Extra("ours")], **EARLY_BEST).train()
+    assert [(out / f"checkpoint-{step}/more/extra").read_text() for step in (7, 10, 15)] == ["ours"] * 3
+    assert models(out / module.ASIDE) == other
+    assert [path.read_text() for path in out.glob(f"{module.ASIDE}/checkpoint-1?/more/extra")] == [
+        "theirs"
+    ] * 2 * has_other
+    assert any("is not of this run" in text for text in run.notices()) == has_other
+
+
+@pytest.mark.parametrize("strategy", ["steps", "epoch"])
+def test_slow_saves_lose_no_checkpoint(clock: Clock, tmp_path: Path, strategy: str) -> None:
+    class Slow(Pace):
+        def on_save(self, *_: Any, **__: Any) -> None:
+            self.clock.sleep(60)
+
+    run, out = clock.serve(CONFIG), tmp_path / "out"
+    args = {"max_steps": 80, "data": examples(40), "save_steps": 20, "save_strategy": strategy, "eval_strategy": "no"}
+    clock.together(*(worker(run, out, k, callbacks=[Slow(clock)], **args).train for k in range(2)))
+    assert set(models(out)) == {f"checkpoint-{step}" for step in (20, 40, 60, 80)}
+
+
+@pytest.mark.parametrize(("steps", "shares"), [(23, "never"), (17, "never"), (23, "always"), (17, "always")])
+def test_a_guest_takes_the_steps_and_the_schedule_of_worker_0(
+    clock: Clock, tmp_path: Path, steps: int, shares: str
+) -> None:
+    run, paces = clock.serve(RunConfig(ob.Automatic(), has_invitation=True)), [Pace(clock), Pace(clock)]
+    args = {"place": {"share_steps": shares}, "gradient_accumulation_steps": 2}
+    host = worker(run, tmp_path / "host", callbacks=paces[:1], max_steps=20, **args)
+    guest = worker(run, tmp_path / "guest", 1, callbacks=paces[1:], max_steps=steps, **args)
+    clock.together(guest.train, host.train)
+    assert (run.machine.gradients, host.state.global_step, guest.state.global_step) == (20, 20, 20)
+    assert paces[1].rates == {k: pytest.approx(0.01 * (21 - k) / 20) for k in paces[1].rates} != {}
+    assert any(f"its max_steps is {steps}, and that of worker 0 is 20" in text for text in run.notices())

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 import offbeat as ob
+from offbeat._base.last_words import PACKAGE
 from offbeat._base.log import Lines, lines_to
 from offbeat.errors import LinkLost
 from offbeat.launcher.folder import FolderInUse, FolderLock, check_shards, choose, claim, holds_run
@@ -29,6 +30,7 @@ from offbeat.runtime.jobs import Job
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.runs import ForkServer, Processes, is_alive, make_logger, wait_until
 
+WITH_OFFBEAT = {"PYTHONPATH": str(PACKAGE.parent)}
 SERVER = """
 import json, os, signal, sys, time
 def end(number, frame):
@@ -114,11 +116,27 @@ def test_the_output_of_a_killed_script_is_in_its_log() -> None:
 
 
 def test_a_failing_script_is_restarted_once_and_its_error_is_shown() -> None:
-    result, log_lines = launch("def train():\n    undefined\ntrain()")
+    result, log_lines = launch("import offbeat\ndef train():\n    undefined\ntrain()", environment=WITH_OFFBEAT)
     text = "\n".join(log_lines)
     assert (result.ending, result.why, result.whole) == (RunOutcome.FAILED, "no worker is left", True)
     assert text.count("NameError: name 'undefined' is not defined") == 2  # once for each worker
     assert Path("run/logs/worker-0.log").read_text().count("Traceback") == 2
+
+
+@pytest.mark.parametrize(
+    ("script", "starts"),
+    [
+        ("import missing", 3),
+        ("import offbeat, missing", 2),
+        ("from offbeat.runtime.shutdown import *; os.environ['OFFBEAT_GRACE'] = 'x'; grace()", 1),
+    ],
+)
+def test_a_command_that_has_started_the_script_does_not_hide_why_that_has_failed(script: str, starts: int) -> None:
+    command = f"print('started')\nsubprocess.run([sys.executable, '-S', '-c', {script!r}], check=True)"
+    _, log_lines = launch(command, environment=WITH_OFFBEAT)
+    assert Path("run/logs/worker-0.log").read_text().count("started") == starts
+    assert ("ValueError: OFFBEAT_GRACE = 'x': must be" in "".join(log_lines)) == (starts == 1)
+    assert not list(Path("run/logs").glob("*.exit"))
 
 
 def test_children_of_a_script_end_with_it() -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from offbeat.launcher.local_run import LATE, LocalRun
+from offbeat.launcher.processes import LogFile
 from offbeat.runtime.host.archive import Archive
 from offbeat.runtime.host.notice_board import KEPT, NoticeBoard
 from tests.support.runs import make_logger
@@ -43,3 +44,22 @@ def test_a_trace_that_cannot_be_written_is_a_notice_at_once(tmp_path: Path) -> N
     failed, cured = lines
     assert [text for _, _, text in board.notices()] == lines
     assert ("cannot be written" in failed, "again" in cured) == (True, True)
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["the worker first", "the host first"])
+@pytest.mark.parametrize("shown", [0, 1])
+def test_a_workers_warning_is_on_its_terminal_once(order: int, shown: int, tmp_path: Path) -> None:
+    def show(worker: int, line: str) -> bool:
+        lines.extend([line] * (worker == shown))
+        return worker == shown
+
+    run = LocalRun(tmp_path, (), (), 2, log=make_logger(lines := []), on_line=show)
+    run._log_file = LogFile(tmp_path / "log")
+    sources = [
+        lambda: run._show_line(1, "offbeat: worker 1: it rains"),
+        lambda: run._show_notice("pc (worker 1): it rains"),
+    ]
+    for source in sources[::order]:
+        source()
+    assert len(lines) == 1
+    assert "it rains" in (tmp_path / "log").read_text()

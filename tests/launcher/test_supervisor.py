@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from offbeat._base.last_words import LastWords, Status
 from offbeat.launcher.events import (
     Dismissed,
     Effect,
@@ -24,7 +25,7 @@ from offbeat.launcher.events import (
     Start,
     Terminate,
 )
-from offbeat.launcher.records import HEALTHY, PACKAGE, PAUSE
+from offbeat.launcher.records import HEALTHY, PAUSE
 from offbeat.launcher.supervisor import (
     END_PATIENCE,
     GUEST_END_PATIENCE,
@@ -44,6 +45,14 @@ DISK = (
     '  File "train.py", line 9, in <module>',
     "RuntimeError: disk 7 at 0x7f3a",
 )
+REFUSAL = ("the traceback of a command that has started the script",)
+NO_HOST = ("LinkLost: the host does not answer",)
+WORDS = {
+    TYPO: LastWords(Status.WRONG_PROGRAM),
+    REFUSAL: LastWords(Status.REFUSED, "change this"),
+    NO_HOST: LastWords(Status.CUT_OFF),
+}
+"""What the scripts with these outputs leave for their launcher."""
 
 
 @dataclass
@@ -54,6 +63,7 @@ class FakeRun:
     workers: int = 2
     restarts: int = 10
     is_guest: bool = False
+    is_trainer: bool = False
     has_others: bool = False  # whether workers of other machines are joined
     now: float = 1000.0
     running: set[str] = field(default_factory=set)
@@ -61,7 +71,9 @@ class FakeRun:
     more: dict[str, Any] = field(default_factory=dict)  # further fields of the server's status
 
     def __post_init__(self) -> None:
-        self.machine = Supervisor(self.servers, self.workers, self.restarts, is_guest=self.is_guest)
+        self.machine = Supervisor(
+            self.servers, self.workers, self.restarts, is_guest=self.is_guest, is_trainer=self.is_trainer
+        )
         self.incarnations = dict.fromkeys(range(self.workers), 0)
         self.steps = dict.fromkeys(range(self.workers), 0)
         self.finished: set[int] = set()
@@ -84,7 +96,7 @@ class FakeRun:
     def exit(self, name: str, code: int = 0, lines: tuple[str, ...] = (), after: float = 0.0) -> None:
         """End a process. Then the server sends its next status."""
         self.running.discard(name)
-        self(Exited(name, code, lines), after)
+        self(Exited(name, code, lines, WORDS.get(lines, LastWords())), after)
         if "server 0" in self.running:
             self.send_status()
 
@@ -247,37 +259,45 @@ def test_without_restarts_a_crashed_worker_is_given_up() -> None:
     assert run.start_count("worker 0") == 1
 
 
-def raised_by_offbeat(code: str = "raise ValueError(text)") -> tuple[str, ...]:
-    place = f'  File "{PACKAGE / "replica" / "stepper.py"}", line 9, in step'
-    bar = " 3%|#   | 3/100 [00:01<00:30]"
-    return "loading", bar + TYPO[0], TYPO[1], "    replica.step()", place, f"    {code}", "ValueError: change this"
-
-
 def test_a_host_whose_script_is_refused_waits_for_no_further_guest() -> None:
     run = FakeRun.with_joined_workers(workers=1, has_others=True)
     run.more["invites"], run.incarnations[1] = True, 1
-    run.exit("worker 0", 1, raised_by_offbeat())
+    run.exit("worker 0", 1, REFUSAL)
     run.has_others, run.more["last_left"] = False, 1
     run.send_status()
     expect_end(run, RunOutcome.FAILED)
 
 
-def test_an_error_is_found_behind_a_progress_bar() -> None:
-    run = FakeRun.with_joined_workers()
-    run.exit("worker 1", 1, (*raised_by_offbeat("a, b = c"), "goodbye"))
-    assert run.machine.workers[1].error == "ValueError: change this"
-
-
-@pytest.mark.parametrize("outer", [(), DISK * 5], ids=["a script", "inside of a command"])
-@pytest.mark.parametrize(("code", "starts"), [("raise ValueError(text)", 1), ("first, second = parts", 2)])
-def test_a_script_that_offbeat_refuses_is_not_restarted_even_after_steps(code: str, starts: int, outer) -> None:
+@pytest.mark.parametrize(("output", "starts"), [(REFUSAL, 1), (TYPO, 2)])
+def test_a_script_that_offbeat_refuses_is_not_restarted_even_after_steps(output: tuple[str, ...], starts: int) -> None:
     run = FakeRun.with_joined_workers()
     run.join(1, steps=3)
-    run.exit("worker 1", 1, (*raised_by_offbeat(code), *outer), after=900)
+    run.exit("worker 1", 1, output, after=900)
     run.wait(1)
     assert run.start_count("worker 1") == starts
     for text in "because offbeat has refused what its script does", "change this":
         assert (text in run.messages()) == (starts == 1)
+
+
+@pytest.mark.parametrize(("output", "starts"), [(DISK, 3), (NO_HOST, 4)], ids=["any error", "its host is away"])
+def test_a_command_that_fails_before_it_joins_is_given_up_however_slowly_it_starts(output, starts: int) -> None:
+    run = FakeRun()
+    run(Listening("server 0"))
+    for _ in range(3):
+        run.exit("worker 1", 1, output, after=400)
+        run.wait(11)
+    assert run.start_count("worker 1") == starts
+
+
+def test_under_the_flag_for_trainers_the_hint_says_that_none_has_begun() -> None:
+    run = FakeRun(workers=1, is_trainer=True)
+    run(Listening("server 0"))
+    run.wait(50)
+    run.exit("worker 0")
+    expect_end(run, RunOutcome.OVER)
+    for text in run.messages(), run.machine.why:
+        assert "No Trainer of transformers has begun to train" in text
+        assert "by the flag" not in text
 
 
 def test_a_program_error_before_the_first_step_gets_two_attempts() -> None:
@@ -306,7 +326,7 @@ def test_a_program_error_after_a_step_counts_as_a_crash() -> None:
 
 
 def test_another_early_error_gets_three_attempts() -> None:
-    """Errors that differ only in numbers and addresses are the same. A later error may be the machine's fault."""
+    """Its text does not matter. A later error of a worker that has joined may be the machine's fault."""
     run = FakeRun.with_joined_workers()
     for n in range(3):
         run.exit("worker 1", 1, (*DISK[:-1], f"RuntimeError: disk {n} at 0x7f3{n}"), after=5)
@@ -316,13 +336,14 @@ def test_another_early_error_gets_three_attempts() -> None:
     for _ in range(4):
         later.exit("worker 1", 1, DISK, after=400)
         later.wait(11)
+        later.join(1)
     assert later.start_count("worker 1") == 5
 
 
-def test_errors_of_different_kinds_are_not_the_same() -> None:
+def test_errors_with_different_statuses_are_not_the_same() -> None:
     run = FakeRun.with_joined_workers()
-    for name in ("Runtime", "OS", "Memory", "Runtime"):
-        run.exit("worker 1", 1, (f"{name}Error: no",), after=1)
+    for code in (1, 2, 3, 1):
+        run.exit("worker 1", code, DISK, after=1)
         run.wait(11)
     assert run.start_count("worker 1") == 5
 

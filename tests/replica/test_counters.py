@@ -369,3 +369,11 @@ def test_drawn_data_with_other_signs_or_in_another_order_are_refused(clock, chan
     second.steps(5, data=[1000 * table, table * (1 + 1e-5 * torch.randn(rows, 3))])
     with pytest.raises(ValueError, match="the data differ"):
         second.steps(5, data=[1000 * table, change(table)])
+
+
+def test_the_start_is_saved_if_another_worker_steps_first_in_a_loop_without_passes(clock):
+    run = clock.serve(RunConfig(METHODS["server"], workers=2, every=1e6))
+    main, other = (join(run, worker, METHODS["server"]) for worker in range(2))
+    step(other)
+    step(main)
+    assert run.wait_until(lambda: list(run.folder.glob("snapshots/*.snapshot")), "the first snapshot")

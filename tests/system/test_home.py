@@ -6,6 +6,7 @@ A test that fails names the seeds of its schedules. ``python -m tests.system.hom
 import pytest
 
 from tests.support.cases import matrix_except_every
+from tests.system.home.regressions import REGRESSIONS
 from tests.system.home.schedule import Schedule, play, playing
 from tests.system.home.script import Traits
 
@@ -40,24 +41,10 @@ MEETINGS = {
     "the host goes back from the last epoch": Schedule(
         Traits(6, 20, every=True), ((100, "host crash", 0),), (0.3, 0.3), method="gradients", snapshots=600
     ),
+    "a save takes as long as two intervals": Schedule(Traits(1, 120, every=True, saving=60)),
+    "a guest is paused while it waits for a save": Schedule(Traits(every=True, saving=100), ((46, "pause", 1),)),
+    "the main worker dies in a long save": Schedule(Traits(every=True, saving=100), ((44, "restart", 0),)),
     "a spare takes over": Schedule(Traits(6, 20), ((0, "stand by", 1), (100, "takeover", 1)), (0.3, 0.9), seed=1),
-}
-RARE = {
-    "the main worker's own checkpoint is ahead of the run": 352,
-    "a reserve arrives after a loader's last draw": 436,
-    "the main worker's connection breaks while it waits for the others": 604,
-    "others have reserved most of the pass": 782,
-    "a reserve is spread over a pass that the run repeats": 2446,
-    "the host crashes in the step before a file is due": 2523,
-    "the main worker is stopped in the run's last step": 2652,
-    "a guest has a copy from before the host went back": 2782,
-    "the main worker comes back to its checkpoint at the end of the next epoch": 2802,
-    "a guest's first reserve makes the main worker's position leap": 1045,
-    "a guest is epochs ahead of a resumed run": 1431,
-    "only a reader of a note outlives the host": 1762,
-    "the run has gone on since the main worker's checkpoint": 1873,
-    "a worker that cannot reconnect leaves with a note to send": 2411,
-    "a guest still waits in reduce when the host has gone back by a pass": 2241,
 }
 
 
@@ -76,9 +63,9 @@ def test_drawn_schedules_of_peers_are_as_alone(seed):
     assert not play(Schedule.drawn_for_peers(seed))
 
 
-@pytest.mark.parametrize("name", RARE)
-def test_a_rare_draw_is_as_alone(name):
-    assert not play(Schedule.drawn(RARE[name]))
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_a_schedule_that_has_found_a_fault_is_as_alone(name):
+    assert not play(REGRESSIONS[name])
 
 
 def test_a_schedule_is_repeated_bit_for_bit():

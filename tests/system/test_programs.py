@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import signal
 
 import pytest
@@ -103,12 +102,7 @@ def test_the_command_of_trl_runs_unchanged(processes: Processes) -> None:
     from safetensors.torch import load_file
 
     assert len(ob.Trace.read(folder / "run/trace.jsonl")) == 80
-    # nothing holds the other worker back, so it may be far ahead while the main one saves or lacks a core
-    saved = {int(path.name.removeprefix("checkpoint-")) for path in folder.glob("out/checkpoint-*")}
-    said = " ".join(re.findall(r"missed the checkpoints of ([^:]*):", (folder / "run/logs/launch.log").read_text()))
-    missed = set(map(int, re.findall(r"\d+", said)))
-    assert saved & {30, 60, 80} == {30, 60} - missed | {80}
-    assert len(saved - {30, 60, 80}) <= len(missed)
+    assert {path.name for path in folder.glob("out/checkpoint-*")} == {f"checkpoint-{step}" for step in (30, 60, 80)}
     adapter, result = load_file(folder / "out/adapter_model.safetensors"), torch.load(folder / "run/model.pt")
     assert all(torch.equal(x, result[name.replace(".weight", ".default.weight")]) for name, x in adapter.items())
     assert all(x.any() for x in adapter.values())

@@ -154,6 +154,9 @@ class FreeMembership(Membership[P]):
 class RoundMembership(Membership[P]):
     """For peers that proceed in rounds. The members of a round are fixed as soon as a peer asks for them."""
 
+    PAST_VIEWS = 16
+    """How many changes are kept from before the slowest peer's round. An average may still be about such a round."""
+
     def __init__(self, boundary: Callable[[int], int] = lambda step: step) -> None:
         """``boundary(step)`` is the first round from ``step`` on with which a newcomer can begin."""
         super().__init__()
@@ -209,6 +212,9 @@ class RoundMembership(Membership[P]):
         current = next((members for begin, members in reversed(self._views) if begin <= start), self._views[0][1])
         later = [(begin, changed(members)) for begin, members in self._views if begin > start]
         self._views = [*earlier, (start, changed(current)), *later]
+        slowest = min((peer.step for peer in self.participants.values()), default=start)
+        past = sum(begin < slowest for begin, _ in self._views)
+        del self._views[: max(0, past - self.PAST_VIEWS)]
 
 
 def membership(method: Method) -> Membership[P]:

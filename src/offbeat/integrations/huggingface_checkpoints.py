@@ -55,7 +55,8 @@ WriteProgress = Callable[[Note[TrainerProgress], TrainerProgress], object]
 
 def start_at(checkpoint: Path, steps_per_epoch: int, ignores_data: bool) -> TrainerStart:
     """The start of a run that continues from a checkpoint."""
-    step, digest = saved_step(checkpoint) or 0, digest_of(checkpoint)
+    step = saved_step(checkpoint) or 0
+    digest = digest_of(checkpoint)
     if ignores_data or not (checkpoint / DATA_STATE).exists():
         return TrainerStart(step, step // steps_per_epoch, step, None, digest)
     data = json.loads((checkpoint / DATA_STATE).read_bytes())
@@ -72,7 +73,8 @@ class RunCheckpoints:
     """The checkpoints in the output ``folder`` of a worker that has joined a launched run."""
 
     def __init__(self, harness: Harness, folder: Path) -> None:
-        self.harness, self.folder = harness, folder
+        self.harness = harness
+        self.folder = folder
         is_main = harness.replica.main
         notes = harness.notes
         known = notes.read(TRAINER_FOLDERS) if is_main else None
@@ -213,7 +215,9 @@ class EvaluatedCopies:
     """
 
     def __init__(self, folder: Path, identity: str, harness: Harness) -> None:
-        self.folder, self.prefix, self.harness = folder, f"evaluated-{identity}-", harness
+        self.folder = folder
+        self.prefix = f"evaluated-{identity}-"
+        self.harness = harness
 
     def _files(self) -> dict[int, Path]:
         numbers = {path.stem.removeprefix(self.prefix): path for path in self.folder.glob(f"{self.prefix}*.pt")}
@@ -250,7 +254,8 @@ class EvaluatedCopies:
 
     def prune(self, progress: TrainerProgress | None) -> None:
         """Delete the copies that cannot be the best after this ``progress``, and those of other runs. None: all."""
-        files, kept = self._files(), list[int | None]()
+        files = self._files()
+        kept = list[int | None]()
         if progress is not None:
             kept = [
                 self.nearest(progress.best.step),
@@ -317,6 +322,7 @@ def _is_same(path: Path, other: str) -> bool:
 def _best(metric: float | None, step: int | None, path: str | None) -> Best:
     best = Best(None if metric is None else float(metric), step)
     if path is not None:
-        best.path, best.digest = path, digest_of(Path(path))
+        best.path = path
+        best.digest = digest_of(Path(path))
         best.place = f"{Path(path).resolve()} on {socket.gethostname()}"
     return best

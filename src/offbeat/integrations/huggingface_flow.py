@@ -73,14 +73,16 @@ class RunFlow:
         checkpoints: Callable[[], RunCheckpoints | None],
         after_step: Callable[[], None],
     ) -> None:
-        self.trainer, self.after_step = trainer, after_step
+        self.trainer = trainer
+        self.after_step = after_step
         self._harness = harness  # which exists only once the trainer has joined
         self._checkpoints = checkpoints
         self.fillers = 0
         """How many minibatches of the present step only fill it up, and are still to be hidden from the callbacks."""
         self.is_rest_of_stream = False
         """Whether its minibatches are too few for a step. The trainer begins one all the same."""
-        self._begun = self._ended = 0  # the last steps of which the callbacks were told so
+        self._begun = 0  # the last steps of which the callbacks were told so
+        self._ended = 0
         self._due: dict[str, list[int]] = {name: [] for name in ACTIONS}  # the steps that have asked for each
         self._logged: list[int] = []  # see `take_logged`
 
@@ -122,7 +124,8 @@ class RunFlow:
         return tell("on_step_begin", control) if self.is_rest_of_stream else self._tell_begin(step, control, tell)
 
     def end_step(self, control: Any, tell: Tell) -> Any:
-        step, last = self.harness.position, self.trainer.state.max_steps
+        step = self.harness.position
+        last = self.trainer.state.max_steps
         self.after_step()
         if step >= last and self.steps.has_more():  # one that another worker has returned
             step = last - 1
@@ -145,9 +148,11 @@ class RunFlow:
 
     def _go_to(self, step: int, control: Any, tell: Tell, lacking: int = 0) -> Any:
         """End all steps up to ``step``. That one has ``lacking`` fewer minibatches than a full step."""
-        trainer, state = self.trainer, self.trainer.state
+        trainer = self.trainer
+        state = self.trainer.state
         control.should_training_stop |= step >= state.max_steps
-        counted, step = state.global_step, max(step, self._ended)
+        counted = state.global_step
+        step = max(step, self._ended)
         # both are shifted, so that the trainer's means count the steps of this worker; `RunLogs` adds the others'
         trainer._globalstep_last_logged += step - counted
         if hasattr(trainer, "_initial_global_step"):
@@ -170,7 +175,8 @@ class RunFlow:
     def _tell_begin(self, number: int, control: Any, tell: Tell) -> Any:
         if number <= self._begun:
             return control
-        self._begun, self.trainer.state.global_step = number, number - 1
+        self._begun = number
+        self.trainer.state.global_step = number - 1
         state = self.trainer.state
         if self.trainer.args.save_strategy == "steps":
             is_multiple = state.save_steps > 0 and number % state.save_steps == 0
@@ -186,9 +192,11 @@ class RunFlow:
 
     def _show(self, step: int, lacking: int) -> None:
         """Put the trainer's state at the end of a ``step``."""
-        state, steps = self.trainer.state, self.steps
+        state = self.trainer.state
+        steps = self.steps
         minibatches = (step - steps.first) * self.trainer.args.gradient_accumulation_steps - lacking
-        state.global_step, state.epoch = step, max(0.0, steps.epoch + min(1.0, minibatches / self.epoch_length))
+        state.global_step = step
+        state.epoch = max(0.0, steps.epoch + min(1.0, minibatches / self.epoch_length))
 
     def _report_past(self, past: range) -> None:
         if names := ", ".join(self._own_callbacks()):
@@ -232,8 +240,11 @@ class RunFlow:
         They are the steps that have asked it to save, or else to evaluate or log. These may have gone to other workers,
         so checkpoints and logs have the numbers that they have alone. But a model never gets a number that is long past.
         """
-        trainer, due, self._due = self.trainer, self._due, {name: [] for name in ACTIONS}
-        state, name = trainer.state, next((name for name in ACTIONS if getattr(trainer.control, name)), "should_log")
+        trainer = self.trainer
+        due = self._due
+        self._due = {name: [] for name in ACTIONS}
+        state = trainer.state
+        name = next((name for name in ACTIONS if getattr(trainer.control, name)), "should_log")
         logged = due["should_log"] if trainer.control.should_log else []
         self._logged = [number for number in logged if self.harness.is_near(number, state.logging_steps, step)]
         steps = due[name] if getattr(trainer.control, name) and due[name] else [state.global_step]
@@ -252,13 +263,15 @@ class RunFlow:
 
     def take_logged(self) -> list[int]:
         """The steps of the last `take_due` that have asked for a log. They share the mean loss since the last one."""
-        logged, self._logged = self._logged, []
+        logged = self._logged
+        self._logged = []
         return logged
 
     @contextlib.contextmanager
     def at(self, step: int) -> Iterator[None]:
         """A context in which the trainer is at ``step``."""
-        trainer, shift = self.trainer, step - self.trainer.state.global_step
+        trainer = self.trainer
+        shift = step - self.trainer.state.global_step
         trainer.state.global_step += shift
         trainer._globalstep_last_logged += shift
         try:

@@ -22,6 +22,7 @@ from .._base.log import LAUNCH, printable
 from .._base.stopping import Request, stop_signals
 from .._base.token import read_token
 from ..runtime.shutdown import GRACE
+from .echoes import Echoes
 from .events import (
     Dismissed,
     Effect,
@@ -75,8 +76,8 @@ class LocalRun:
     log: logging.Logger = LAUNCH
     on_status: Callable[[dict[str, Any]], None] = lambda status: None
     """Called with the status of the first server, about once a second."""
-    on_line: Callable[[int, str], None] = lambda worker, text: None
-    """Called with the number of a worker and each line that it has printed."""
+    on_line: Callable[[int, str], bool | None] = lambda worker, text: None
+    """Called with the number of a worker and each line that it has printed. Returns whether it shows that."""
     each_worker: Sequence[dict[str, str]] = ()
     """Further variables for each worker, in the order of their numbers."""
     invited: Callable[[], str] | None = None
@@ -87,6 +88,7 @@ class LocalRun:
     """The number of the first worker."""
     is_trainer: bool = False
     """Whether the workers run under ``--trainer``."""
+    _echoes: Echoes = field(default_factory=Echoes, init=False)
     _announced: set[str] | None = field(default=None, init=False)  # the names of the notices in the last status
 
     def run(self) -> Supervisor:
@@ -101,7 +103,7 @@ class LocalRun:
         self._log_file = LogFile(logs / "launch.log")
         self._token = read_token() or secrets.token_urlsafe(32)
         self._addresses: dict[str, str] = {}
-        supervisor = self._supervisor = Supervisor(
+        supervisor = Supervisor(
             self.shards,
             self.workers,
             self.restarts,
@@ -111,6 +113,7 @@ class LocalRun:
             self.guest is not None,
             self.is_trainer,
         )
+        self._supervisor = supervisor
         self._processes = {name: Process(Path(record.log)) for name, record in supervisor.processes.items()}
         self._servers = [server.name for server in supervisor.servers]
         if self.guest is not None:
@@ -168,7 +171,7 @@ class LocalRun:
             if name not in self._servers:
                 with contextlib.suppress(OSError):  # the terminal is closed
                     if not self._supervisor.is_cut_off(name):
-                        self.on_line(int(name.split()[1]), _as_displayed(text))
+                        self._show_line(int(name.split()[1]), _as_displayed(text))
                 continue
             try:
                 content = json.loads(text)
@@ -184,7 +187,8 @@ class LocalRun:
                 yield ServerStatus.of(content)
                 if self.guest is not None:
                     self.guest.request.has_ended = self._supervisor.have_scripts_ended
-                self._carry_out([Notify(text) for text in self._new_notices(content)])
+                for notice in self._new_notices(content):
+                    self._show_notice(notice)
                 with contextlib.suppress(OSError):  # the terminal is closed
                     self.on_status(content | {"workers": [numbers(worker) for worker in content["workers"]]})
             if "address" in content:
@@ -196,7 +200,8 @@ class LocalRun:
     def _new_notices(self, status: dict[str, Any]) -> list[str]:
         """The host's notices that are yet to be shown. A guest skips those before it came."""
         notices = [*status.get("notices", ()), *((text, 0.0, text) for text in status.get("refusals", ()))]
-        known, self._announced = self._announced, {name for name, _, _ in notices}
+        known = self._announced
+        self._announced = {name for name, _, _ in notices}
         if known is None:
             known = set() if self.guest is None else self._announced
         texts = []
@@ -206,11 +211,24 @@ class LocalRun:
                 texts.append(moment + text)
         return texts
 
+    def _show_line(self, worker: int, line: str) -> None:
+        if not self._echoes.take(line, of="host") and self.on_line(worker, line):
+            self._echoes.note_shown(line, "worker")
+
+    def _show_notice(self, text: str) -> None:
+        self._record(text)
+        if not self._echoes.take(text, of="worker"):
+            self._echoes.note_shown(text, "host")
+            self.log.warning(text)
+
+    def _record(self, text: str) -> None:
+        line = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {printable(text)}\n"
+        self._log_file.add(line.encode(errors="backslashreplace"))
+
     def _carry_out(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Notify):
-                line = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {printable(effect.text)}\n"
-                self._log_file.add(line.encode(errors="backslashreplace"))
+                self._record(effect.text)
                 self.log.warning(effect.text)
                 continue
             process = self._processes[effect.name]
@@ -238,7 +256,8 @@ class LocalRun:
             return
         servers = ",".join(self._addresses[server] for server in self._servers)
         environment |= {"OFFBEAT_SERVER": servers, "OFFBEAT_WORKER": number, "OFFBEAT_GRACE": f"{self.grace:g}"}
-        environment["OFFBEAT_LOCAL_WORKER"] = local = str(int(number) - self.first_worker)
+        local = str(int(number) - self.first_worker)
+        environment["OFFBEAT_LOCAL_WORKER"] = local
         environment["OFFBEAT_WORKER_FOLDER"] = str((self.folder / "workers" / local).resolve())
         environment |= self.each_worker[int(number) - self.first_worker] if self.each_worker else {}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # so that the log has each line as soon as it is printed

@@ -105,7 +105,9 @@ class Supervisor:
         self.servers = [record("server", k) for k in range(servers)]
         self.workers = [record("worker", first_worker + i) for i in range(workers)]
         self.processes = {p.name: p for p in (*self.servers, *self.workers)}
-        self.restarts, self.grace, self.is_guest = restarts, grace, is_guest
+        self.restarts = restarts
+        self.grace = grace
+        self.is_guest = is_guest
         self._hint = NO_TRAINER if is_trainer else HOW_TO_JOIN
         self._never_joined = f"the scripts have ended without joining the run. {self._hint}"
         self.phase = Phase.STARTING
@@ -180,14 +182,20 @@ class Supervisor:
 
     def _on_exited(self, event: Exited, now: float) -> None:
         p = self.processes[event.name]
-        p.code, p.lines, p.ended, p.deadline = event.code, event.lines, now, math.inf
+        p.code = event.code
+        p.lines = event.lines
+        p.ended = now
+        p.deadline = math.inf
         p.words = event.words
         was_listening = p.listening
         p.listening = False
         p.state = ProcessState.ENDED
         if p.returns and self.phase is Phase.RUNNING:
-            p.state, p.restart_at = ProcessState.WAITING, now
-            p.returns = p.terminated = p.killed = False
+            p.state = ProcessState.WAITING
+            p.restart_at = now
+            p.returns = False
+            p.terminated = False
+            p.killed = False
         elif p.terminated or p.killed:
             has_failed = p.code != 0 if p.is_server else p.code > 0
             is_expected = p.killed or self.is_cut_off(p.name)
@@ -255,7 +263,8 @@ class Supervisor:
             return
         if self.phase is not Phase.KILLING:
             self._report(f"{signal_name(number)} once more: everything is killed")
-        self.phase, self.ending = Phase.KILLING, RunOutcome.STOPPED
+        self.phase = Phase.KILLING
+        self.ending = RunOutcome.STOPPED
         for p in self.processes.values():
             if p.state is ProcessState.RUNNING:
                 self._kill(p, now)
@@ -291,7 +300,8 @@ class Supervisor:
 
     def _look_after_main(self, now: float) -> None:
         """Start worker 0 if the run waits for it, or stop a run that cannot begin without it."""
-        main, end = self.workers[0], self._status.end
+        main = self.workers[0]
+        end = self._status.end
         if main.state in (ProcessState.RUNNING, ProcessState.DEAD) or self._status.made <= main.ended:
             return
         has_ended = main.state is ProcessState.ENDED
@@ -381,7 +391,8 @@ class Supervisor:
     @property
     def _is_interrupted(self) -> bool:
         """Whether the run has work left, and the last of its scripts has not ended by itself."""
-        status, own = self._status, {worker.number: worker for worker in self.workers}
+        status = self._status
+        own = {worker.number: worker for worker in self.workers}
         if status.is_done or status.last_left in status.finished | status.ended_guests:
             return False
         last = status.last_left
@@ -394,7 +405,8 @@ class Supervisor:
 
         Its process may have ended later, but has delivered no gradient to the restarted server.
         """
-        n, status = worker.number, self._status
+        n = worker.number
+        status = self._status
         idle = status.steps.get(n, 0) == self._resumed_steps.get(n, 0)
         return (
             worker.has_ended_itself and worker.started < self.servers[0].started and idle and n not in status.finished
@@ -422,7 +434,9 @@ class Supervisor:
         """Terminate the workers; the servers follow when these have ended."""
         if self.phase is Phase.KILLING:
             return
-        self.phase, self.ending, self.why = Phase.STOPPING, ending, why
+        self.phase = Phase.STOPPING
+        self.ending = ending
+        self.why = why
         for p in self.processes.values():
             if p.state is ProcessState.DEAD:
                 self._report(f"{p.name} {p.outcome}, and is not started again:{p.output}")
@@ -443,7 +457,8 @@ class Supervisor:
         elif why := self._hopeless(p):
             self._give_up(p, now, why)
         else:
-            p.restart_at, p.state = p.ended + p.back_off(), ProcessState.WAITING
+            p.restart_at = p.ended + p.back_off()
+            p.state = ProcessState.WAITING
             self._report(f"{p.name} {p.outcome}: starting it again in {p.pause:g} s (see {p.log})")
 
     def _hopeless(self, p: ProcessRecord) -> str:
@@ -493,24 +508,32 @@ class Supervisor:
     # effects
 
     def _start(self, p: ProcessRecord, now: float) -> None:
-        p.state, p.started, p.joined, p.stepped = ProcessState.RUNNING, now, False, False
+        p.state = ProcessState.RUNNING
+        p.started = now
+        p.joined = False
+        p.stepped = False
         p.was_stopped = False
-        p.joins, p.steps = self._status.joins.get(p.number, 0), self._status.steps.get(p.number, 0)
+        p.joins = self._status.joins.get(p.number, 0)
+        p.steps = self._status.steps.get(p.number, 0)
         self._effects.append(Start(p.name))
 
     def _terminate(self, p: ProcessRecord, now: float, grace: float) -> None:
         """Ask the process to stop, once, and kill it if it has not ended after ``grace`` seconds."""
         if p.state is ProcessState.RUNNING and not p.terminated:
-            p.terminated, p.grace, p.deadline = True, grace, now + grace
+            p.terminated = True
+            p.grace = grace
+            p.deadline = now + grace
             self._effects.append(Terminate(p.name))
 
     def _kill(self, p: ProcessRecord, now: float) -> None:
-        p.killed, p.deadline = True, now + self.grace
+        p.killed = True
+        p.deadline = now + self.grace
         self._effects.append(Kill(p.name))
 
     def _report(self, text: str) -> None:
         self._effects.append(Notify(text))
 
     def _take_effects(self) -> list[Effect]:
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects

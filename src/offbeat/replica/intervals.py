@@ -17,7 +17,8 @@ class Intervals:
     """The intervals of one replica."""
 
     def __init__(self, passes: Passes, kept: KeptObjects) -> None:
-        self.passes, self.kept = passes, kept
+        self.passes = passes
+        self.kept = kept
         self._reached: dict[int, int] = {}  # by interval: the run's step at the last call that was due
         self._listed: int | None = None  # the run's step at the last call of `new_steps`
         self._is_early = False  # whether the script asks before its step
@@ -37,7 +38,8 @@ class Intervals:
         """See `Replica.every`."""
         if type(interval) is not int or interval < 1:
             raise ValueError(f"every: steps = {interval!r}: it must be an integer of at least 1")
-        passes, step = self.passes, self.passes.global_step
+        passes = self.passes
+        step = self.passes.global_step
         passes.expect_intervals()
         passes.keep_last(passes.worker.book.current_pass)
         passes.attendance.expect_interval(interval)

@@ -59,7 +59,8 @@ class KeptObjects:
         if saved := self.passes.notes.read(note):
             state = _placed_like(_state_in(text := saved), _state_of(kept))
             kept.load_state_dict(state) if hasattr(kept, "load_state_dict") else kept.update(state)
-        self._objects[note], self._texts[note] = kept, text
+        self._objects[note] = kept
+        self._texts[note] = text
 
     def hurry(self) -> None:
         """Let the next step `save`."""
@@ -106,7 +107,8 @@ def _text_of(kept: Any, known: str = "") -> str:
 
     ``known`` is a text that has been read before.
     """
-    state, file = _state_of(kept), io.BytesIO()
+    state = _state_of(kept)
+    file = io.BytesIO()
     try:
         torch.save(tree_map(_plain, state), file)
         text = base64.b64encode(file.getvalue()).decode()

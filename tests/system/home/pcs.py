@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+from offbeat._base.last_words import LastWords
 from offbeat.launcher import events as e
 from offbeat.launcher.supervisor import RunOutcome, Supervisor
 from offbeat.runtime.host.snapshot import list_snapshots
@@ -85,6 +86,10 @@ class PC:
         return bool(list_snapshots(self.folder / "run" / "snapshots"))
 
 
+def words_of(process: Process) -> LastWords:
+    return LastWords.of(process.result) if isinstance(process.result, Exception) else LastWords()
+
+
 def status_of(process: Process) -> int:
     if process.was_killed:
         return -9
@@ -146,7 +151,9 @@ class Launcher:
                 self.server.kill()
 
     def _watch(self, name: str, process: Process) -> Process:
-        process.on_end = lambda: self.tell(e.Exited(name, status_of(process), (repr(process.result),)))
+        process.on_end = lambda: self.tell(
+            e.Exited(name, status_of(process), (repr(process.result),), words_of(process))
+        )
         return process
 
     def _serve(self, reopens: bool, process: Process) -> int:

@@ -69,6 +69,7 @@ class Schedule:
         has_files = traits.checkpoints and traits.epochs > 1
         begun, leftovers = has_files * rng.choice([0, 0, 1]), has_files and rng.random() < 0.4
         others = rng.choice([0.0, 10.0]), begun, leftovers, rng.random() < 0.1, rng.choice([5.0, 10.0, 600.0])
+        traits = replace(traits, saving=rng.choice([0, 0, 60]))
         return cls(traits, tuple(events), paces, joins, method, *others, seed)
 
     @classmethod

@@ -36,6 +36,7 @@ class Traits:
     checkpoints: bool = False  # whether it saves one after each epoch, and continues from the one that it finds
     dtype: torch.dtype = torch.float32
     momentum: float = 0.0
+    saving: int = 0  # a file of `every` takes as long as so many steps
 
     @classmethod
     def drawn(cls, rng: Random) -> Traits:
@@ -166,6 +167,8 @@ class Script:
             total += self._step(epoch, minibatches)
             for step in self.replica.every(INTERVAL) if self.traits.every else ():
                 self._save(f"step {step}", step, self.replica.model_state())
+                for _ in range(self.traits.saving):
+                    self.machine.compute()
         if self.traits.reduce:
             self.diary.sums.append((self.replica.id, epoch, self.replica.reduce(total)))
 

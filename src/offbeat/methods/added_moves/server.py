@@ -148,7 +148,8 @@ class Hub(NamedTuple):
 
     def served(self, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, Member]:
         """The states after a worker's message. Raises `Malformed`."""
-        report, version = msg.report, self.timetable.version
+        report = msg.report
+        version = self.timetable.version
         if report.is_back:
             return self, own._replace(round=version, release=version, is_hurried=True, is_leaving=False)
         arrival = self.arrival(own, report)
@@ -203,16 +204,22 @@ class Hub(NamedTuple):
         A move that ``is_late`` started from other parameters than the rest of this round, so it says nothing about
         oscillation. Nor does one without steps or edits: it has what compression has held back of earlier ones.
         """
-        steps, sketch, present = move.report.steps, move.sketch / own.orders.rate, len(self.timetable.rows)
-        length, usual = float(sketch.norm()), own.length * max(1.0, steps / max(1, own.steps))
+        steps = move.report.steps
+        sketch = move.sketch / own.orders.rate
+        present = len(self.timetable.rows)
+        length = float(sketch.norm())
+        usual = own.length * max(1.0, steps / max(1, own.steps))
         is_jump = steps > 0 and 0 < JUMP * usual < length
         is_edit = own.has_edited and is_jump if steps else move.report.edits > 0  # a warm-up makes moves jump too
         if is_edit:  # others that have made it may have left since
-            weight, momentum = 1 / max(present, own.orders.size), 0.0
+            weight = 1 / max(present, own.orders.size)
+            momentum = 0.0
         elif not own.weight:
-            weight, momentum = 1 / present, 0.0
+            weight = 1 / present
+            momentum = 0.0
         else:
-            weight, momentum = own.weight, 0.0 if is_jump and own.momentum > SAFE_MOMENTUM else own.momentum
+            weight = own.weight
+            momentum = 0.0 if is_jump and own.momentum > SAFE_MOMENTUM else own.momentum
         s = self.coasting() if steps else self
         s = s._replace(descent=s.descent.added(move.dense, weight, momentum))
         if not steps:
@@ -237,7 +244,8 @@ class Hub(NamedTuple):
 
     def at(self, seconds: float) -> Hub:
         """The server at a later time. Engines may call late, so a round ends when it was due."""
-        s, now = self, max(self.timetable.now, seconds)
+        s = self
+        now = max(self.timetable.now, seconds)
         if s.timetable.due <= now:
             s = s._replace(timetable=replace(s.timetable, now=s.timetable.due)).ended()
         return s if s.timetable.now == now else s._replace(timetable=replace(s.timetable, now=now))
@@ -252,7 +260,8 @@ class Hub(NamedTuple):
         s = s._replace(timetable=s.timetable.next_round(s.situation), changes=Changes.none(s.x), is_coasting=False)
         codec = s.last_codec if s.relays else s.timetable.round.codec
         if s._must_flush():
-            s, codec = s._replace(flushes=False, flushed=s.timetable.now), DENSE
+            s = s._replace(flushes=False, flushed=s.timetable.now)
+            codec = DENSE
         descent, packed = s.descent.published(codec)
         if s.was_own:  # a lone worker keeps what the codec has dropped
             descent = descent.without_debt()
@@ -266,7 +275,8 @@ class Hub(NamedTuple):
 
     def reply(self, own: Member) -> tuple[Member, Update]:
         """The reply to a worker's last message, with its next orders."""
-        timetable, held = self.timetable, own.orders.version
+        timetable = self.timetable
+        held = own.orders.version
         needs_flush = not self.was_own and (own.has_base or self.log.is_lossy)
         is_own = self.was_own and held == own.round == timetable.version - 1
         orders = self._orders(timetable.rows[own.place], needs_flush)._replace(is_own=is_own)
@@ -287,7 +297,8 @@ class Hub(NamedTuple):
 
     def _orders(self, row: Row, needs_flush: bool) -> Orders:
         """The orders for a worker with this ``row``. One that is not in the plan takes a single step, to time it."""
-        timetable, gain = self.timetable, self.gain
+        timetable = self.timetable
+        gain = self.gain
         return Orders(
             version=timetable.version,
             position=self.situation.position,

@@ -129,7 +129,8 @@ class Arrival(NamedTuple):
 
 def _with_contention(row: Row, report: Report) -> Pace:
     """The pace in a ``row`` that counts the steps of ``report``. Those since the last reply were undisturbed."""
-    pace, fresh = row.pace, min(report.fresh_steps, report.steps)
+    pace = row.pace
+    fresh = min(report.fresh_steps, report.steps)
     if fresh and row.timed > report.steps:  # the first message has the first step
         pace = pace._replace(undisturbed=smoothed(pace.undisturbed, report.fresh_seconds / report.fresh_steps))
     processing = pace.processing(row.costs.worker, row.costs.host)
@@ -218,7 +219,8 @@ class Timetable:
         Two workers take part at once, and so does the first one on another machine, whose messages time the link. Any
         further one on another machine stands by until a plan calls it.
         """
-        place, row = next(k for k in count() if k not in self.rows), Row(Pace(is_near=is_near))
+        place = next(k for k in count() if k not in self.rows)
+        row = Row(Pace(is_near=is_near))
         active = [each.pace for each in self.rows.values() if not each.stands_by]
         is_full = len(active) > 1 and not all(pace.is_near for pace in active)
         new = self._with_row(place, row.benched(self.now) if is_full and not (is_near or self.fixed.use_all) else row)
@@ -260,13 +262,16 @@ class Timetable:
 
         A sender that has missed the end of its own round continues at once, if a step fits into the rest of this one.
         """
-        now, row, report = self.now, self.rows[place], message.report
+        now = self.now
+        row = self.rows[place]
+        report = message.report
         if report.steps:  # a worker's first step compiles and allocates, so the next ones replace it
             step = smoothed(row.pace.step if row.timed > 1 else 0.0, report.computed / report.steps)
             row = row._replace(pace=row.pace._replace(step=step), round=self.version, timed=row.timed + report.steps)
             pace = _with_contention(row, report)._replace(exchange=self._exchange_after(row, message))
             row = row._replace(pace=pace, costs=NO_COSTS, insists=report.insists)
-        rest, step = self.began + self.round.seconds - now - row.exchange, row.pace.step
+        rest = self.began + self.round.seconds - now - row.exchange
+        step = row.pace.step
         waits = not (row.is_planned and message.is_late and not report.is_hurried and rest >= step)
         if not waits:
             row = row.started(math.floor(rest / step), now, self.round.seconds / 4)
@@ -284,9 +289,12 @@ class Timetable:
 
     def _exchange_after(self, row: Row, message: Arrival) -> ExchangeTimes:
         """The usual exchange of the worker with this ``row``, after a ``message`` with steps."""
-        usual, costs, report = row.pace.exchange, row.costs, message.report
+        usual = row.pace.exchange
+        costs = row.costs
+        report = message.report
         codec = self.round.codec if message.codec is None else message.codec
-        both_ways, sent = 2 * self.prices[codec].bytes, max(costs.bytes, 1.0)
+        both_ways = 2 * self.prices[codec].bytes
+        sent = max(costs.bytes, 1.0)
         has_idled = row.stands_by or costs.was_held
         if message.codec is not None and not has_idled:
             # a worker that has missed rounds gets all their updates, which it would not if the rounds waited for it
@@ -311,10 +319,12 @@ class Timetable:
 
     def next_round(self, situation: Situation) -> Timetable:
         """The timetable with its next round, which begins now."""
-        new, now = self.decide(situation), self.now
+        new = self.decide(situation)
+        now = self.now
         standby = tuple(place for place, row in self.rows.items() if row.stands_by)
         paces = {} if new.standby == standby else self._paces(new, situation)
-        rows, fastest = {}, min((self.rows[place].pace.step for place in new.turns), default=0.0)
+        rows = {}
+        fastest = min((self.rows[place].pace.step for place in new.turns), default=0.0)
         for place, old in self.rows.items():
             row = old._replace(is_waiting=False, is_planned=place in new.turns, pace=paces.get(place, old.pace))
             if (turn := new.turns.get(place)) is not None:
@@ -357,7 +367,8 @@ class Timetable:
         return RoundPlan(*plan.choice, plan.seconds, plan.size, plan.speedup, *times, gain, turns, standby)
 
     def _gain(self, plan: Plan, situation: Situation) -> Gain:
-        feedback, works = situation.feedback, [turn.work for turn in plan.turns]
+        feedback = situation.feedback
+        works = [turn.work for turn in plan.turns]
         gain = feedback.gain(plan.size, whole_workers(works), situation.keeps_momentum, plan.late)
         middle = Steps(self.earlier + situation.position + sum(works) / 2)
         whole = Steps(self.earlier + self.total) if self.total else NO_STEPS
@@ -384,7 +395,8 @@ class Timetable:
 
     def _fleet(self, situation: Situation) -> Fleet:
         rows = {place: self.rows[place] for place in self.expected()}
-        candidates, fastest = {}, min((row.pace.step for row in rows.values()), default=0.0)
+        candidates = {}
+        fastest = min((row.pace.step for row in rows.values()), default=0.0)
         for place, row in rows.items():
             is_needed = self.fixed.use_all or row.pace.is_near or row.insists
             behind = self.version + 1 - row.round if row.stands_by else 0

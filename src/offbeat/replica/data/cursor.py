@@ -75,11 +75,14 @@ class Cursor:
 
     def skip_to(self, position: int) -> None:
         """Count the steps up to ``position``, which other workers have taken."""
-        self.position = self.stepped = max(self.position, position)
+        self.position = max(self.position, position)
+        self.stepped = self.position
 
     def resume(self, key: Key, first: int, step: int, start: int) -> None:
         """Continue at the ``step`` of a checkpoint, in a pass that follows the position ``first``. See `start`."""
-        self.origin = self.position = self.stepped = step
+        self.origin = step
+        self.position = step
+        self.stepped = step
         self.start = start
         self.end_pass(first, key)
 

@@ -30,7 +30,8 @@ def require_same(data: Any, passes: Passes) -> None:
                 "data", "the data that it draws itself are not compared: pass them to replica.steps(count, data=)"
             )
         return
-    digest, groups = 0, dict[int, Tensor]()
+    digest = 0
+    groups = dict[int, Tensor]()
     for k, (exact, numbers) in enumerate(map(_summary, _pieces(data))):
         digest = zlib.crc32(exact, digest)
         if numbers is not None:
@@ -48,7 +49,8 @@ def require_same(data: Any, passes: Passes) -> None:
 
 def _is_close(ours: list[float], theirs: list[float]) -> bool:
     """Whether the numbers of two summaries differ only by rounding."""
-    size, pairs = ours[0], zip(ours[1:], theirs[1:], strict=True)
+    size = ours[0]
+    pairs = zip(ours[1:], theirs[1:], strict=True)
     return math.isclose(size, theirs[0], rel_tol=ROUNDING / 100) and all(
         abs(a - b) <= ROUNDING * size for a, b in pairs
     )
@@ -70,7 +72,8 @@ def _summary(piece: Any) -> tuple[bytes, Tensor | None]:
         return piece if isinstance(piece, bytes) else repr(piece).encode(), None
     if not (isinstance(piece, Tensor) or hasattr(piece, "__array_interface__")):
         raise ValueError(f"steps: data has a {type(piece).__name__}: pass tensors, arrays, texts or numbers")
-    flat, shape = piece.reshape(-1), repr(tuple(piece.shape)).encode()
+    flat = piece.reshape(-1)
+    shape = repr(tuple(piece.shape)).encode()
     if len(flat) > READ:  # an even step might meet only one column of a table
         flat = flat[[(k * len(flat) + k * k * 2_654_435_761 % len(flat)) // READ for k in range(READ)]]
     few = flat.tolist()

@@ -49,7 +49,11 @@ class LeasedPass:
 
     def __init__(self, passes: Passes, source: DataSource, key: Key, plan: PassPlan, weight: float = 1.0) -> None:
         """``weight`` is the `Passes.weight` of its steps."""
-        self.passes, self.source, self.worker, self.plan, self.weight = passes, source, passes.worker, plan, weight
+        self.passes = passes
+        self.source = source
+        self.worker = passes.worker
+        self.plan = plan
+        self.weight = weight
         self.order = self._order(key)
         self.opening = Opening(*key, source.length, source.digest(self.order), is_whole_run=plan.is_whole_run)
         self.first = (
@@ -70,13 +74,15 @@ class LeasedPass:
         self._other: tuple[Key, Order | None] = key, self.order  # the pass of the last lease, which may be a later one
         self._served = False  # whether this loop has had a minibatch
         self._exhausted: int | None = None  # `LeaseBook.voidings` when the run had no more for it
-        self._has_waited = self._waits = False  # see `has_more`
+        self._has_waited = False  # see `has_more`
+        self._waits = False
         self._share = Share(key)
         self._has_answered = False  # whether it has sent a sample because the run has asked for one
         self._own_only = False  # whether leases of other passes are refused
 
     def _order(self, key: Key) -> Order:
-        source, set_epoch = self.source, self.plan.set_epoch
+        source = self.source
+        set_epoch = self.plan.set_epoch
 
         def minibatches() -> Iterator[list[Any]]:
             set_epoch(key.number)
@@ -89,7 +95,8 @@ class LeasedPass:
     @property
     def end(self) -> int:
         """The position at which the pass ends."""
-        length, limit = self._length(), self.opening.limit
+        length = self._length()
+        limit = self.opening.limit
         return self.first + (length if limit is None else min(length, limit))
 
     def is_cut(self) -> bool:
@@ -115,7 +122,10 @@ class LeasedPass:
 
     def items(self, skip: int, share: Share) -> Generator[Any]:
         """This worker's minibatches, but none of the first ``skip`` of the pass. They are counted in ``share``."""
-        passes, worker, whole, self._share = self.passes, self.worker, False, share
+        passes = self.passes
+        worker = self.worker
+        whole = False
+        self._share = share
         passes.begin_leasing(self, self.opening.number)
         try:
             if passes.is_new(self.source.data):
@@ -160,7 +170,8 @@ class LeasedPass:
             self.done = max(self.done, job.lease.minibatch + 1)
             self.passes.count(job.lease, job.position)
             yield micro_batches
-        self.job = self._exhausted = None
+        self.job = None
+        self._exhausted = None
 
     def _ask_job(self) -> HelperJob | None:
         worker = self.worker
@@ -185,7 +196,8 @@ class LeasedPass:
         """Let the run compare this worker's data with those of others."""
         passes = self.passes
         if not isinstance(self.source.data, range) and (sample := passes.ranks.broadcast(self.source.sample())):
-            answer, end = passes.request(CompareData(self.opening, sample)), self.worker.now() + VERDICT
+            answer = passes.request(CompareData(self.opening, sample))
+            end = self.worker.now() + VERDICT
             is_served = isinstance(self.worker.terms.method, ServerMethod)  # peers may wait for this one to get on
             while answer.bulletin.is_doubted and is_served and not passes.ranks.any(self.worker.now() > end):
                 self.worker.sleep(0.05)
@@ -209,9 +221,11 @@ class LeasedPass:
         if (indices := self._next()) is None and not self._has_waited and self._ends_run:
             if self.worker.is_clocked:
                 self.passes.model.read_shipped(has_pass_ended=False)
-            self._exhausted, self._waits = None, True
+            self._exhausted = None
+            self._waits = True
             indices = self._next()
-            self._has_waited, self._waits = indices is None, False
+            self._has_waited = indices is None
+            self._waits = False
         if indices is not None:
             self._ahead.append(indices)
         return indices is not None or self._is_to_help
@@ -224,7 +238,9 @@ class LeasedPass:
     @property
     def _ends_run(self) -> bool:
         """Whether this is the main worker's last pass, with a method that commits each step by the end of its pass."""
-        passes, worker, key = self.passes, self.worker, self.opening.key
+        passes = self.passes
+        worker = self.worker
+        key = self.opening.key
         is_main_of_several = worker.terms.worker == 0 and worker.terms.has_several
         is_training = key.has_positions and passes.running <= 1
         if worker.left or not (is_main_of_several and is_training):
@@ -257,7 +273,8 @@ class LeasedPass:
                     "so they cannot be shared: shard a DataLoader that creates its iterator when a loop over it begins"
                 )
             return True  # the loader makes several minibatches from one lease
-        _, tickets, indices, place = loaded = self.loading.popleft()
+        loaded = self.loading.popleft()
+        _, tickets, indices, place = loaded
         if loaded.is_void:
             return False
         for ticket in tickets:
@@ -275,7 +292,9 @@ class LeasedPass:
     def _count(self, place: Lease) -> None:
         """Count a minibatch at about the run's position. One that is late takes that of the run's last answer. One that
         is early, because others have reserved all before it, goes no further than the run may have come since."""
-        front, opening, position = self.worker.front, self.opening, self._position(place)
+        front = self.worker.front
+        opening = self.opening
+        position = self._position(place)
         if front is None or front.series != opening.series or (front.key != opening.key and not opening.length):
             self.passes.count(place, position)
             return
@@ -297,7 +316,8 @@ class LeasedPass:
 
     def _lease(self) -> tuple[Ticket, list[Any]] | None:
         """The next lease and its indices; None at the end."""
-        passes, worker = self.passes, self.worker
+        passes = self.passes
+        worker = self.worker
         if self._exhausted == worker.book.voidings or worker.left or self._is_to_help:
             return None
         if (innermost := next(reversed(passes.leased))) is not self:
@@ -307,7 +327,8 @@ class LeasedPass:
                 "combine the data sets (torch.utils.data.StackDataset) and shard one loader; to evaluate on some "
                 "minibatches in the middle of a pass, use the plain loader"
             )
-        end, pause = self.worker.now() + MAX_WAIT, 0.02
+        end = self.worker.now() + MAX_WAIT
+        pause = 0.02
         while True:
             with passes.guard.driving():
                 ticket = worker.draw(self.opening, self._served, self._own_only, self._waits)

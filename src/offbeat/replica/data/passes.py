@@ -75,7 +75,11 @@ class Passes:
         max_steps: int | None,
     ) -> None:
         """``alone``: the run has no host, and ends with this process."""
-        self.worker, self.ranks, self.guard, self.model, self.alone = worker, ranks, guard, model, alone
+        self.worker = worker
+        self.ranks = ranks
+        self.guard = guard
+        self.model = model
+        self.alone = alone
         self.skips = skips
         self.is_main = worker.terms.worker == 0
         self.notes = RunNotes(self.request, self.is_main)
@@ -120,7 +124,8 @@ class Passes:
         self._announced: Opening | None = None  # see `keep_last`
         self._joins = worker.joins  # see `remind_host`
         self._first_epoch: int | None = None  # that the script has named
-        self._epoch, self._in_epoch = -1, 0  # the epoch of the last pass, and how many of its passes have begun
+        self._epoch = -1  # the epoch of the last pass
+        self._in_epoch = 0  # how many of its passes have begun
         self._logged = set[str]()
         self._sampled: dict[int, Callable[[], object]] = {}  # by `id`: references to the data of earlier passes
 
@@ -168,7 +173,8 @@ class Passes:
 
     def reach_epoch(self, epoch: int) -> None:
         """Record that the script has come to an ``epoch``. The terminal names those that the main worker has missed."""
-        last, self._main_epoch = self._main_epoch, epoch
+        last = self._main_epoch
+        self._main_epoch = epoch
         if last == epoch or not (self.is_main and self.has_host):
             return
         first = self.notes.read(MAIN_EPOCH) if last is None else last + 1
@@ -320,7 +326,8 @@ class Passes:
             number = max(self._counted, least)
             if label is not None:
                 self.model.await_start()
-                counted, number = number, self._script_epochs.number(label, number, self.notes)
+                counted = number
+                number = self._script_epochs.number(label, number, self.notes)
                 if number != counted and not self._script_epochs.is_trusted:
                     self.warn_host(
                         "guess",
@@ -330,7 +337,8 @@ class Passes:
             self._counted = number + 1
             return Key(COUNTED, number)
         if index != self._epoch:
-            self._epoch, self._in_epoch = index, 0
+            self._epoch = index
+            self._in_epoch = 0
         self._in_epoch += 1
         return Key(self._in_epoch - 1, index)
 

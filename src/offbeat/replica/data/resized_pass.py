@@ -49,7 +49,9 @@ class ResizedPass(LeasedPass):
         self, passes: Passes, source: DataSource, batching: Batching, key: Key, plan: PassPlan, weight: float, size: int
     ) -> None:
         super().__init__(passes, batching.resized(size), key, plan, weight)
-        self.own, self.batching, self.size = source, batching, size
+        self.own = source
+        self.batching = batching
+        self.size = size
         self._examples: deque[tuple[Any, Ticket, int]] = deque()  # leased, each with how many of its lease follow it
 
     def items(self, skip: int, share: Share) -> Generator[Any]:
@@ -64,7 +66,8 @@ class ResizedPass(LeasedPass):
         return self.own.load(self)
 
     def _next(self) -> list[Any] | None:
-        count, examples = self.batching.size, self._examples
+        count = self.batching.size
+        examples = self._examples
         while True:
             while examples and examples[0][1].stage is Stage.VOID:
                 examples.popleft()

@@ -60,10 +60,11 @@ class RunLength:
             return own
         self._await_start()
         main = self._notes.read(EPOCH_RANGE)
-        is_other_phase = main is not None and own.start >= main.stop
-        if main is None or is_other_phase or main.stop == own.stop:
+        if main is None or main.stop == own.stop:
             return own
         stop = min(own.stop, main.stop)
+        if stop <= max(own.start, main.start):  # they are different phases
+            return own
         self._warn("epochs", _differs("number of epochs", own.stop, main.stop, stop, has_schedule=True))
         return range(own.start, stop)
 

@@ -80,7 +80,8 @@ class Schedulers:
     """The schedulers of one replica."""
 
     def __init__(self, passes: Passes, rates: RunRates) -> None:
-        self.passes, self.rates = passes, rates
+        self.passes = passes
+        self.rates = rates
         self._given: list[Any] = []  # by `add`; the index of each names its note
         self._followed: list[Any] = []
         self._unused: list[Any] = []  # those that have not stepped here yet
@@ -106,14 +107,16 @@ class Schedulers:
         elif _takes_argument(scheduler):
             self.rates.add_told(_groups(scheduler))
         else:
-            due, worker = self.steps_due(scheduler, str(len(self._given))), self.passes.worker
+            due = self.steps_due(scheduler, str(len(self._given)))
+            worker = self.passes.worker
             self.follow(scheduler, lambda: steps_taken(scheduler) + 1 if worker.left else due())
             if due.unit is Per.CALL:
                 advance(scheduler, worker.terms.step * worker.terms.workers)
 
     def _follow_updates(self, scheduler: Any) -> None:
         """Give a scheduler of timm the run's number of updates, in place of the script's."""
-        passes, per_update = self.passes, StepsDue(scheduler, self.passes, str(len(self._given)))
+        passes = self.passes
+        per_update = StepsDue(scheduler, self.passes, str(len(self._given)))
         self.rates.add_scheduler(_groups(scheduler))
         update = follow_updates(scheduler, lambda own: per_update() if passes.running else own, self.rates.scheduling)
 
@@ -182,7 +185,10 @@ class StepsDue:
 
     def __init__(self, scheduler: Any, passes: Passes, name: str) -> None:
         """``name`` tells its notes from those of other schedulers."""
-        self.scheduler, self.passes, self.name, self.minibatches = scheduler, passes, name, passes.minibatches
+        self.scheduler = scheduler
+        self.passes = passes
+        self.name = name
+        self.minibatches = passes.minibatches
         self.per_step = Counter[int]()
         """How often each number of minibatches occurred between two calls. It is above 1 if the script accumulates."""
         self.unit = None if passes.alone else passes.notes.read(SCHEDULER_UNIT.of(name))
@@ -190,26 +196,34 @@ class StepsDue:
         self._line = PassLine()
         self._called_after: int | None = None  # the passes before the last call
         self._joined_after: int | None = None  # those before this worker's first minibatch
-        self._peak, self._ended_at = 0.0, 0  # see `is_past_end`
+        self._peak = 0.0  # see `is_past_end`
+        self._ended_at = 0
         self._is_called = False  # whether there was a call since the last minibatch began
 
     def __call__(self) -> int:
-        passes, self._is_called = self.passes, True
-        since_last, self.minibatches = passes.minibatches - self.minibatches, passes.minibatches
+        passes = self.passes
+        self._is_called = True
+        since_last = passes.minibatches - self.minibatches
+        self.minibatches = passes.minibatches
         unit: int | Per | None
         if passes.running:
             # the most frequent number: that of the first call, and of the last one in a pass, may differ
             self.per_step[max(since_last, 1)] += 1
             size = max(self.per_step, key=lambda n: (self.per_step[n], n))
-            unit, due = size, passes.position // size
+            unit = size
+            due = passes.position // size
         elif passes.completed and self.per_step:  # the next call within a pass counts its last minibatches
-            unit, due = self.unit, 0
+            unit = self.unit
+            due = 0
         elif passes.completed:
-            unit, due = Per.PASS, self._after_pass()
+            unit = Per.PASS
+            due = self._after_pass()
         elif not passes.cursor.has_stepped:  # the script calls it at the beginning of each epoch
-            unit, due = self.unit, steps_taken(self.scheduler) + 1
+            unit = self.unit
+            due = steps_taken(self.scheduler) + 1
         else:
-            unit, due = Per.CALL, steps_taken(self.scheduler) + passes.worker.terms.workers
+            unit = Per.CALL
+            due = steps_taken(self.scheduler) + passes.worker.terms.workers
         if passes.has_host and unit is not None and unit != self.unit:
             self.unit = unit
             passes.notes.write(SCHEDULER_UNIT.of(self.name), unit)
@@ -217,7 +231,8 @@ class StepsDue:
 
     def is_past_end(self, minibatches: int) -> bool:
         """Whether a schedule that counts steps has come down, and goes on after the run's ``minibatches``."""
-        groups, is_cyclic = _groups(self.scheduler), isinstance(self.scheduler, CyclicLR | CosineAnnealingWarmRestarts)
+        groups = _groups(self.scheduler)
+        is_cyclic = isinstance(self.scheduler, CyclicLR | CosineAnnealingWarmRestarts)
         has_end = isinstance(self.unit, int) and not is_cyclic
         rate = groups[0].get("lr") if groups else None
         if not (has_end and isinstance(rate, int | float)):
@@ -229,10 +244,12 @@ class StepsDue:
 
     def _after_pass(self) -> int:
         """The steps that are due at a call after a pass. Not each pass needs to be followed by one."""
-        passes, taken = self.passes, steps_taken(self.scheduler)
+        passes = self.passes
+        taken = steps_taken(self.scheduler)
         if self._joined_after is not None and passes.completed <= self._joined_after:
             return taken  # the script goes through passes that the run has left behind
-        last, self._called_after = self._called_after, passes.completed
+        last = self._called_after
+        self._called_after = passes.completed
         stride = self._line.stride if last is None else max(1, passes.completed - last)
         line = PassLine(passes.completed - (taken + 1) * stride, stride)
         if line != self._line and self._joined_after is not None and not passes.worker.left:
@@ -242,7 +259,9 @@ class StepsDue:
 
     def before_minibatch(self, passes: int, minibatches: int) -> None:
         """Advance the scheduler by the ``passes`` and ``minibatches`` of the run that precede this worker's next one."""
-        is_first, is_called, self._is_called = self._joined_after is None, self._is_called, False
+        is_first = self._joined_after is None
+        is_called = self._is_called
+        self._is_called = False
         if is_first:
             self._joined_after = passes
             if minibatches and not self.unit:

@@ -41,7 +41,9 @@ class ScriptEpochs:
     """
 
     def __init__(self) -> None:
-        self.first = self.origin = self.stride = 0  # `first` is the epoch with which the run has begun
+        self.first = 0  # the epoch with which the run has begun
+        self.origin = 0
+        self.stride = 0
         self.last: tuple[int, int] | None = None  # the epoch of the last pass, and the number of its first pass
         self.is_trusted = False
         self.must_rise_by = math.inf  # the pass by which the variable must have shown that a doubtful start was right
@@ -58,8 +60,10 @@ class ScriptEpochs:
             self.last = epoch, counted
         last, began = self.last
         if epoch != last:
-            self.is_trusted, self.must_rise_by = epoch == last + 1, math.inf
-            self.stride, self.last = counted - began, (epoch, counted)
+            self.is_trusted = epoch == last + 1
+            self.must_rise_by = math.inf
+            self.stride = counted - began
+            self.last = (epoch, counted)
         elif counted >= self.must_rise_by:
             raise ValueError(_unclear(f"has stayed at {epoch} since the script has resumed at pass {began} by it"))
         elif epoch == self.first:
@@ -89,7 +93,8 @@ class ScriptEpochs:
             return number
         before, reached = doubt
         if not 0 < epoch - self.first <= reached + 1:  # the run has had too few passes for that number of epochs
-            self.first, self.stride = epoch, 1
+            self.first = epoch
+            self.stride = 1
             return 0
         if epoch not in (before, before + 1):
             raise ValueError(_unclear(f"was {before} up to pass {reached}, and is {epoch} now"))

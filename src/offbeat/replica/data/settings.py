@@ -27,7 +27,10 @@ class RunSettings:
     """Compares the settings of one replica's ``optimizer`` with those of the run."""
 
     def __init__(self, optimizer: Any, passes: Passes, rates: RunRates, schedulers: Schedulers) -> None:
-        self.optimizer, self.passes, self.rates, self.schedulers = optimizer, passes, rates, schedulers
+        self.optimizer = optimizer
+        self.passes = passes
+        self.rates = rates
+        self.schedulers = schedulers
         self._own: Settings | None = None  # as they were before the first minibatch
         self._asked = 0  # calls so far
         self._is_agreed = passes.alone or optimizer is None
@@ -47,12 +50,15 @@ class RunSettings:
 
     def before_minibatch(self, number: int) -> None:
         """Prepare for a minibatch of the pass ``number``. Raises ``ValueError`` if the run's settings cannot be taken."""
-        is_first, is_new, self._number = self._number is None, number != self._number, number
+        is_first = self._number is None
+        is_new = number != self._number
+        self._number = number
         for scheduler in self.schedulers.counting if is_first and self.passes.ahead_at else ():
             self._rewound.append((scheduler, steps_taken(scheduler)))
             rewind(scheduler)
         if not self._is_agreed:
-            self._own, self._asked = self._own or self._describe(number), self._asked + 1
+            self._own = self._own or self._describe(number)
+            self._asked = self._asked + 1
             if self._asked.bit_count() == 1:  # a request may have to wait for a reply, so they become rare
                 is_first |= self._ask(self._own)
                 is_new |= self._is_agreed

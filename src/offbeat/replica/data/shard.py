@@ -53,9 +53,13 @@ class Shard(Generic[T]):
         for name, value, least in (("epoch", epoch, 0), ("accumulate", accumulate, 1), ("skip", skip, 0)):
             if value is not None and (type(value) is not int or value < least):
                 raise ValueError(f"shard: {name} = {value!r}: it must be an integer of at least {least}")
-        self._passes, self._owner = passes, owner  # the owner would leave its run if nothing referred to it
-        self._data, self._epoch, self._accumulate = data, epoch, accumulate
-        self._skip, self._plan = skip, plan or PassPlan(is_whole_run=is_whole_run)
+        self._passes = passes
+        self._owner = owner  # it would leave its run if nothing referred to it
+        self._data = data
+        self._epoch = epoch
+        self._accumulate = accumulate
+        self._skip = skip
+        self._plan = plan or PassPlan(is_whole_run=is_whole_run)
         self._sharing = sharing
         self._source = _source(data, accumulate, self._plan.minibatches, passes)
         self._is_watched = plan is None  # a Trainer takes a step for each item, unless its scaler skips that
@@ -68,7 +72,9 @@ class Shard(Generic[T]):
 
     def _numbered(self, label: int | None) -> Generator[T]:
         """A pass gets its number when it is first read, so an iterator that is never read uses up none."""
-        passes, skip, self._skip = self._passes, self._skip, 0
+        passes = self._passes
+        skip = self._skip
+        self._skip = 0
         if self._state is None:
             key = passes.next_key(self._epoch, label)
         else:
@@ -84,7 +90,8 @@ class Shard(Generic[T]):
 
     def _training_plan(self) -> PassPlan:
         """The plan of a pass for training, within the steps that the script has set for the run."""
-        passes, plan = self._passes, self._plan
+        passes = self._passes
+        plan = self._plan
         stop = passes.length.stop(passes.cursor.max_steps if self._is_watched else plan.stop)
         if self._is_watched:
             passes.cursor.stop_at(stop)
@@ -92,10 +99,23 @@ class Shard(Generic[T]):
             passes.length.note_pass_after_end()
         return plan._replace(start=max(plan.start, passes.cursor.start), stop=stop)
 
+    def _new_pass(self, key: Key, plan: PassPlan) -> LeasedPass | StreamedPass:
+        passes = self._passes
+        source = self._source
+        if isinstance(source, StreamSource):
+            is_leased = passes.worker.terms.has_invitation and passes.ranks.size == 1
+            return (LeasedStream if is_leased else StreamedPass)(passes, source, key, plan)
+        if self._may_differ:
+            return sized_pass(passes, source, key, plan)
+        return LeasedPass(passes, source, key, plan)
+
     def _pass(self, key: Key, skip: int) -> Generator[T]:
         """This worker's items of one pass, of which the first ``skip`` are left out."""
-        passes, source, state = self._passes, self._source, self._state
-        guard, model = passes.guard, passes.model
+        passes = self._passes
+        source = self._source
+        state = self._state
+        guard = passes.guard
+        model = passes.model
         guard.check()
         guard.unfinished = True
         for prepare in passes.before_pass:
@@ -107,20 +127,14 @@ class Shard(Generic[T]):
         is_watched = self._is_watched and not passes.running  # a pass inside of another one is an evaluation
         if is_watched:
             passes.skips.begin_pass()
-        is_training, share = key.has_positions and not passes.running, Share(key)
+        is_training = key.has_positions and not passes.running
+        share = Share(key)
         plan = self._training_plan() if is_training else self._plan._replace(is_whole_run=False)
         steps = guard.steps
         passes.enter(key, has_fixed_data=isinstance(source, DataSource) and not isinstance(self._data, range))
         try:
-            current: LeasedPass | StreamedPass
-            if isinstance(source, StreamSource) and passes.worker.terms.has_invitation and passes.ranks.size == 1:
-                current = self.current_pass = LeasedStream(passes, source, key, plan)
-            elif isinstance(source, StreamSource):
-                current = self.current_pass = StreamedPass(passes, source, key, plan)
-            elif self._may_differ:
-                current = self.current_pass = sized_pass(passes, source, key, plan)
-            else:
-                current = self.current_pass = LeasedPass(passes, source, key, plan)
+            current = self._new_pass(key, plan)
+            self.current_pass = current
             if is_training:
                 length = source.length if isinstance(source, DataSource) else None
                 first = current.first if length is None or plan.first is not None else key.number * length
@@ -139,7 +153,8 @@ class Shard(Generic[T]):
         finally:
             passes.leave(key, share)
             if is_training and passes.is_at_limit:  # also if the script has left the loop itself
-                guard.unfinished, guard.epochs_left = False, 0
+                guard.unfinished = False
+                guard.epochs_left = 0
         share.whole = current.end - current.first - skip
         if key.has_positions:
             goes_on = is_training and not (plan.is_whole_run or current.end == plan.stop)

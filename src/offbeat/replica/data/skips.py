@@ -50,7 +50,9 @@ class Skips:
     def __init__(
         self, worker: Driver, modules: Iterable[nn.Module], parameters: Sequence[Tensor], monitor: StepMonitor
     ) -> None:
-        self.worker, self.modules, self.monitor = worker, list(modules), monitor
+        self.worker = worker
+        self.modules = list(modules)
+        self.monitor = monitor
         self.count = 0
         """Minibatches of training passes that were skipped."""
         self.per_step = 1
@@ -79,18 +81,23 @@ class Skips:
     @contextmanager
     def watching(self, opening: Opening) -> Iterator[None]:
         """Inside of ``with``, the script has the minibatch that the worker has begun last, in the pass ``opening``."""
-        self._pass, self._habit = opening, self._habits[opening.series, opening.length]
-        self._current, self._thread = self.worker.book.last_begun, threading.get_ident()
+        self._pass = opening
+        self._habit = self._habits[opening.series, opening.length]
+        self._current = self.worker.book.last_begun
+        self._thread = threading.get_ident()
         if not self._accumulated:  # a script may keep the gradients of its last step
             self._gradients.has_grown()
         try:
             yield
         finally:
-            ticket, self._current = self._current, None
+            ticket = self._current
+            self._current = None
         if ticket is None or ticket.stage is Stage.VOID or self._is_evaluating():
             return
         if self.monitor.seen is not None:  # the script has stepped by itself, and calls `exchange` later
-            self._accumulated, self._idle, self._streak = [], [], 0
+            self._accumulated = []
+            self._idle = []
+            self._streak = 0
             return
         self._notice_dropped()
         if self._gradients.has_grown():
@@ -104,7 +111,8 @@ class Skips:
     @contextmanager
     def stepping(self, has_gradient: bool, is_own: bool) -> Iterator[None]:
         """`before_step`. If an exception keeps the step from using its minibatches, they are the script's again."""
-        current, accumulated = self._current, self._accumulated
+        current = self._current
+        accumulated = self._accumulated
         try:
             self.before_step(has_gradient, is_own)
             yield
@@ -121,14 +129,18 @@ class Skips:
         if not is_own:
             self._notice_dropped()
         self.per_step = len(self._accumulated) + (self._current is not None)
-        habit, has_minibatch = self._habit, bool(self._current or self._accumulated)
+        habit = self._habit
+        has_minibatch = bool(self._current or self._accumulated)
         if self._current is not None and self._pass != self._trained:
             assert self._pass is not None
-            self._trained, self._trains_in_eval_mode = self._pass, self._is_in_eval_mode()
+            self._trained = self._pass
+            self._trains_in_eval_mode = self._is_in_eval_mode()
             self.worker.book.trained.append(self._pass)
-        habit.has_stepped, habit.most = True, max(habit.most, self._streak)
+        habit.has_stepped = True
+        habit.most = max(habit.most, self._streak)
         if self._thread != threading.get_ident() or (habit.doubtful and not (has_minibatch or self._idle)):
-            habit.reads_ahead, habit.is_prompt = True, False
+            habit.reads_ahead = True
+            habit.is_prompt = False
         elif has_minibatch and (self._accumulated or not self._idle):
             habit.is_prompt |= not habit.reads_ahead and (habit.was_prompt or not habit.gathers)
         habit.was_prompt = has_minibatch and not self._idle
@@ -142,7 +154,10 @@ class Skips:
             habit.gathers = len(habit.doubtful) > MAX_IDLE
         if habit.gathers or habit.reads_ahead:
             self._resolve_doubts()
-        self._current, self._accumulated, self._idle, self._streak = None, [], [], 0
+        self._current = None
+        self._accumulated = []
+        self._idle = []
+        self._streak = 0
 
     def close(self) -> None:
         """Judge all that is left, because the script is done."""
@@ -166,20 +181,24 @@ class Skips:
         return is_switched and self._pass != self._trained
 
     def _notice_dropped(self) -> None:
-        self._accumulated, self._idle = _begun(self._accumulated), _begun(self._idle)
+        self._accumulated = _begun(self._accumulated)
+        self._idle = _begun(self._idle)
         if self._accumulated and self._gradients.were_dropped():
             self._streak += len(self._accumulated)
-            self._idle, self._accumulated = self._idle + self._accumulated, []
+            self._idle = self._idle + self._accumulated
+            self._accumulated = []
 
     def _resolve_doubts(self) -> None:
-        doubtful, self._habit.doubtful = self._habit.doubtful, []
+        doubtful = self._habit.doubtful
+        self._habit.doubtful = []
         if self._habit.is_prompt:
             self._skip(doubtful)
         else:
             self.worker.book.move(doubtful, Stage.BEGUN)
 
     def _skip_idle(self) -> None:
-        idle, self._idle = self._idle, []
+        idle = self._idle
+        self._idle = []
         self._skip(_begun(idle))
 
     def _skip(self, tickets: list[Ticket]) -> None:
@@ -216,7 +235,8 @@ class GradientTrace:
     def has_grown(self) -> bool:
         """Whether a gradient is new or was changed since the last call."""
         gradients = {k: p.grad for k, p in enumerate(self.parameters) if p.grad is not None}
-        before, self._seen = self._seen, {k: (weakref.ref(g), g._version) for k, g in gradients.items()}
+        before = self._seen
+        self._seen = {k: (weakref.ref(g), g._version) for k, g in gradients.items()}
         return any(
             k not in before or before[k][0]() is not g or before[k][1] != g._version for k, g in gradients.items()
         )

@@ -29,8 +29,12 @@ class StreamedPass:
     """Known once the first item is read."""
 
     def __init__(self, passes: Passes, source: StreamSource, key: Key, plan: PassPlan) -> None:
-        self.passes, self.source, self.key, self.plan = passes, source, key, plan
-        self.first = self.end = passes.first(plan)
+        self.passes = passes
+        self.source = source
+        self.key = key
+        self.plan = plan
+        self.first = passes.first(plan)
+        self.end = self.first
         """Positions: that before the pass, and that of the last minibatch that was read, which is finally its end."""
         self.done = 0
         """Minibatches of the pass, up to the last one that this worker has begun."""
@@ -40,7 +44,8 @@ class StreamedPass:
 
     def items(self, skip: int, share: Share) -> Generator[Any]:
         """This worker's items, but none of the first ``skip`` of the pass."""
-        passes, name = self.passes, self.source.name
+        passes = self.passes
+        name = self.source.name
         passes.warn_once(
             name,
             f"shard: this {name} cannot be divided by index, so worker i of n takes the items i, i + n, ...: a slow "
@@ -57,7 +62,8 @@ class StreamedPass:
         self._own = self._read(skip)
         while self.has_more():
             index, item = self._ahead.popleft()
-            lease, self.done = Lease(*self.key, index), index + 1
+            lease = Lease(*self.key, index)
+            self.done = index + 1
             passes.remind_host()
             passes.model.show_own()
             passes.worker.book.begin(Ticket(lease), share)
@@ -79,16 +85,22 @@ class StreamedPass:
 
     def _read(self, skip: int) -> Iterator[tuple[int, Any]]:
         """The items that this rank has yet to use, each with the index of its minibatch."""
-        passes, terms, ranks = self.passes, self.passes.worker.terms, self.passes.ranks
+        passes = self.passes
+        terms = self.passes.worker.terms
+        ranks = self.passes.ranks
         self.plan.set_epoch(self.key.number)
         stream = self.source.read(GeneratorStates(derive(terms.seed, *self.key)))
         if not (head := list(islice(stream, 1))):
             return
-        place, self._stream = self._open(head[0]), chain(head, stream)
-        self.first = self.end = place.first
-        skip, limit = max(skip, self.plan.start - self.first), self.plan.limit(self.first)
+        place = self._open(head[0])
+        self._stream = chain(head, stream)
+        self.first = place.first
+        self.end = self.first
+        skip = max(skip, self.plan.start - self.first)
+        limit = self.plan.limit(self.first)
         items = islice(self._stream, None if limit is None else limit * ranks.size)
-        checked, repeated = passes.worker.now(), list[tuple[int, Any]]()
+        checked = passes.worker.now()
+        repeated = list[tuple[int, Any]]()
         for k, item in enumerate(items):
             index, rank = divmod(k, ranks.size)
             self.end = self.first + index + self._is_step(item)
@@ -109,6 +121,7 @@ class StreamedPass:
 
     def _open(self, item: Any) -> PassPlace:
         """Open the pass, whose first ``item`` must be the same at all workers."""
-        passes, order = self.passes, f"{self.source.kind} {digest(item)}"
+        passes = self.passes
+        order = f"{self.source.kind} {digest(item)}"
         self.opening = Opening(*self.key, None, order, first=self.first, partitions=passes.worker.terms.workers)
         return passes.request(AskPlace(self.opening))

@@ -67,7 +67,8 @@ class ClockedServerMachine(ServerMachine):
 
     def _on_join(self, session: WorkerSession) -> None:
         if session.keeps_copy and self.started.due == math.inf:  # the last round has an outline only if one was needed
-            self._round_version, self._outlined = -1, -math.inf
+            self._round_version = -1
+            self._outlined = -math.inf
         super()._on_join(session)
 
     def _begin_run(self, x: Tensor) -> None:
@@ -79,7 +80,8 @@ class ClockedServerMachine(ServerMachine):
         return session.is_local and self.config.transport != "tcp"
 
     def _first_reply(self, session: WorkerSession, version: int | None) -> Message:
-        is_near, invites = self._is_near(session), self.config.has_invitation
+        is_near = self._is_near(session)
+        invites = self.config.has_invitation
         if is_near:
             operations = [["near"], ["invites"]] if invites else [["near"]]
             self.records.trace(Operations(session.worker, session.incarnation, operations))
@@ -118,7 +120,8 @@ class ClockedServerMachine(ServerMachine):
     def _is_spare(self, session: WorkerSession) -> bool:
         """Whether a worker is to stand by. It goes on when the others have finished its pass, so that its script
         keeps up with theirs."""
-        server, worker = self.started, session.worker
+        server = self.started
+        worker = session.worker
         self._send_replies(server.elapse(self.seconds))
         reasons = {other: self.method.standby(server.state, own) for other, own in server.own.items()}
         reason = reasons.get(worker)
@@ -183,10 +186,13 @@ class ClockedServerMachine(ServerMachine):
 
     def _inform(self, session: WorkerSession, visit: Visit) -> dict[str, float]:
         """Tell the method what the last exchange has cost. Returns that as figures for the trace."""
-        report, before, session.computed = visit.report, session.computed, self.computed
+        report = visit.report
+        before = session.computed
+        session.computed = self.computed
         if report.handed_in or not visit.push.gradients:
             return {}
-        size, wire = session.reply_bytes + visit.bytes, report.wire + session.wire
+        size = session.reply_bytes + visit.bytes
+        wire = report.wire + session.wire
         if not self._is_near(session):
             self._turns.observe(session.reply_bytes, report.wire)
         crowding = 0.0 if report.load is None else report.load.crowding
@@ -262,11 +268,13 @@ class ClockedServerMachine(ServerMachine):
         server = self.started
         if server.due < math.inf or server.version == self._round_version:
             return
-        self._round_outline, self._round_version = None, server.version
+        self._round_outline = None
+        self._round_version = server.version
         keepers = {worker for worker, session in self.sessions.items() if session.keeps_copy}
         is_due = is_large(self.admission.parameters) or self.now >= self._outlined + SHORT_ROUND
         if (is_due and keepers) or keepers & self.leases.roster.standing_by:  # a spare needs each of its few models
-            self._round_outline, self._outlined = entries_of(self.outline()), self.now
+            self._round_outline = entries_of(self.outline())
+            self._outlined = self.now
 
     def _outline_before(self, session: WorkerSession, reply: Message) -> None:
         method = self.method

@@ -245,9 +245,14 @@ class HostMachine(ABC, Generic[S]):
         """See `Course.is_trained`."""
         return self.course.is_trained(self.gradients)
 
+    @property
+    def _has_begun(self) -> bool:
+        """In a loop without passes, nothing keeps the gradient of another worker from coming before the main one's."""
+        return self.course.has_begun or self.gradients > 0
+
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Handle an event, and return its effects in the order in which they are to be carried out."""
-        self.now, self._effects, had_begun = now, [], self.course.has_begun or self.gradients
+        self.now, self._effects, had_begun = now, [], self._has_begun
         match event:
             case Opened(link, _, is_local):
                 self.links[link] = self._new_session(link, is_local)
@@ -269,7 +274,7 @@ class HostMachine(ABC, Generic[S]):
             case DeadlinePassed() if now >= self._next_beat:
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()
-        if self.course.has_begun and self.course.has_main and not had_begun:
+        if self.course.has_main and self._has_begun and not had_begun:
             # workers keep no copy of the start, so a restarted host would begin with trained weights
             self._emit(Save())
         self._after_event()

@@ -551,3 +551,55 @@ def test_that_forecast_comes_back_after_a_resume() -> None:
     leases.join(0)
     assert draw(leases, 0, only) == [(0, 3)]
     assert leases.foreseen == 4
+
+
+@pytest.mark.parametrize("other", ["never came", "has left", "is lost", "has ended its last pass"])
+def test_a_second_attempt_is_not_kept_for_a_worker_that_will_not_come(other: str) -> None:
+    leases, opening = Leases(workers=2), pass_(0, 2, series=0)
+    leases.expect_epochs(1)
+    leases.join(0)
+    draw(leases, 0, opening, 2)
+    good, bad = leases.held_by(0)
+    leases.use(0, [good])
+    if other != "never came":
+        leases.join(1)
+        assert not draw(leases, 1, opening)
+    if other == "has left":
+        leases.finish(1)
+    if other in ("has left", "is lost"):
+        leases.leave(1)
+    assert leases.fail(0, [bad]) == []
+    assert draw(leases, 0, opening) == [(0, 1)]
+    assert (leases.fail(0, [bad]), leases.unused) == ([bad], 0)
+
+
+def test_a_second_attempt_is_kept_for_a_main_worker_that_is_away_unless_it_has_finished() -> None:
+    leases = new_leases(1)
+    draw(leases, 1, pass_(0, 1))
+    leases.fail(1, leases.held_by(1))
+    assert draw(leases, 1, pass_(0, 1)) == []
+    leases.finish(0)
+    assert draw(leases, 1, pass_(0, 1)) == [(0, 0)]
+
+
+@pytest.mark.parametrize("theirs", [pass_(0, 3), pass_(0, order="loader b")], ids=["length", "order"])
+def test_the_main_workers_pass_replaces_that_of_a_worker_that_came_first(theirs: Opening) -> None:
+    run = Dispatcher(leases := new_leases(0, 1))
+    early = run.answer(1, LeaseRequest(theirs, 2)).leases
+    assert draw(leases, 0, pass_(0), 2) == [(0, 0), (0, 1)]
+    leases.use(1, early)
+    assert not run.answer(1, LeaseRequest(minibatches=1)).leases
+    assert "at this worker" in run.answer(1, LeaseRequest(theirs, 1)).bulletin.refused
+    run.leave(1)
+    assert draw(leases, 0, pass_(0), 9) == [(0, 2), (0, 3)]
+    assert (leases.used, leases.leased) == (0, 4)
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)], ids=str)
+@pytest.mark.parametrize("limit", [4, 8, None])
+def test_the_main_workers_limit_counts_whoever_comes_first(order: tuple[int, int], limit: int | None) -> None:
+    leases = new_leases(0, 1)
+    openings = [pass_(0, 10)._replace(limit=each) for each in (6, limit)]
+    taken = [lease for worker in 10 * order for lease in draw(leases, worker, openings[worker])]
+    assert (taken, leases.limit) == ([(0, k) for k in range(6)], 6)
+    assert all(lease.minibatch < (limit or 6) for lease in leases.held_by(1))

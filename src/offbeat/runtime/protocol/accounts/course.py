@@ -32,7 +32,9 @@ class Course:
     has hosted it."""
 
     def __init__(self, config: RunConfig, leases: Leases, joined: Collection[int], now: float, resumed: bool) -> None:
-        self.config, self.leases, self.joined = config, leases, joined
+        self.config = config
+        self.leases = leases
+        self.joined = joined
         self.has_main = False  # whether its workers are scripts. Those of a task are all alike.
         self.has_begun = False  # whether the main worker has, since the workers were last started
         self.waiting: dict[int, float] = {}  # since when each worker has waited for that
@@ -54,7 +56,8 @@ class Course:
         return is_held
 
     def begin(self) -> None:
-        self.has_begun, self.waiting = True, {}
+        self.has_begun = True
+        self.waiting = {}
 
     @property
     def patience(self) -> float:
@@ -74,7 +77,8 @@ class Course:
 
     def end(self, now: float, gradients: int) -> End:
         """What the end of the run waits for. ``gradients`` is the number that the run has applied."""
-        config, leases = self.config, self.leases
+        config = self.config
+        leases = self.leases
         has_lingered = self.idle(now) >= config.linger
         if self.waiting:
             return End.AWAITS_START
@@ -96,7 +100,8 @@ class Course:
 
     def is_done(self, gradients: int) -> bool:
         """Whether the run's work is done, or scripts have said that it is to end."""
-        leases, finished = self.leases, self.finished
+        leases = self.leases
+        finished = self.finished
         has_ended = len(finished) >= self.config.workers or (bool(finished) and self.is_trained(gradients))
         return has_ended or leases.stopped or (leases.expected is not None and leases.used >= leases.expected)
 
@@ -117,7 +122,8 @@ class Course:
     @property
     def miscounted(self) -> str:
         """A message if all scripts have ended before they came to a pass that the run had begun; else empty."""
-        leases, last = self.leases, self._last_passes
+        leases = self.leases
+        last = self._last_passes
         if not last or self.finished - last.keys() or leases.is_closed:
             return ""
         missed = [key.number for key in leases.passes.of_series(COUNTED) if key.number > max(last.values())]

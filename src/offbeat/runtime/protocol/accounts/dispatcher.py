@@ -79,7 +79,8 @@ class Dispatcher:
 
     def _must_wait(self, worker: int, request: r.HostRequest[Any]) -> bool:
         """Whether a request would decide the run's start in the place of worker 0, or move the run on to a later pass."""
-        leases, opening = self.leases, opened_by(request)
+        leases = self.leases
+        opening = opened_by(request)
         decides = isinstance(request, r.AskEpoch | r.ContinueFrom) or getattr(request, "keeps_earlier", False)
         if (opening or decides) and self.holds_back(worker):
             self._held_back.add(worker)
@@ -161,8 +162,10 @@ class Dispatcher:
     def complete(self, bulletin: r.Bulletin, worker: int) -> None:
         """Add what each answer to ``worker`` says about the run."""
         bulletin.refused = self.samples.refusal(worker) or bulletin.refused
-        bulletin.shared_rates, bulletin.others = self.shared_rates, self.tallies.of_others(worker)
-        bulletin.wants_sample, bulletin.front = self.samples.wants(worker), self.leases.front(worker)
+        bulletin.shared_rates = self.shared_rates
+        bulletin.others = self.tallies.of_others(worker)
+        bulletin.wants_sample = self.samples.wants(worker)
+        bulletin.front = self.leases.front(worker)
         if bulletin.front is not None:
             bulletin.round = self.leases.round(worker)
         bulletin.slips = self.tether.slips

@@ -71,7 +71,8 @@ class EpochSums:
                     f"reduce: this worker passes {len(part.numbers)} numbers, and worker {other} {len(theirs.numbers)}: "
                     "make the same calls in the same order everywhere, or give each a name"
                 )
-        parts[worker], self._latest[worker] = part, part.key
+        parts[worker] = part
+        self._latest[worker] = part.key
         if len(self._parts) > KEPT:
             del self._parts[next(iter(self._parts))]
         ordered = [parts[w] for w in sorted(parts)]

@@ -88,7 +88,8 @@ class Pass(SavedPass):
             }
         pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass) if saved.name in state})
         pass_.returned.sort()
-        pass_.partitions, pass_.is_restored = max((partitions for _, partitions in pass_.streamed), default=0), True
+        pass_.partitions = max((partitions for _, partitions in pass_.streamed), default=0)
+        pass_.is_restored = True
         return pass_
 
     @property
@@ -158,7 +159,8 @@ class Pass(SavedPass):
         """Yield up to ``count`` minibatches, about ``stride`` apart. The worker's first one may be reserved for another
         worker. After it, the last ``reserved`` ones are left, not counting those that failed. It gets
         those only if it ``retries``."""
-        passed, target = list[int](), -math.inf
+        passed = list[int]()
+        target = -math.inf
         for wanted in range(count, 0, -1):
             if self.is_training and (skippers := next((s for s in self.offers if worker not in s), None)):
                 index = self.offers[skippers].popleft()
@@ -185,7 +187,8 @@ class Pass(SavedPass):
 def mismatch(opening: Opening, pass_: Pass) -> str:
     """Why a worker's pass is refused, and how to change the script."""
     name = f"pass {opening.number}" if opening.key.is_counted else f"the pass of epoch {opening.number}"
-    kind, other = opening.order.partition(" ")[0], pass_.order.partition(" ")[0]
+    kind = opening.order.partition(" ")[0]
+    other = pass_.order.partition(" ")[0]
     if kind != other:
         return f"shard: {name} is over a {kind} at this worker and over a {other} at others: start the same script"
     if opening.length != pass_.length:

@@ -33,7 +33,8 @@ class Checks:
     """Of one run."""
 
     def __init__(self, course: Course) -> None:
-        self.course, self.leases = course, course.leases
+        self.course = course
+        self.leases = course.leases
         self.findings: list[str] = []
         """What other checks have found incomplete."""
         self._unfinished: dict[int, bool] = {}  # the last `Progress.is_schedule_unfinished` of each worker
@@ -60,7 +61,8 @@ class Checks:
 
     def shortfalls(self) -> list[Shortfall]:
         """The checks that do not hold for a run that ends now."""
-        leases, found = self.leases, [Shortfall(self._parted, True)] if self._parted else []
+        leases = self.leases
+        found = [Shortfall(self._parted, True)] if self._parted else []
         found += [Shortfall(text, False) for text in self.findings]
         found += [Shortfall(text, True) for text in leases.other_lengths[:1]]
         if unused := leases.unused:

@@ -54,8 +54,12 @@ class Records:
     def __init__(
         self, course: Course, dispatcher: Dispatcher, emit: Callable[[Effect], None], clock: Callable[[], float]
     ) -> None:
-        self.course, self.config, self._emit, self._clock = course, course.config, emit, clock
-        self.dispatcher, self.leases = dispatcher, dispatcher.leases
+        self.course = course
+        self.config = course.config
+        self._emit = emit
+        self._clock = clock
+        self.dispatcher = dispatcher
+        self.leases = dispatcher.leases
         dispatcher.tether.now = clock
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
         self.inherited: dict[int, int] = {}  # those before a takeover, when other machines had these numbers
@@ -96,7 +100,8 @@ class Records:
             return request.answer_kind()
         self.add_failures(session, request.handback.failed)
         answer = self.dispatcher.answer(session.worker, request)
-        bulletin, opening = answer.bulletin, opened_by(request)
+        bulletin = answer.bulletin
+        opening = opened_by(request)
         if session.worker == 0 and opening and (isinstance(request, LeaseRequest) or opening.partitions):
             self.course.begin()
         if opening and self.leases.roster.stay(session.worker).is_ahead:
@@ -115,7 +120,8 @@ class Records:
         elif bulletin.warning and isinstance(request, CompareData):
             self.tell(session, bulletin.warning)
         elif session.warning and opening and not bulletin.waits and not bulletin.warning:
-            bulletin.warning, session.warning = session.warning, ""
+            bulletin.warning = session.warning
+            session.warning = ""
         return answer
 
     def respond(self, session: Session, frame: f.AskHost) -> f.HostAnswer:
@@ -176,13 +182,15 @@ class Records:
 
         ``extra`` are the method's own figures, and ``first`` is the first tensor of the message, if there is one.
         """
-        now = self.last_gradient_at = self._clock()
+        now = self._clock()
+        self.last_gradient_at = now
         if session.worker == 0:
             self.course.begin()
         losses, compute, waited, rates = (
             _padded(values, count) for values in (report.losses, report.compute, report.waited, report.rates)
         )
-        sent, overdue = report.sent + [0] * count, set(report.overdue)
+        sent = report.sent + [0] * count
+        overdue = set(report.overdue)
         self._find_duplicates(session.worker, step, losses, first)
         self.dispatcher.tallies.add(session.worker, Tally.of(losses, *map(sum, zip(*report.work, strict=True))))
         if warning := self.checks.observe(session.worker, report):
@@ -250,8 +258,10 @@ class Records:
         doubled. Nothing else shows that its script hangs, and other workers may wait for it. A transfer is no such time."""
         if len(session.moments) < 2 or not (session.computing or session.state == State.COMPUTING):
             return
-        (began, before), (last, count) = session.moments[0], session.moments[-1]
-        usual, quiet = (last - began) / max(1, count - before), self._clock() - max(last, session.last_active)
+        (began, before) = session.moments[0]
+        (last, count) = session.moments[-1]
+        usual = (last - began) / max(1, count - before)
+        quiet = self._clock() - max(last, session.last_active)
         if quiet < session.quiet:
             session.quiet = 0.0  # it has continued
         if quiet > max(self.config.timeout, QUIET * usual, 2 * session.quiet):
