@@ -182,12 +182,12 @@ def watching(show_progress: ShowProgress) -> Callable[[Event], None]:
     return watch
 
 
-def line_printer(show: str, first: int = 0) -> Callable[[int, str], None]:
+def line_printer(show: str, first: int = 0) -> Callable[[int, str], bool]:
     """A function that prints a line of a worker if ``show`` selects it: "all", or its number counted from ``first``."""
     # only the console that draws the live table can print above it
     is_shared = share_a_terminal(out.file, err.file)
 
-    def print_line(worker: int, text: str) -> None:
+    def print_line(worker: int, text: str) -> bool:
         if text.startswith("offbeat: "):  # the script's own lines stay as they are
             text = f"{time.strftime('%H:%M:%S')} {text}"
         console = err if is_shared else out
@@ -195,5 +195,6 @@ def line_printer(show: str, first: int = 0) -> Callable[[int, str], None]:
             console.print(f"worker {worker}: {text}", markup=False, soft_wrap=True)
         elif show == str(worker - first):
             console.print(text, markup=False, soft_wrap=True)
+        return show in ("all", str(worker - first))
 
     return print_line
