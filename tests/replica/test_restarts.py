@@ -245,3 +245,21 @@ def test_a_stateful_loader_goes_on_from_its_state(saved_by: str) -> None:
     assert sorted(seen + flatten(train_on(replica, replica.shard(second)))) == ALL
     assert sorted(flatten(train_on(replica, replica.shard(second)))) == ALL
     replica.leave()
+
+
+def test_the_time_that_a_worker_was_out_of_the_run_is_no_wait(clock: Clock) -> None:
+    run = clock.serve(RunConfig(ob.ASGD(), beat=1.0, timeout=5.0))
+    model, rendezvous = torch.nn.Linear(1, 1), run.rendezvous(0)
+
+    def script() -> None:
+        with ob.Replica(model, ob.ASGD(), rendezvous=rendezvous) as replica:
+            for _ in replica.steps(20):
+                model(torch.ones(1)).backward()
+                replica.step()
+
+    started = clock.start(script)
+    run.wait_until(lambda: run.machine.gradients, "a step")
+    rendezvous.system.pause(30.0)
+    started.result()
+    assert run.machine.joins[0] == 2
+    assert max(waited for *_, waited in run.trace().times()) < 1.0

@@ -87,7 +87,8 @@ class RunCheckpoints:
             before = notes.read(EARLIER_CHECKPOINTS)
             if before is not None or harness.earlier_steps:
                 self._adopt(before or 0)
-        self.has_begun = not is_main or bool(notes.read(TRAINER_START) or harness.earlier_steps)
+        has_start = notes.read(TRAINER_START) is not None
+        self.has_begun = has_start or harness.earlier_steps > 0 or not is_main
         """Whether it is too late to choose the run's `TrainerStart`."""
         self.progress = self.read_progress()
         self.done = self.progress.step

@@ -26,7 +26,8 @@ class RunLogs:
         self._steps = self._unlogged_steps = 0  # of this process
         if harness.replica.main and harness.has_several:  # a restarted trainer has the totals of its last checkpoint
             start = Work(state.num_input_tokens_seen, state.total_flos)
-            state.num_input_tokens_seen, state.total_flos = harness.notes.agree(EARLIER_WORK, start) or start
+            start = harness.notes.agree(EARLIER_WORK, start) or start
+            state.num_input_tokens_seen, state.total_flos = start
             self._add_totals(self._before)
         self._end: dict[str, float] = {}
 

@@ -38,7 +38,7 @@ def test_a_guest_that_waits_for_its_own_last_step_is_told_why_that_does_not_come
     def script(worker):
         with join(run, worker, max_steps=10 + worker) as replica:
             while replica.global_step < 10 + worker:
-                for _ in replica.shard(DATA):
+                for _ in replica.shard(iter(DATA)):
                     step(replica)
 
     with pytest.raises(ValueError, match="max_steps = 11: the run has ended at step 10"):

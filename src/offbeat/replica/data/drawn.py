@@ -39,8 +39,9 @@ def require_same(data: Any, passes: Passes) -> None:
     if not passes.alone:
         own = [numbers.tolist() for numbers in groups.values()]
         summary = DataSummary(digest, own)
-        run_digest, run = passes.notes.agree(DRAWN_DATA, summary) or summary
-        if digest != run_digest or len(own) != len(run) or not all(map(_is_close, own, run)):
+        run = passes.notes.agree(DRAWN_DATA, summary) or summary
+        has_same_form = digest == run.digest and len(own) == len(run.projections)
+        if not (has_same_form and all(map(_is_close, own, run.projections))):
             passes.report_refusal("its data differ from the run's")
             raise ValueError(
                 "steps: the data differ from those of the run's first worker: copy the same files to all machines"

@@ -142,6 +142,7 @@ class Driver(ABC):
         self.failures = 0  # incarnations in a row that ended before a message was accepted
         # when the current gradient or exchange began, and how many seconds the exchange before the gradient took
         self._phase_start, self._waited = self.now(), 0.0
+        self._joined_at = self.now()
         self.meter = conduct.system.meter()
 
     @property
@@ -278,6 +279,7 @@ class Driver(ABC):
     def _begin_anew(self) -> None:
         """Forget the leases and the report of the previous incarnation."""
         self.book.rejoin()
+        self._joined_at = self.now()
         self.slips = 0
         self.report, self.front = Progress(), None
 
@@ -376,7 +378,8 @@ class Driver(ABC):
         report = self.report
         report.losses.append(loss)
         report.compute.append(now - self._phase_start)
-        report.waited.append(self._waited)
+        # before it has joined again it was away, perhaps asleep, and has waited for nobody
+        report.waited.append(min(self._waited, now - self._joined_at))
         report.rates.append(remarks.rate)
         report.scheduled, report.settings, report.shared_rates = (
             remarks.scheduled,

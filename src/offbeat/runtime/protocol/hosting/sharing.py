@@ -61,7 +61,8 @@ class Sharing:
 
     @property
     def is_on(self) -> bool:
-        return isinstance(self._notes.value(SHARING), int) and not self._is_suspended
+        micro_batches = self._notes.value(SHARING)
+        return isinstance(micro_batches, int) and not self._is_suspended
 
     def role(self, worker: int) -> Role:
         if worker in self.helpers:
