@@ -10,7 +10,7 @@ from .plan import MAIN, WorkerSpeed, shared_speedup
 
 Wish = Literal["auto", "always", "never"]
 """Whether a user wants steps to be shared."""
-ADDED_POWER, ADDED_MOST = 0.45, 1.45
+ADDED_POWER, ADDED_MOST = 0.6, 1.7
 """See `added_speedup`. `docs/decisions/shared-steps.md` has the reasons."""
 CERTAINTY = 1.03
 """The factor by which whole steps must seem faster than shared ones, whose result is certain."""
@@ -73,5 +73,5 @@ def whole_steps(cause: str) -> str:
 
 def _exchange(sizes: Sequence[float], speeds: Mapping[int, WorkerSpeed]) -> str:
     step = sum(sizes) * min(speed.pace for speed in speeds.values())
-    shortest = min(speed.seconds(0.0, 1) for worker, speed in speeds.items() if worker != MAIN)
+    shortest = min(speed.seconds(0.0, len(speeds) - 1) for worker, speed in speeds.items() if worker != MAIN)
     return f"an exchange takes {100 * shortest / step:,.0f} % of a step's time"
