@@ -8,7 +8,8 @@ Each PC is a network namespace behind a link of a real rate. The first runs `off
 `offbeat join`, and no method is named. They train a small recipe of `benchmarks/support/recipes.py` on real data. Its model gets
 *ballast*, parameters without a gradient, up to the size of the case's model, and each step is padded with sleep to the
 time that a home GPU is assumed to need. So rounds, compression and delays are those of the large model, and a real
-model learns under them. A case whose minibatches take longer than 0.1 s runs that many times smaller and faster.
+model learns under them. A case whose minibatches take longer than 0.1 s runs that many times smaller and faster. One
+that accumulates does not, because that would magnify the fixed costs of its exchange in every step.
 
 All PCs share this machine's cores, with one thread in each process. `--cores 8`, the default, divides the size of the
 model and the rate of the link by 8. A transfer then takes as long as before, and the processor's part of an exchange an
@@ -110,7 +111,7 @@ class Race:
     def scaled(self) -> Case:
         """The case as it is run here. Sending its model takes as many steps as in the real one."""
         case = CASES[self.case]
-        faster = max(1.0, case.seconds / case.micro_batches / LONGEST_MINIBATCH)
+        faster = 1.0 if self.accumulates else max(1.0, case.seconds / LONGEST_MINIBATCH)
         parameters = case.parameters / faster / self.cores
         return replace(case, parameters=parameters, seconds=case.seconds / faster, rate=case.rate / self.cores)
 
@@ -136,7 +137,7 @@ USUAL = [
     Race(fleet, *job)
     for job in [("lora", "lora", 2400), ("llama", "gpt", 4800), ("lan", "gpt", 1200)]
     for fleet in ("two", "four")
-] + [Race(fleet, "accumulated", recipe, 160) for recipe in ("lora", "brief") for fleet in ("two", "uneven", "four")]
+] + [Race(fleet, "accumulated", recipe, 80) for recipe in ("lora", "brief") for fleet in ("two", "uneven", "four")]
 """The races without options: two typical jobs, a short run on the worst link, and two jobs that accumulate."""
 UNNAMED = {"fleet": ["two", "four"], "case": ["lan"], "recipe": ["gpt", "muon", "resnet"], "steps": [Race.steps]}
 """If one of these options is given, all their combinations are run, and the others have these values."""

@@ -34,6 +34,7 @@ def test_with_accumulation_both_reach_the_loss_of_one_machine(tmp_path: Path, mo
         pytest.skip("Tiny Shakespeare was not found: set OFFBEAT_DATA")
     monkeypatch.setattr(recipes, "cache", lambda: tmp_path)
     monkeypatch.setenv("OFFBEAT_SHARE_STEPS", "always")
+    monkeypatch.setitem(race.CASES, "accumulated", race.Case("quick steps", 1.6e6, 0.8, 1e9, 8))
     uneven = race.Race("uneven", "accumulated", "brief", steps=12)
     rows = race.measure(uneven)
     assert [row for row in rows if not math.isfinite(row.median)] == []
