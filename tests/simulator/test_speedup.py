@@ -41,6 +41,11 @@ def test_lone_runs_that_diverge_or_stop_learning_give_no_wild_figure() -> None:
     assert "one machine alone diverges" in str(speedup_at(2.0, 160.0, 1.0, 160, lambda n: math.inf))
 
 
+def test_a_failed_run_has_no_speedup(monkeypatch) -> None:
+    monkeypatch.setattr(ob.Trace, "verdict", "the model has collapsed")
+    assert ob.simulate(ob.Automatic(RULE), BOWL, ob.Cluster(1), gradients=16, speedup=True).summary()["speedup"] == 0
+
+
 def test_one_machine_is_as_fast_as_itself() -> None:
     run = ob.simulate(ob.Automatic(RULE), BOWL, ob.Cluster(1, ob.Fixed(3.0)), gradients=160, speedup=True)
     assert run.summary()["speedup"] == pytest.approx(1.0, abs=1e-9)

@@ -179,7 +179,8 @@ def against_alone(
         return alone._loss(method, problem, length, lambda: train(method, length))
 
     def measure(run: Run, cluster: Cluster, seed: int) -> Speedup:
-        return speedup_at(run.figures["loss"], run.seconds, fastest_step(cluster, seed), gradients, lone)
+        loss = math.inf if run.trace.verdict else run.figures["loss"]  # a failed run has reached no goal
+        return speedup_at(loss, run.seconds, fastest_step(cluster, seed), gradients, lone)
 
     return measure
 
