@@ -68,6 +68,7 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     up = "../" * page.file.src_uri.count("/")
     markdown = re.sub(r"\[(\w+)\]\((?:\.\./)+src/offbeat/methods/[\w/]+\.py\)", rf"[\1]({up}methods/\1.md)", markdown)
     markdown = re.sub(rf"\]\((?:\.\./)+({EXAMPLE})\)", rf"]({up}\1.md)", markdown)
+    markdown = re.sub(r"\]\((?:\.\./)+README\.md", f"]({up}index.md", markdown)
     return re.sub(r"\]\((?:\.\./)+([A-Z]+)\.md\)", lambda found: f"]({up}{found[1].lower()}.md)", markdown)
 
 

@@ -194,22 +194,29 @@ class AutoStudy(Study):
 def broken_promises(results: dict[Key, Outcome]) -> list[str]:
     """Sentences that list where more machines have made a run slower."""
     table = {case: findings(results, case) for case in CASES if case.method == AUTO and case.machines != CRASHES}
-    slower: list[str] = []
-    behind: list[str] = []
+    slower: dict[str, float] = {}
+    behind: dict[str, float] = {}
     for case, row in table.items():
         fleets = [each for other, each in table.items() if other._replace(workers=case.workers) == case]
         smaller = fleets[: next(k for k, each in enumerate(fleets) if each is row)]
         for name in RECIPES:
             place, speedup = f"{name} with {case.workers} {case.machines} at link {case.link:g}", row[name].mean
             if not speedup >= NO_HARM:
-                slower.append(f"{place} ({speedup:.2f})")
+                slower[place] = speedup
             if speedup < NO_RETREAT * (best := max((each[name].mean for each in smaller), default=0.0)):
-                behind.append(f"{place} ({speedup / best:.2f})")
+                behind[place] = speedup / best
     cells = len(table) * len(RECIPES)
     return [
-        f"Of {cells} cells, {len(found)} are below {what}{': ' if found else ''}{', '.join(found)}."
+        f"Of {cells} cells, {len(found)} are below {what}{_worst(found)}."
         for what, found in ((NO_HARM, slower), (f"{NO_RETREAT} of a smaller fleet", behind))
     ]
+
+
+def _worst(found: dict[str, float], most: int = 3) -> str:
+    """The end of a sentence, with the cells that have the lowest figures. The table has all of them."""
+    places = sorted(found, key=lambda place: 0.0 if math.isnan(found[place]) else found[place])[:most]
+    listed = ", ".join(f"{place} ({found[place]:.2f})" for place in places)
+    return f". The lowest are {listed}" if len(found) > most else listed and f": {listed}"
 
 
 def speedups(results: dict[Key, Outcome], case: Case, name: str) -> list[Speedup]:
