@@ -20,6 +20,7 @@ from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Lease, Opening
 from offbeat.runtime.protocol.accounts.notes import MAX_NOTE
 from offbeat.runtime.protocol.accounts.requests import AskPlace, LeaseRequest, ReadNote, WriteNote
+from offbeat.runtime.protocol.config import RunConfig
 from tests.support.loaders import (
     DATASET_SIZE,
     flatten,

@@ -179,4 +179,17 @@ REGRESSIONS = {
         snapshots=600.0,
         seed=2241,
     ),
+    "a restarted worker skips a minibatch before its scheduler's first step": Schedule(
+        Traits(epochs=3, length=40, scheduler=True, reduce=True, every=True, saving=60),
+        events=(
+            (2, "takeover", 1),
+            (87, "pause to the end", 0),
+            (95, "host crash", 1),
+            (109, "memory", 0),
+            (113, "memory", 0),
+            (133, "pause to the end", 1),
+        ),
+        joins=(30,),
+        seed=47,
+    ),
 }

@@ -207,6 +207,8 @@ class StepsDue:
         self.minibatches = passes.minibatches
         unit: int | Per | None
         if passes.running:
+            if isinstance(self.unit, int) and not self.per_step:  # one odd step must not outvote what the run knows
+                self.per_step[self.unit] = 2
             # the most frequent number: that of the first call, and of the last one in a pass, may differ
             self.per_step[max(since_last, 1)] += 1
             size = max(self.per_step, key=lambda n: (self.per_step[n], n))
