@@ -18,3 +18,8 @@ def begin_and_go(run: Any, model: nn.Module, loader: Any, accumulate: int, stop:
     next(steps := Steps(Harness(main), loader, 0, accumulate, PassPlan(stop=stop)))
     steps.close()
     main.leave(done=False)
+
+
+def let_overtake(run: Any) -> None:
+    """Let the workers that have joined leave the main one behind, as when its script has hung for an hour."""
+    run.machine.dispatcher.tether.may_hold = False

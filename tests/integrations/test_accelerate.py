@@ -23,7 +23,7 @@ from offbeat.integrations.trainers import DATA_STATE, IDENTITY, Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.config import RunConfig
-from tests.integrations.main_worker import begin_and_go
+from tests.integrations.main_worker import begin_and_go, let_overtake
 from tests.support.loaders import Serve
 from tests.support.virtual_runs import Clock
 
@@ -179,6 +179,7 @@ def other_worker(run, worker, stop):
     def overtake(seen) -> None:
         if len(seen.steps) == 2:
             other = ob.Replica(model := net(), rendezvous=run.rendezvous(worker))
+            let_overtake(run)
             for epoch in range(math.ceil(stop / 4)):
                 for step in Steps(Harness(other), DataLoader(X, 2), epoch, 3, PassPlan(stop=stop)):
                     loss_of(model, step.all[0]).backward()

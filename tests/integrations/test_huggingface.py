@@ -25,7 +25,7 @@ from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.accounts.pass_record import Pass
 from offbeat.runtime.protocol.config import RunConfig
-from tests.integrations.main_worker import begin_and_go
+from tests.integrations.main_worker import begin_and_go, let_overtake
 from tests.support.cases import matrix_except
 from tests.support.runs import ServerThread
 
@@ -380,6 +380,7 @@ def test_a_slow_worker_0_evaluates_and_saves_the_result(name: str, serve: Serve,
 
     def overtake() -> None:
         other = ob.Replica(model, rendezvous=run.rendezvous(1))
+        let_overtake(run)
         for step in Steps(Harness(other), loader, 0, 2, PassPlan(stop=10)):
             model(**step.all[0])["loss"].backward()
             other.step()
@@ -405,6 +406,7 @@ def test_logs_and_checkpoints_are_those_of_the_run(serve: Serve, tmp_path: Path)
 
     def overtake() -> None:
         other = ob.Replica(model, rendezvous=run.rendezvous(1))
+        let_overtake(run)
         steps = Steps(Harness(other), loader, 0, 1, PassPlan(stop=22))
         for step in islice(steps, 13):
             model(**step.all[0])["loss"].backward()
@@ -485,6 +487,7 @@ def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serv
     def help_out() -> None:
         assert begun.wait(60), "worker 0 has not begun"
         other = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.01), rendezvous=run.rendezvous(1))
+        let_overtake(run)
         for epoch in range(8):
             for step in Steps(Harness(other), loader, epoch, 2, PassPlan()):
                 model(**step.all[0])["loss"].backward()

@@ -27,7 +27,7 @@ from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from tests.integrations.main_worker import begin_and_go
+from tests.integrations.main_worker import begin_and_go, let_overtake
 from tests.support.cases import matrix_except
 from tests.support.runs import ServerThread
 from tests.support.virtual_runs import Clock
@@ -477,6 +477,7 @@ def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
     def help_out() -> None:
         assert begun.wait(60), "worker 0 has not begun"
         other = ob.Replica(helper, optimizer=torch.optim.SGD(helper.parameters(), 0.01), rendezvous=run.rendezvous(1))
+        let_overtake(run)
         for epoch in range(4):
             for ((x,),) in Steps(Harness(other), loader(), epoch, 1, PassPlan()):
                 helper.net(x).square().mean().backward()

@@ -99,7 +99,7 @@ def test_a_scheduler_that_steps_after_passes_counts_passes(clock: Clock) -> None
     run = clock.serve(run_config())
     a, b = make_replicas(run)
     first, second = (r.schedule(schedulers.ExponentialLR(r, 0.5)) for r in (a, b))
-    for epoch in a.epochs(3):
+    for epoch in islice(a.epochs(4), 3):
         for batch in a.shard(loader()):
             train_step(a, batch[0])
         first.step()
@@ -119,7 +119,7 @@ def test_epochs_advances_the_scheduler_to_the_current_epoch(clock: Clock) -> Non
     a, b = make_replicas(run)
     first, second = (schedulers.ExponentialLR(r, 0.5) for r in (a, b))
     epochs = []
-    for epoch in a.epochs(2, 4, scheduler=first):
+    for epoch in islice(a.epochs(2, 5, scheduler=first), 2):
         epochs.append(epoch)
         assert a.param_groups[0]["lr"] == pytest.approx(SGD.lr * 0.5**epoch)
         for batch in a.shard(loader()):

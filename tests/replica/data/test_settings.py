@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from itertools import islice
 
 import pytest
 import torch
@@ -44,8 +45,8 @@ class Script:
         self.step()
         return self
 
-    def train(self, *epochs):
-        for _ in self.replica.epochs(*epochs):
+    def train(self, *epochs, only=None):
+        for _ in islice(self.replica.epochs(*epochs), only):
             for _ in self.replica.shard(DATA):
                 self.step()
             self.scheduler.step()
@@ -106,7 +107,7 @@ def test_a_run_that_is_started_again_may_have_other_settings(clock):
 
 def test_a_late_worker_with_an_unregistered_scheduler_gets_the_rate_of_the_run_and_a_warning(clock):
     run, schedule = clock.serve(CONFIG), lambda optimizer: MultiStepLR(optimizer, [1, 2])
-    Script(run, 0, schedule, is_given=False).train(4)
+    Script(run, 0, schedule, is_given=False).train(9, only=4)
     late = Script(run, 1, schedule, is_given=False).one_step()
     assert late.group["lr"] == pytest.approx(0.001)
     said(run, "worker 1: it begins in pass 4 with a scheduler that the replica does not know")

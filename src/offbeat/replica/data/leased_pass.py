@@ -56,9 +56,8 @@ class LeasedPass:
         self.weight = weight
         self.order = self._order(key)
         self.opening = Opening(*key, source.length, source.digest(self.order), is_whole_run=plan.is_whole_run)
-        self.first = (
-            passes.first(plan) if source.length is None or plan.first is not None else key.number * source.length
-        )
+        usual_length = source.length if plan.first is None else None
+        self.first = passes.first(plan) if usual_length is None else key.number * usual_length
         """The position before the pass."""
         if source.length is None:
             self.first = passes.request(AskPlace(self.opening._replace(first=self.first))).first
