@@ -434,6 +434,7 @@ class Overtake(Callback):  # type: ignore[misc]
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         if trainer.global_step == 3:
             self.other = ob.Replica(Module(), rendezvous=self.run.rendezvous(1))
+            let_overtake(self.run)
             for epoch in range(self.epochs):
                 for ((x,),) in Steps(Harness(self.other), self.data, epoch, 1, PassPlan(stop=self.stop)):
                     self.other.model.net(x).square().mean().backward()
