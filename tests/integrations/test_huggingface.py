@@ -448,6 +448,7 @@ def test_a_worker_0_that_comes_after_the_last_step_logs_and_saves_the_end(serve:
     ours = trainer(tmp_path, **STEPS, max_steps=12)
     begin_and_go(run, Net(), ours.get_train_dataloader(), 2, 12)
     with ob.Replica(model, rendezvous=run.rendezvous(1)) as other:
+        let_overtake(run)
         for step in Steps(Harness(other), ours.get_train_dataloader(), 0, 2, PassPlan(stop=12)):
             model(**step.all[0])["loss"].backward()
             other.step(3.0)
