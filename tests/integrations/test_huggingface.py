@@ -23,6 +23,7 @@ import offbeat as ob
 from offbeat.integrations.trainers import DATA_STATE, Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
+from offbeat.runtime.protocol.accounts import tether
 from offbeat.runtime.protocol.accounts.pass_record import Pass
 from offbeat.runtime.protocol.config import RunConfig
 from tests.integrations.main_worker import begin_and_go, let_overtake
@@ -294,7 +295,10 @@ def test_callbacks_see_each_step_once_and_in_order_on_every_worker(serve: Serve,
     assert [line["step"] for line in figures(main) if "loss" in line] == [2, 4, 6, 8, 10, 12]
 
 
-def test_a_worker_0_that_was_away_is_not_the_main_process_for_steps_long_past(serve: Serve, tmp_path: Path) -> None:
+def test_a_worker_0_that_was_away_is_not_the_main_process_for_steps_long_past(
+    serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tether, "PATIENCE", 0.0)
     run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0))
     args, seen = {"max_steps": 60, "eval_strategy": "no"}, dict[int, bool]()
 
@@ -448,7 +452,6 @@ def test_a_worker_0_that_comes_after_the_last_step_logs_and_saves_the_end(serve:
     ours = trainer(tmp_path, **STEPS, max_steps=12)
     begin_and_go(run, Net(), ours.get_train_dataloader(), 2, 12)
     with ob.Replica(model, rendezvous=run.rendezvous(1)) as other:
-        let_overtake(run)
         for step in Steps(Harness(other), ours.get_train_dataloader(), 0, 2, PassPlan(stop=12)):
             model(**step.all[0])["loss"].backward()
             other.step(3.0)

@@ -603,3 +603,15 @@ def test_the_main_workers_limit_counts_whoever_comes_first(order: tuple[int, int
     taken = [lease for worker in 10 * order for lease in draw(leases, worker, openings[worker])]
     assert (taken, leases.limit) == ([(0, k) for k in range(6)], 6)
     assert all(lease.minibatch < (limit or 6) for lease in leases.held_by(1))
+
+
+@pytest.mark.parametrize(("bad", "unused"), [(1, 0), (3, 3)], ids=["bad data", "a bad card"])
+def test_after_the_main_workers_last_pass_a_guest_tries_again_unless_all_fails_there(bad: int, unused: int) -> None:
+    leases, opening = new_leases(1), pass_(0, bad)._replace(is_whole_run=True)
+    draw(leases, 1, opening, bad)
+    leases.join(0)
+    assert not draw(leases, 0, opening)
+    for _ in range(2):
+        leases.fail(1, leases.held_by(1))
+        draw(leases, 1, opening, bad)
+    assert (leases.unused, leases.leased) == (unused, 0)

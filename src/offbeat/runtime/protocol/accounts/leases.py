@@ -58,6 +58,8 @@ MAX_GRANT = 10_000
 """The most minibatches in one answer."""
 MAX_STRIDE = 64
 """The widest spacing of the minibatches in a reserve."""
+MAX_FAILURES = 2
+"""If more minibatches fail in a row at a guest, they are kept for the main worker, even if that takes a resume."""
 
 
 class Leases:
@@ -343,6 +345,8 @@ class Leases:
         if request.is_last and not (grant.leases or self.stopped):
             others = (lease for stay in self.roster.others(worker).values() for lease in stay.held)
             grant.wait = any(lease.series == current.series for lease in others)
+        if grant.wait or grant.leases:
+            self.roster.stay(worker).completed = None
         return grant
 
     def _part_of(self, pass_: Pass, worker: int, share: float) -> float:
@@ -479,6 +483,7 @@ class Leases:
         for _, _, key in self._end_leases(worker, leases):
             self.used += 1
             self.roster[worker].is_sound = True
+            self.roster[worker].failures = 0
             self.passes.close(key)
 
     def take_back(self, worker: int, handback: Handback) -> None:
@@ -512,6 +517,7 @@ class Leases:
                 aside.append(Lease(*key, index))
                 self.passes.close(key)
             else:
+                record.failures += index not in pass_.failed
                 pass_.failed.add(index)
                 pass_.retries.append(index)
                 record.is_sound = False
@@ -522,15 +528,16 @@ class Leases:
         if self.shares_steps:
             return False
         others = {MAIN, *self.roster.present} - {worker}
-        return any(self._will_ask(other) for other in others if self.roster[other].is_sound is not False)
+        sound = [other for other in others if self.roster[other].is_sound is not False]
+        if MAIN in sound and self.roster[worker].failures > MAX_FAILURES:
+            return True
+        return any(map(self._will_ask, sound))
 
     def _will_ask(self, worker: int) -> bool:
         """Whether a worker will ask for minibatches again. Of those that are away, a run waits only for the main one."""
         record = self.roster[worker]
-        if worker == MAIN:
-            return not (record.has_finished or record.may_return)
         if record.stay is None:
-            return False
+            return worker == MAIN and not (record.has_finished or record.may_return)
         return record.stay.completed is None or not self._is_last(record.stay.completed)
 
     def _is_last(self, opening: Opening) -> bool:

@@ -21,7 +21,7 @@ class Stay:
     stands_by: bool = False  # whether it takes no share of the minibatches at present
     is_ahead: bool = False  # whether it waits until the run has come to its pass
     is_starved: bool = False  # whether it got nothing for its present loop
-    completed: Opening | None = None  # the last pass that had nothing more for it
+    completed: Opening | None = None  # the pass that had nothing more for it, until it gets a minibatch again
     messages: int = 0  # with minibatches, since the main worker's last progress: see `Tether`
     was_held: bool = False  # whether it has waited for that since its last message
 
@@ -62,6 +62,7 @@ class WorkerRecord:
     stay: Stay | None = None  # None while it is not joined
     came: dict[int, int] = field(default_factory=dict)  # as `Stay.reached`, also of earlier stays
     is_sound: bool | None = None  # whether it has used a minibatch since one last failed there; None: it has had none
+    failures: int = 0  # minibatches that have failed there since it last used one
     has_finished: bool = False  # whether its last stay has ended with its training loop
     may_return: bool = False  # whether its script has left the run with epochs left: see `Progress.may_return`
 
