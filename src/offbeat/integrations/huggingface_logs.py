@@ -11,7 +11,7 @@ from typing import Any
 from ..replica.harness import Harness
 from ..runtime.protocol.accounts.done import Tally
 from ..runtime.protocol.accounts.note_table import EARLIER_WORK
-from ..runtime.protocol.accounts.note_values import Work
+from ..runtime.protocol.accounts.note_values import TrainerWork
 
 
 class RunLogs:
@@ -25,7 +25,7 @@ class RunLogs:
         self._unlogged = Tally() if earlier.steps else self._known  # the others' steps since the last logged loss
         self._steps = self._unlogged_steps = 0  # of this process
         if harness.replica.main and harness.has_several:  # a restarted trainer has the totals of its last checkpoint
-            start = Work(state.num_input_tokens_seen, state.total_flos)
+            start = TrainerWork(state.num_input_tokens_seen, state.total_flos)
             start = harness.notes.agree(EARLIER_WORK, start) or start
             state.num_input_tokens_seen, state.total_flos = start
             self._add_totals(self._before)

@@ -5,7 +5,7 @@ A *position* counts the minibatches of all passes and all workers, from 1 on. Wi
 
 from __future__ import annotations
 
-from ...runtime.protocol.accounts.minibatches import EPOCHS, NEAR, Key
+from ...runtime.protocol.accounts.minibatches import EPOCHS, NEAR, PassKey
 
 
 def tolerance(interval: int) -> int:
@@ -31,7 +31,7 @@ class Cursor:
         """The position at which the training ends, if the script has set one."""
         self.end: int | None = None
         """The position of the run's last step, once the worker has begun the pass that has it."""
-        self.next_training: tuple[Key, int] = Key(EPOCHS, 0), 0
+        self.next_training: tuple[PassKey, int] = PassKey(EPOCHS, 0), 0
         """The pass for training that the script is in, or that it will begin next, and the position before it."""
         self.has_stepped = False
         """Whether this process has taken a step."""
@@ -43,7 +43,7 @@ class Cursor:
 
     # the ordinary course
 
-    def begin_pass(self, key: Key, first: int, length: int | None, is_last: bool) -> None:
+    def begin_pass(self, key: PassKey, first: int, length: int | None, is_last: bool) -> None:
         """Begin a pass for training, with ``length`` minibatches after the position ``first``."""
         self.next_training = key, first
         end = None if length is None else first + length
@@ -65,7 +65,7 @@ class Cursor:
         self.is_before_step = False
         self.stepped = self.position
 
-    def end_pass(self, end: int, following: Key | None = None) -> None:
+    def end_pass(self, end: int, following: PassKey | None = None) -> None:
         """Complete a pass at the position ``end``. The training goes on with the ``following`` one, if there is one."""
         self.reached = end
         if following is not None:
@@ -78,7 +78,7 @@ class Cursor:
         self.position = max(self.position, position)
         self.stepped = self.position
 
-    def resume(self, key: Key, first: int, step: int, start: int) -> None:
+    def resume(self, key: PassKey, first: int, step: int, start: int) -> None:
         """Continue at the ``step`` of a checkpoint, in a pass that follows the position ``first``. See `start`."""
         self.origin = step
         self.position = step

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from ...core.method import ServerMethod, only_sends_gradients
 from ...core.seeds import derive
 from ...runtime.protocol.accounts.jobs import HelperJob
-from ...runtime.protocol.accounts.minibatches import UNOPENED, Key, Lease, Opening
+from ...runtime.protocol.accounts.minibatches import UNOPENED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from ...runtime.worker.sharing_worker import SharingWorker
@@ -47,7 +47,7 @@ class Loading(NamedTuple):
 class LeasedPass:
     """One worker's part of one pass. Iterating over it leases minibatches and yields their indices."""
 
-    def __init__(self, passes: Passes, source: DataSource, key: Key, plan: PassPlan, weight: float = 1.0) -> None:
+    def __init__(self, passes: Passes, source: DataSource, key: PassKey, plan: PassPlan, weight: float = 1.0) -> None:
         """``weight`` is the `Passes.weight` of its steps."""
         self.passes = passes
         self.source = source
@@ -70,7 +70,10 @@ class LeasedPass:
         self._rehearses = False
         self.loading: deque[Loading] = deque()
         self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
-        self._other: tuple[Key, Order | None] = key, self.order  # the pass of the last lease, which may be a later one
+        self._other: tuple[PassKey, Order | None] = (
+            key,
+            self.order,
+        )  # the pass of the last lease, which may be a later one
         self._served = False  # whether this loop has had a minibatch
         self._exhausted: int | None = None  # `LeaseBook.voidings` when the run had no more for it
         self._has_waited = False  # see `has_more`
@@ -79,7 +82,7 @@ class LeasedPass:
         self._has_answered = False  # whether it has sent a sample because the run has asked for one
         self._own_only = False  # whether leases of other passes are refused
 
-    def _order(self, key: Key) -> Order:
+    def _order(self, key: PassKey) -> Order:
         source = self.source
         set_epoch = self.plan.set_epoch
 

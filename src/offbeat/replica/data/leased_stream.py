@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from ...core.seeds import derive
-from ...runtime.protocol.accounts.minibatches import Key
+from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.protocol.accounts.requests import AskPlace, SkipFirst
 from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.lease_book import Share
@@ -32,7 +32,7 @@ END: Any = object()
 class NumberedStream(DataSource):
     """One pass over a stream, whose items are read by their numbers."""
 
-    def __init__(self, source: StreamSource, passes: Passes, key: Key, plan: PassPlan) -> None:
+    def __init__(self, source: StreamSource, passes: Passes, key: PassKey, plan: PassPlan) -> None:
         self.source, self.passes, self.key, self.plan = source, passes, key, plan
         self.name, self.length, self.owners, self.data = source.name, None, [], range(0)
         self.total: int | None = None
@@ -95,7 +95,7 @@ class NumberedStream(DataSource):
 class LeasedStream(LeasedPass):
     """One worker's part of such a pass."""
 
-    def __init__(self, passes: Passes, source: StreamSource, key: Key, plan: PassPlan) -> None:
+    def __init__(self, passes: Passes, source: StreamSource, key: PassKey, plan: PassPlan) -> None:
         self.stream = NumberedStream(source, passes, key, plan)
         super().__init__(passes, self.stream, key, plan)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, SequentialSampler
 
-from ...runtime.protocol.accounts.minibatches import Key
+from ...runtime.protocol.accounts.minibatches import PassKey
 from .passes import Passes
 
 PLACE = "offbeat"
@@ -42,7 +42,7 @@ class LoaderState:
     def __call__(self) -> dict[str, Any]:
         return self.loader.next_iter_state or {PLACE: [self.number, self.done]}
 
-    def begin(self, passes: Passes, epoch: int | None, label: int | None) -> Key:
+    def begin(self, passes: Passes, epoch: int | None, label: int | None) -> PassKey:
         """Begin a pass of ``epoch``, where a loaded state says. Returns its `Passes.next_key`."""
         loader = self.loader
         state, loader.next_iter_state, loader._initial_iter_for_state_dict = loader.next_iter_state, None, False

@@ -1,6 +1,6 @@
 """The progress of the run and of this worker over epochs and passes.
 
-Passes are numbered in the order in which a script begins them, so that all workers name the same one by the same `Key`.
+Passes are numbered in the order in which a script begins them, so that all workers name the same one by the same `PassKey`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from ...runtime.protocol.accounts.done import Done
-from ...runtime.protocol.accounts.minibatches import COUNTED, Key, Lease, Opening
+from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.note_table import MAIN_EPOCH
 from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, Tell
 from ...runtime.worker.driver import Driver, raise_refusal
@@ -195,7 +195,7 @@ class Passes:
         beyond = run.minibatches - max(done.minibatches, (done.number + 1) * run.length)
         self._is_outrun = run.oldest > max(done.oldest, done.number + 1) or beyond > tolerance(run.length)
         self._resumed = done
-        key = Key(done.series, done.number)
+        key = PassKey(done.series, done.number)
         self.cursor.resume(key, first, step, start)
         if key.is_counted:
             self._counted = key.number
@@ -222,13 +222,13 @@ class Passes:
         """Whether this worker has come to the run's last step."""
         return self.is_at_limit or self.cursor.is_at_end
 
-    def enter(self, key: Key, has_fixed_data: bool) -> None:
+    def enter(self, key: PassKey, has_fixed_data: bool) -> None:
         """Record that the loop over a pass begins."""
         self.running += 1
         self.number = key.number
         self.has_fixed_data = has_fixed_data
 
-    def note_beginning(self, key: Key, first: int, length: int | None, skip: int, is_whole_run: bool) -> None:
+    def note_beginning(self, key: PassKey, first: int, length: int | None, skip: int, is_whole_run: bool) -> None:
         """Record that a pass for training begins, with ``length`` minibatches after the position ``first``, of which it
         will ``skip`` some. ``is_whole_run``: outside of epochs, no other pass is expected."""
         if self.share is None and not self.minibatches and self._resumed is None:
@@ -239,7 +239,7 @@ class Passes:
         is_last = self.guard.epochs_left == 0 if self._current is not None else is_whole_run
         self.cursor.begin_pass(key, first, length, is_last)
 
-    def leave(self, key: Key, share: Share) -> None:
+    def leave(self, key: PassKey, share: Share) -> None:
         """Record that the loop over a pass is left, at its end or before, and that this worker has had ``share`` of it."""
         self.running -= 1
         self.share = share
@@ -318,7 +318,7 @@ class Passes:
         """The `script_epoch` of a pass that has neither a ``given`` epoch nor one of `epochs`."""
         return script_epoch() if given is None and self._current is None and not self.alone else None
 
-    def next_key(self, given: int | None, label: int | None, least: int = 0) -> Key:
+    def next_key(self, given: int | None, label: int | None, least: int = 0) -> PassKey:
         """The series and number of a pass that begins now: in the ``given`` epoch, or else in that of the loop over
         `epochs`. Outside of epochs its `label` counts, and its number is at ``least`` this one."""
         index = self._current if given is None else given
@@ -335,12 +335,12 @@ class Passes:
                         "epoch: replica.epochs(start, stop), or replica.shard(loader, epoch=epoch)",
                     )
             self._counted = number + 1
-            return Key(COUNTED, number)
+            return PassKey(COUNTED, number)
         if index != self._epoch:
             self._epoch = index
             self._in_epoch = 0
         self._in_epoch += 1
-        return Key(self._in_epoch - 1, index)
+        return PassKey(self._in_epoch - 1, index)
 
     def repeat_epoch(self) -> None:
         """Let the next pass of the present epoch be its first one again."""

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from ...runtime.protocol.accounts.minibatches import Key, Lease
+from ...runtime.protocol.accounts.minibatches import Lease, PassKey
 from ...runtime.protocol.accounts.note_table import MINIBATCH_SIZE, STEP_SIZE
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from .leased_pass import LeasedPass, Loading
@@ -23,7 +23,7 @@ from .passes import Passes, PassPlan
 from .sources import Batching, DataSource
 
 
-def sized_pass(passes: Passes, source: DataSource, key: Key, plan: PassPlan) -> LeasedPass:
+def sized_pass(passes: Passes, source: DataSource, key: PassKey, plan: PassPlan) -> LeasedPass:
     """The pass over ``source`` in a run with an invitation. This decides the size of the run's minibatches."""
     if (batching := source.batching) is None:
         return LeasedPass(passes, source, key, plan)
@@ -46,7 +46,14 @@ class ResizedPass(LeasedPass):
     """Leases minibatches of ``size`` examples, and yields those of ``source``. Positions count the worker's own steps."""
 
     def __init__(
-        self, passes: Passes, source: DataSource, batching: Batching, key: Key, plan: PassPlan, weight: float, size: int
+        self,
+        passes: Passes,
+        source: DataSource,
+        batching: Batching,
+        key: PassKey,
+        plan: PassPlan,
+        weight: float,
+        size: int,
     ) -> None:
         super().__init__(passes, batching.resized(size), key, plan, weight)
         self.own = source

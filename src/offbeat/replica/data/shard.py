@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from ...runtime.protocol.accounts.minibatches import Key
+from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.worker.lease_book import Share
 from .leased_pass import LeasedPass
 from .leased_stream import LeasedStream
@@ -99,7 +99,7 @@ class Shard(Generic[T]):
             passes.length.note_pass_after_end()
         return plan._replace(start=max(plan.start, passes.cursor.start), stop=stop)
 
-    def _new_pass(self, key: Key, plan: PassPlan) -> LeasedPass | StreamedPass:
+    def _new_pass(self, key: PassKey, plan: PassPlan) -> LeasedPass | StreamedPass:
         passes = self._passes
         source = self._source
         if isinstance(source, StreamSource):
@@ -109,7 +109,7 @@ class Shard(Generic[T]):
             return sized_pass(passes, source, key, plan)
         return LeasedPass(passes, source, key, plan)
 
-    def _pass(self, key: Key, skip: int) -> Generator[T]:
+    def _pass(self, key: PassKey, skip: int) -> Generator[T]:
         """This worker's items of one pass, of which the first ``skip`` are left out."""
         passes = self._passes
         source = self._source

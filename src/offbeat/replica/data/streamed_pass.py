@@ -11,7 +11,7 @@ from itertools import chain, islice
 from typing import Any
 
 from ...core.seeds import derive
-from ...runtime.protocol.accounts.minibatches import Key, Lease, Opening
+from ...runtime.protocol.accounts.minibatches import Lease, Opening, PassKey
 from ...runtime.protocol.accounts.requests import AskPlace, PassPlace
 from ...runtime.worker.lease_book import Share, Ticket
 from .orders import GeneratorStates, digest
@@ -28,7 +28,7 @@ class StreamedPass:
     opening: Opening
     """Known once the first item is read."""
 
-    def __init__(self, passes: Passes, source: StreamSource, key: Key, plan: PassPlan) -> None:
+    def __init__(self, passes: Passes, source: StreamSource, key: PassKey, plan: PassPlan) -> None:
         self.passes = passes
         self.source = source
         self.key = key

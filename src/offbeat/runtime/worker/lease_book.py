@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
-from ..protocol.accounts.minibatches import Key, Lease, Opening
+from ..protocol.accounts.minibatches import Lease, Opening, PassKey
 from ..protocol.accounts.requests import Handback
 
 SHOWN = 32
@@ -36,7 +36,7 @@ class Stage(Enum):
 class Share:
     """What a loop over the pass ``key`` has handed to its script, which may have added up numbers about it."""
 
-    key: Key
+    key: PassKey
     minibatches: float = 0  # of that pass; a shared step counts by the worker's micro-batches
     skipped: int = 0  # of these
     strays: int = 0  # of other passes

@@ -14,7 +14,7 @@ from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.done import Done
 from offbeat.runtime.protocol.accounts.epoch_sums import Part
 from offbeat.runtime.protocol.accounts.leases import Leases
-from offbeat.runtime.protocol.accounts.minibatches import Key, Opening
+from offbeat.runtime.protocol.accounts.minibatches import Opening, PassKey
 from offbeat.runtime.protocol.accounts.samples import Column
 from offbeat.runtime.protocol.accounts.shared_rates import SharedRates
 from offbeat.runtime.protocol.wire import frames as f
@@ -25,7 +25,7 @@ REQUESTS = (
     r.CheckIn(), r.LeaseRequest(PASS, 2), r.AskPlace(PASS), r.EndPass(PASS, 3), r.SkipFirst(PASS, 1), r.KeepLast(PASS),
     r.CompareData(PASS, [Column(0, 0.0, [1.0])]), r.AskEpoch(2), r.StopRun(), r.AskDone(0), r.ContinueFrom(Done(0, 1, 4, [])),
     r.ReadNote("best"), r.WriteNote("best", "a"), r.ShareRates(SharedRates(1, 0, 1, 0, (0.1,), (1.0,))),
-    r.AddPart(Part(Key(0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(), r.Tell("it is late"),
+    r.AddPart(Part(PassKey(0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(), r.Tell("it is late"),
     r.ShareSteps(8), r.StayNear(20), r.AskJob(PASS, 8),
 )  # fmt: skip
 each_request = pytest.mark.parametrize("asked", REQUESTS, ids=lambda asked: type(asked).__name__)

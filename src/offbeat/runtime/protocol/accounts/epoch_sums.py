@@ -9,7 +9,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from ..fields import Count
-from .minibatches import Key
+from .minibatches import PassKey
 
 MAX_NUMBERS, KEPT = 1 << 16, 256
 """The most numbers in one sum, and the most sums that a host keeps."""
@@ -20,7 +20,7 @@ LIMIT = 1 << 63
 class Part(NamedTuple):
     """One worker's part of a sum."""
 
-    key: Key  # of the pass
+    key: PassKey  # of the pass
     label: Annotated[str, Meta(max_length=200)]  # which sum of that pass this is
     minibatches: float  # that it covers
     of: float  # the minibatches of the pass; 0: unknown
@@ -43,19 +43,19 @@ class EpochSums:
     """The parts of the last `KEPT` sums."""
 
     def __init__(self) -> None:
-        self._parts: dict[tuple[Key, str], dict[int, Part]] = {}
-        self._takers: dict[Key, set[int]] = {}
-        self._latest: dict[int, Key] = {}  # the pass of each worker's last part
+        self._parts: dict[tuple[PassKey, str], dict[int, Part]] = {}
+        self._takers: dict[PassKey, set[int]] = {}
+        self._latest: dict[int, PassKey] = {}  # the pass of each worker's last part
 
     def forget(self, worker: int) -> None:
         """Forget how far a worker that has left had come. Its parts stay."""
         self._latest.pop(worker, None)
 
-    def _is_beyond(self, worker: int, key: Key) -> bool:
+    def _is_beyond(self, worker: int, key: PassKey) -> bool:
         """Whether a worker sums over a later pass. If it has done so since before this host began, only that shows it."""
         return self._latest.get(worker, key).is_beyond(key)
 
-    def note_taker(self, key: Key, worker: int) -> None:
+    def note_taker(self, key: PassKey, worker: int) -> None:
         """Record that a worker was given minibatches of the pass ``key``."""
         self._takers.setdefault(key, set()).add(worker)
         if len(self._takers) > KEPT:

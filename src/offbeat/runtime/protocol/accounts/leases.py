@@ -1,6 +1,6 @@
 """Leases of minibatches: which worker computes which minibatch of which pass over the data. No input or output.
 
-A *pass* is one iteration over a loader's data, named by a `Key`. Each worker that opens it reports its length and a
+A *pass* is one iteration over a loader's data, named by a `PassKey`. Each worker that opens it reports its length and a
 digest of its order. Those of the main worker count, or else those of the first one, and a worker with others is refused.
 So is one whose `Sample` of the data differs. A *lease* assigns one minibatch, an index into the pass, to one worker. It
 ends when the minibatch is used or returned, or when its gradient is not finite. A minibatch whose gradient is not finite
@@ -48,7 +48,7 @@ from typing import Any
 
 from ....core.units import Minibatches
 from .done import Done, Rest
-from .minibatches import COUNTED, EPOCHS, MAIN, TASK, UNOPENED, Key, Lease, Opening, RunRound
+from .minibatches import COUNTED, EPOCHS, MAIN, TASK, UNOPENED, Lease, Opening, PassKey, RunRound
 from .pass_record import Numbered, Pass, mismatch
 from .pass_table import PassTable
 from .requests import Grant, Handback, LeaseRequest, PassPlace
@@ -82,7 +82,7 @@ class Leases:
         self.epochs: int | None = None  # for which the scripts train, if a worker has reported it
         self.limit: int | None = None  # the position at which the scripts end the training, if that is known
         self.lengths: dict[int, int] = {}  # by series: minibatches in the last pass that was opened, for epochs only
-        self.unopened: list[Key] = []  # passes that are owed, and that no loop over another pass can make up for
+        self.unopened: list[PassKey] = []  # passes that are owed, and that no loop over another pass can make up for
         self.other_lengths: list[str] = []  # what `_compare_length` has found
         self._newest: dict[int, Opening] = {}  # by series, for epochs with a length
 
@@ -150,7 +150,7 @@ class Leases:
         """Whether the run leases nothing at present, whatever its passes have."""
         return self.stopped or self.left <= 0
 
-    def is_ahead(self, worker: int, key: Key) -> bool:
+    def is_ahead(self, worker: int, key: PassKey) -> bool:
         """Whether the run has yet to come to a pass, and the script of ``worker`` has not gone through the newest one."""
         series = EPOCHS if key.is_in_epoch else key.series
         newest = self.passes.newest(series)
@@ -162,7 +162,7 @@ class Leases:
         if self.roster[worker].came.get(series, -math.inf) >= newest:
             return False
         leaves_gap = key.number > newest + 1
-        pass_ = self.passes.get(Key(series, newest))
+        pass_ = self.passes.get(PassKey(series, newest))
         if pass_ is None:
             return leaves_gap
         if pass_.partitions:
@@ -179,13 +179,13 @@ class Leases:
             passes.first[EPOCHS] = max(0, key.number)
         if key.is_later_in_epoch or not self.is_ahead(worker, key):
             return
-        if (last := passes.get(Key(key.series, newest))) is not None:
+        if (last := passes.get(PassKey(key.series, newest))) is not None:
             last.drained = True
-        earlier = (Key(key.series, number) for number in range(passes.first.get(key.series, 0), newest))
+        earlier = (PassKey(key.series, number) for number in range(passes.first.get(key.series, 0), newest))
         if not all(other in passes or passes.is_over(other) for other in earlier):  # the script leaves out numbers
             return
         for number in range(newest + 1, min(key.number, newest + MAX_GRANT)):
-            owed = Key(key.series, number)
+            owed = PassKey(key.series, number)
             if key.is_first_of_epoch and opening.length:
                 first = number * opening.length
                 passes[owed] = Pass(opening.length, UNOPENED, drained=True, first=first, is_training=True)
@@ -261,7 +261,7 @@ class Leases:
         self.passes.close_old(key, {stay.key for stay in stays}, slowest)
         return pass_
 
-    def _withdraw(self, key: Key) -> None:
+    def _withdraw(self, key: PassKey) -> None:
         """Take a pass away from the workers that have it. They are refused when they open it again."""
         for worker, stay in self.roster.present.items():
             self.give_back(worker, [lease for lease in stay.held if lease.key == key])
@@ -291,7 +291,7 @@ class Leases:
         if opening.limit and opening.key.has_positions:
             self.limit = opening.first + opening.limit
 
-    def end(self, key: Key, length: int) -> None:
+    def end(self, key: PassKey, length: int) -> None:
         """Shorten a pass to ``length`` minibatches, because a worker has reached its end."""
         pass_ = self.passes.get(key)
         if pass_ is not None and 0 <= length < pass_.end:
@@ -301,7 +301,7 @@ class Leases:
             heapq.heapify(pass_.returned)
             self.passes.close(key)
 
-    def keep_last(self, key: Key) -> None:
+    def keep_last(self, key: PassKey) -> None:
         """Keep the last minibatch of a pass for worker 0."""
         if key in self.passes:
             self.passes[key].keeps_last = True
@@ -315,7 +315,7 @@ class Leases:
         streamed = tuple((*partition, items) for partition, items in pass_.streamed.items())
         return PassPlace(pass_.first, streamed, is_past=later is not None and later.has_partition_of(worker))
 
-    def skip(self, key: Key, count: int) -> None:
+    def skip(self, key: PassKey, count: int) -> None:
         """Mark the first ``count`` minibatches of a pass as used before the run, unless one was leased already."""
         pass_ = self.passes.get(key)
         if pass_ is not None and pass_.next == 0 and count > 0:
@@ -373,7 +373,7 @@ class Leases:
             return math.inf
         return max(0.0, rest * share - len(stay.held))
 
-    def _owed_before(self, opening: Opening) -> list[Key]:
+    def _owed_before(self, opening: Opening) -> list[PassKey]:
         """The earlier passes that a run which has gone back repeats first."""
         earlier = (key for key in self.passes.like(opening) if key.number < opening.number)
         return [key for key in earlier if self._is_owed(self.passes[key])]
@@ -436,7 +436,7 @@ class Leases:
             return False
         return opening.limit < pass_.limit and opening.limit <= pass_.upcoming
 
-    def _sources(self, opening: Opening, served: bool, this_pass_only: bool) -> Iterator[Key]:
+    def _sources(self, opening: Opening, served: bool, this_pass_only: bool) -> Iterator[PassKey]:
         """The passes whose minibatches a loop over ``opening`` may get, in the order of the rules above."""
         if not this_pass_only:
             yield from self._owed_before(opening)
@@ -449,7 +449,7 @@ class Leases:
         if not served:
             yield from (key for key in alike if key.number > opening.number)
 
-    def _draw(self, worker: int, key: Key, count: int, stride: float) -> list[Lease]:
+    def _draw(self, worker: int, key: PassKey, count: int, stride: float) -> list[Lease]:
         """Lease up to ``count`` minibatches of an unfinished pass, except those reserved for other workers."""
         may_retry = self.roster[worker].is_sound is not False or not self._has_witness(worker)
         indices = self.passes[key].draw(worker, count, self._reserved(worker, key), stride, may_retry)
@@ -458,7 +458,7 @@ class Leases:
         self.leased += len(leases)
         return leases
 
-    def _reserved(self, worker: int, key: Key) -> int:
+    def _reserved(self, worker: int, key: PassKey) -> int:
         """How many of the last minibatches of a pass are reserved for others than ``worker``."""
         present = self.roster.present
         furthest = max(stay.reached.get(key.series, -1) for stay in present.values())
@@ -467,7 +467,7 @@ class Leases:
         unserved = present.keys() - self.passes[key].served - {worker}
         return sum(present[other].may_come_to(key) for other in unserved)
 
-    def _is_shared(self, key: Key) -> bool:
+    def _is_shared(self, key: PassKey) -> bool:
         """Whether worker 0 takes all steps of an unfinished pass. Helpers still get minibatches to evaluate."""
         return self.shares_steps and (key.is_first_of_epoch or self.passes[key].is_training)
 
@@ -565,7 +565,7 @@ class Leases:
                 pass_.given_up += 1
             self.passes.close(key)
 
-    def _end_leases(self, worker: int, leases: Iterable[Lease]) -> Iterator[tuple[Pass | None, int, Key]]:
+    def _end_leases(self, worker: int, leases: Iterable[Lease]) -> Iterator[tuple[Pass | None, int, PassKey]]:
         """End the ``leases`` that a worker holds. Yields the pass of each (None: it is over), the index and the key."""
         held = self.roster.stay(worker).held
         for lease in leases:
@@ -581,7 +581,7 @@ class Leases:
 
     # where the workers are
 
-    def not_beyond(self, key: Key) -> Iterator[int]:
+    def not_beyond(self, key: PassKey) -> Iterator[int]:
         """The workers that are in the run, and that may still finish a loop over the pass ``key``."""
         for worker, stay in self.roster.present.items():
             if not stay.is_beyond(key) or stay.holds(key):
@@ -626,12 +626,12 @@ class Leases:
             back, done = divmod(done - int(owed), opening.length)
         return Lease(key.series, key.number + back, done - 1)
 
-    def _front_pass(self, opening: Opening) -> Key:
+    def _front_pass(self, opening: Opening) -> PassKey:
         """The newest pass over the data of ``opening``, if its worker may be behind."""
         if opening.length is None or self.shares_steps:
             return opening.key
         if opening.key.is_first_of_epoch:
-            return Key(EPOCHS, self.passes.newest(EPOCHS))
+            return PassKey(EPOCHS, self.passes.newest(EPOCHS))
         return max([opening.key, *self.passes.like(opening)])
 
     def round(self, worker: int) -> RunRound:
@@ -701,10 +701,10 @@ class Leases:
         plans and forecasts, but not to end the run."""
         if (expected := self.expected) is not None:
             return expected
-        first = self.passes.get(Key(COUNTED, 0))
+        first = self.passes.get(PassKey(COUNTED, 0))
         if first is None or first.length is None:
             return None
-        is_only_one = first.is_whole_run and Key(COUNTED, 1) not in self.passes
+        is_only_one = first.is_whole_run and PassKey(COUNTED, 1) not in self.passes
         return Minibatches(int(min(first.length, first.limit)) - self.skipped) if is_only_one else None
 
     @property
@@ -741,7 +741,7 @@ class Leases:
             pass_.streamed = {(partition, count): items for partition, count, items in rest.streamed if count}
             pass_.partitions = max((count for _, count in pass_.streamed), default=0)
             pass_.drained = rest.number < max(done.number, done.passes - 1)
-            self.passes[Key(done.series, rest.number)] = pass_
+            self.passes[PassKey(done.series, rest.number)] = pass_
             skipped += rest.next - len(left) - done.length
         self.skipped = max(0, skipped)
 
@@ -770,4 +770,4 @@ class Leases:
         self.passes.first = dict(state["first"])
         self.passes.over = {series: set(numbers) for series, numbers in state["over"].items()}
         self.passes.past_stepless = state.get("stepless", 0)
-        self.passes.update({Key(*saved["key"]): Pass.restored(saved) for saved in state["passes"]})
+        self.passes.update({PassKey(*saved["key"]): Pass.restored(saved) for saved in state["passes"]})

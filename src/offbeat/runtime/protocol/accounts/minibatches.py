@@ -19,7 +19,7 @@ UNOPENED = "unopened"
 """The `Opening.order` of a pass that is owed, and that no worker has opened."""
 
 
-class Key(NamedTuple):
+class PassKey(NamedTuple):
     """The name of a pass. Its series says which kind of pass it is."""
 
     series: int
@@ -49,11 +49,11 @@ class Key(NamedTuple):
         return not self.is_later_in_epoch
 
     @property
-    def following(self) -> Key:
+    def following(self) -> PassKey:
         """The next pass of its series."""
-        return Key(self.series, self.number + 1)
+        return PassKey(self.series, self.number + 1)
 
-    def is_beyond(self, other: Key) -> bool:
+    def is_beyond(self, other: PassKey) -> bool:
         """Whether a script that has come to this pass has left the ``other`` one behind."""
         return self.is_in_epoch == other.is_in_epoch and self.number > other.number
 
@@ -78,8 +78,8 @@ class Opening(NamedTuple):
     is_whole_run: bool = False  # whether its script expects no other pass for training
 
     @property
-    def key(self) -> Key:
-        return Key(self.series, self.number)
+    def key(self) -> PassKey:
+        return PassKey(self.series, self.number)
 
 
 TASK = Opening(-2, 0, None, "a task")
@@ -94,8 +94,8 @@ class Lease(NamedTuple):
     minibatch: int  # the index of the minibatch in the pass
 
     @property
-    def key(self) -> Key:
-        return Key(self.series, self.number)
+    def key(self) -> PassKey:
+        return PassKey(self.series, self.number)
 
     def __str__(self) -> str:
         where = f"pass {self.number}" if self.key.is_counted else f"epoch {self.number}"

@@ -61,7 +61,7 @@ TRAINER_FOLDERS = Note("output folders of the trainer", list[str], Writer.MAIN)
 """The last ones into which it has saved. A program may choose a new one at each start."""
 EARLIER_CHECKPOINTS = Note("time of the checkpoints before the run", int, Writer.MAIN)
 """Only releases whose checkpoints have no `IDENTITY` have written it. Those of their run are the newer ones."""
-EARLIER_WORK = Note("tokens and operations before the run", v.Work, Writer.MAIN)
+EARLIER_WORK = Note("tokens and operations before the run", v.TrainerWork, Writer.MAIN)
 BEST_CHECKPOINT = Note("best checkpoint", dict[str, int | float | str | None], Writer.MAIN)
 """The fields of the final `TrainerState` that describe it."""
 

@@ -69,7 +69,7 @@ Settings = TypedDict(
 """Of an optimizer and its schedulers, before the first minibatch."""
 
 
-class Work(NamedTuple):
+class TrainerWork(NamedTuple):
     tokens: int | float
     operations: int | float
 

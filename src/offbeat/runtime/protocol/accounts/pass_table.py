@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Container
 
-from .minibatches import Key, Opening
+from .minibatches import Opening, PassKey
 from .pass_record import Pass
 
 KEPT = 100
 """An unfinished pass stays open for workers that join late until the run is this many passes ahead."""
 
 
-class PassTable(dict[Key, Pass]):
+class PassTable(dict[PassKey, Pass]):
     """The unfinished passes, and the little that is kept of the others."""
 
     def __init__(self) -> None:
@@ -20,7 +20,7 @@ class PassTable(dict[Key, Pass]):
         self.over: dict[int, set[int]] = {}  # by series: later passes that are over
         self.past_stepless = 0  # `stepless` of those
         self._training: set[tuple[int, int | None]] = set()  # series and length of the passes with a step
-        self._evaluations: dict[Key, Pass] = {}  # passes that are over only because they seem to be evaluations
+        self._evaluations: dict[PassKey, Pass] = {}  # passes that are over only because they seem to be evaluations
 
     def add(self, opening: Opening) -> Pass:
         """Begin a pass."""
@@ -29,11 +29,11 @@ class PassTable(dict[Key, Pass]):
         self[opening.key] = pass_
         return pass_
 
-    def of_series(self, series: int) -> list[Key]:
+    def of_series(self, series: int) -> list[PassKey]:
         """Its unfinished passes, in rising order."""
         return sorted(key for key in self if key.series == series)
 
-    def like(self, opening: Opening) -> list[Key]:
+    def like(self, opening: Opening) -> list[PassKey]:
         """The unfinished passes whose minibatches a loop over ``opening`` could use, in rising order."""
         if opening.length is None:
             return []
@@ -44,7 +44,7 @@ class PassTable(dict[Key, Pass]):
         unfinished = (key.number for key in self if key.series == series)
         return max(self.first.get(series, 0) - 1, *self.over.get(series, ()), *unfinished, -1)
 
-    def is_over(self, key: Key) -> bool:
+    def is_over(self, key: PassKey) -> bool:
         series, number = key
         if key in self:
             return False
@@ -80,7 +80,7 @@ class PassTable(dict[Key, Pass]):
         others have not come for them so far."""
         return self.past_stepless + sum(_stepless(key, pass_, with_offers) for key, pass_ in self.items())
 
-    def close(self, key: Key) -> None:
+    def close(self, key: PassKey) -> None:
         """Record that a pass is over, if it is."""
         if key not in self or not self[key].over:
             return
@@ -94,7 +94,7 @@ class PassTable(dict[Key, Pass]):
             first += 1
         self.first[key.series] = first
 
-    def close_old(self, newest: Key, current: Container[Key | None], slowest: int) -> None:
+    def close_old(self, newest: PassKey, current: Container[PassKey | None], slowest: int) -> None:
         """Close unfinished passes that are more than `KEPT` behind the ``newest``, except the workers' ``current`` ones.
         Offers stay from the pass of the ``slowest`` worker on, and so does what is owed."""
         series = newest.series
@@ -113,7 +113,7 @@ class PassTable(dict[Key, Pass]):
             self.first[series] = first
             self.over[series] = {number for number in self.over[series] if number > first}
 
-    def _remove(self, key: Key) -> None:
+    def _remove(self, key: PassKey) -> None:
         pass_ = self.pop(key)
         self.past_stepless += _stepless(key, pass_, with_offers=True)
         has_skips = pass_.offers or pass_.given_up
@@ -123,7 +123,7 @@ class PassTable(dict[Key, Pass]):
                 del self._evaluations[next(iter(self._evaluations))]
 
 
-def _stepless(key: Key, pass_: Pass, with_offers: bool) -> int:
+def _stepless(key: PassKey, pass_: Pass, with_offers: bool) -> int:
     """A pass's part of `PassTable.stepless`."""
     may_evaluate = not (pass_.has_step or key.is_in_epoch)  # on the training data
     if may_evaluate or not pass_.is_training:

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Container
 from dataclasses import dataclass, field
 
-from .minibatches import Key, Lease, Opening
+from .minibatches import Lease, Opening, PassKey
 
 
 @dataclass
@@ -26,7 +26,7 @@ class Stay:
     was_held: bool = False  # whether it has waited for that since its last message
 
     @property
-    def key(self) -> Key | None:
+    def key(self) -> PassKey | None:
         """That of its `current` pass."""
         return None if self.current is None else self.current.key
 
@@ -34,17 +34,17 @@ class Stay:
     def waits_for_others(self) -> bool:
         return self.is_starved or self.is_ahead
 
-    def holds(self, key: Key) -> bool:
+    def holds(self, key: PassKey) -> bool:
         """Whether it has a lease of a pass."""
         return any(lease.key == key for lease in self.held)
 
-    def is_beyond(self, key: Key) -> bool:
+    def is_beyond(self, key: PassKey) -> bool:
         """Whether it will take no more minibatches in a loop over a pass."""
         has_nothing = self.is_starved and self.key == key
-        has_gone_on = any(Key(*last).is_beyond(key) for last in self.reached.items())
+        has_gone_on = any(PassKey(*last).is_beyond(key) for last in self.reached.items())
         return has_nothing or has_gone_on or self.is_ahead
 
-    def may_come_to(self, key: Key) -> bool:
+    def may_come_to(self, key: PassKey) -> bool:
         """Whether it is worth reserving a minibatch of a pass for it."""
         takes_no_part = key.is_later_in_epoch and key.series not in self.reached
         if takes_no_part or self.is_ahead:
@@ -91,7 +91,7 @@ class Roster:
         stays.pop(worker, None)
         return stays
 
-    def held_of(self, key: Key) -> list[int]:
+    def held_of(self, key: PassKey) -> list[int]:
         """The minibatches of a pass that workers hold."""
         return [lease.minibatch for stay in self.present.values() for lease in stay.held if lease.key == key]
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from .minibatches import MAIN, Key
+from .minibatches import MAIN, PassKey
 
 
 class Column(NamedTuple):
@@ -62,7 +62,7 @@ class Samples:
             return ""
         alike = [seen for seen in self._seen if (seen.series, seen.length) == (series, length)]
         is_newcomer = (worker, series) not in self._senders
-        joins_later = is_newcomer and len(alike) == 1 and Key(series, number).is_in_epoch
+        joins_later = is_newcomer and len(alike) == 1 and PassKey(series, number).is_in_epoch
         self._senders.add((worker, series))
         first = next((seen for seen in alike if seen.number == number or joins_later), None)
         if first is None:

@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Sequence
 
 from .leases import Leases
-from .minibatches import EPOCHS, MAIN, NEAR, Key, Lease, Opening
+from .minibatches import EPOCHS, MAIN, NEAR, Lease, Opening, PassKey
 
 ROUNDS = 2
 """The messages that a worker may send between two of the main worker's, in the ordinary course of a run."""
@@ -81,7 +81,7 @@ class Tether:
         held = sum(len(other.held) for other in self._roster.others(MAIN).values())
         return max(0, self.slack - self._lead - held)
 
-    def holds_before(self, worker: int, key: Key) -> bool:
+    def holds_before(self, worker: int, key: PassKey) -> bool:
         """Whether a worker must wait before it opens a pass. It does from now on."""
         if not (key.is_first_of_epoch and self._binds(worker)):
             return False

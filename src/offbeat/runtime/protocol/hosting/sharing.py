@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from ....auto.sharing.choice import whole_steps
 from ....auto.sharing.plan import MAIN
 from ..accounts.jobs import HelperJob, Role
-from ..accounts.minibatches import Key
+from ..accounts.minibatches import PassKey
 from ..accounts.note_table import SHARING
 from ..accounts.note_values import Unshared
 from ..accounts.requests import AskJob, ShareSteps
@@ -55,7 +55,7 @@ class Sharing:
         self._away_since = math.inf  # of the main worker
         self._is_suspended = False  # because that has lasted too long
         self._awaits_move = False  # whether the offered jobs are for a model that has not arrived
-        self._summed: Key | None = None  # the last pass after which the main worker has asked for a sum
+        self._summed: PassKey | None = None  # the last pass after which the main worker has asked for a sum
 
     # roles
 
@@ -155,7 +155,7 @@ class Sharing:
         """Record that the model has the main worker's last message."""
         self._awaits_move = False
 
-    def note_sum(self, key: Key) -> None:
+    def note_sum(self, key: PassKey) -> None:
         """Record that the main worker waits for a sum over a pass, which it may have left early."""
         self._summed = key
 
@@ -182,7 +182,7 @@ class Sharing:
             frame.wire = session.wire
             self._tell_main(frame, payload)
 
-    def is_over(self, key: Key) -> bool:
+    def is_over(self, key: PassKey) -> bool:
         """Whether the main worker will give out no more jobs in a pass."""
         leases = self._leases
         if leases.stopped or MAIN in self._records.course.finished or key == self._summed:
