@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
+from .._base.porting import advice
+
 SHOWN_LINES = 8
 """Lines at the end of a process's output that are shown to the user."""
 HEALTHY = 60.0
@@ -97,7 +99,7 @@ class ProcessRecord:
     def output(self) -> str:
         """The `refusal`, or else the end of its output, to append to a message."""
         shown = [f"ValueError: {self.refusal}"] if self.refusal else self.lines[-SHOWN_LINES:]
-        lines = "".join(f"\n    {line}" for line in shown)
+        lines = "".join(f"\n    {line}" for line in (*shown, *advice(shown)))
         return lines or f" (it has printed nothing; its log is {self.log})"
 
     @property

@@ -1,0 +1,31 @@
+"""What to change in a script that was written for lockstep, and the errors by which such a script shows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+FROM_DDP = (
+    "To port a DDP script, remove init_process_group, mp.spawn, DistributedDataParallel, SyncBatchNorm, "
+    "DistributedSampler and each collective. Use replica.main for rank 0, and replica.reduce after the loop for a sum: "
+    "see docs/recipes/ddp.md"
+)
+NO_GROUP = f"offbeat starts each worker as a script of its own, without ranks or a process group. {FROM_DDP}"
+OWN_SHARE = (
+    "A worker gets only some minibatches of a pass, and none after the last step, so next() may find none even in a new "
+    "iterator: use a for loop over replica.shard, and end the training by Replica(max_steps=...)"
+)
+ADVICE = {
+    r"environment variable (RANK|WORLD_SIZE|MASTER_ADDR|MASTER_PORT) expected": NO_GROUP,
+    r"KeyError: '(LOCAL_)?(RANK|WORLD_SIZE)'": NO_GROUP,
+    r"Default process group has not been initialized": NO_GROUP,
+    r"DistNetworkError: .*(EADDRINUSE|ddress already in use)": NO_GROUP,
+    r"Sampler' object has no attribute 'set_epoch'": "Remove the call of set_epoch: replica.shard shuffles each pass",
+    r"^StopIteration$": OWN_SHARE,
+}
+"""By a pattern for the line of an error. A script may fail so before it has imported offbeat."""
+
+
+def advice(lines: Iterable[str]) -> list[str]:
+    """What to tell the user below these last ``lines`` of a script's output: one line, or none."""
+    return [text for line in lines for pattern, text in ADVICE.items() if re.search(pattern, line)][-1:]
