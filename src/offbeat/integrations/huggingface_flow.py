@@ -93,6 +93,13 @@ class RunFlow:
             control = self._go_to(step - 1, control, tell)
         return tell("on_step_begin", control) if self.is_rest_of_stream else self._tell_begin(step, control, tell)
 
+    def begin_ahead(self) -> None:
+        """At a helper, begin the next step before its job comes: a callback of the main worker may wait for that."""
+        trainer = self.trainer
+        if self._ended < trainer.state.max_steps:
+            tell = _telling(super(RunHandler, trainer.callback_handler), trainer.args, trainer.state, {})
+            trainer.control = self._tell_begin(self._ended + 1, trainer.control, tell)
+
     def end_step(self, control: Any, tell: Tell) -> Any:
         step, last = self.harness.position, self.trainer.state.max_steps
         self.after_step()

@@ -147,6 +147,7 @@ class SharingServerMachine(ClockedServerMachine):
         sharing.introduce(worker, self._is_near(session))
         answer.job = sharing.take_job(worker, request)
         answer.is_over = answer.job is None and sharing.is_over(request.opening.key)
+        answer.is_led = not answer.is_over and sharing.is_led_in(request.opening.key)
         if answer.job is not None:
             self.dispatcher.sums.note_taker(request.opening.key, worker)
         if answer.job is not None or answer.is_over or self.now >= until:

@@ -21,12 +21,14 @@ from .driver import raise_refusal
 from .exchange import RemoteServer
 from .host_link import HelperNews
 from .lease_book import Stage
+from .rehearsals import Rehearsals
 
 
 class SharingWorker(ClockedWorker):
     """Carries jobs and their gradients. `replica.data.sharing` decides what to do with them."""
 
     exchange: RemoteServer
+    rehearsals: Rehearsals | None = None
 
     @property
     def codings(self) -> list[Coding]:
@@ -98,6 +100,8 @@ class SharingWorker(ClockedWorker):
             self.learn(answer.bulletin)
             if answer.has_model:
                 self._follow(self.exchange.receive_model(base))
+            if self.rehearsals is not None:
+                answer.job = self.rehearsals.job(opening, answer, self.now())
             is_idle = self.role is Role.HELPS and answer.job is None and not (answer.is_over or answer.bulletin.refused)
             answer.bulletin.waits |= is_idle and self.conduct.is_stopped()
             if answer.bulletin.waits or not is_idle:

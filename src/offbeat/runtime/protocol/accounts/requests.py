@@ -203,6 +203,8 @@ class Assignment(Response):
     """Whether its pass is."""
     has_model: bool = False
     """Whether a `Reply` follows, like a first one."""
+    is_led: bool = False
+    """Whether the main worker is in that pass."""
 
 
 class AskJob(PassRequest[Assignment]):

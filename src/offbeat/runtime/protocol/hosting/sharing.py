@@ -182,6 +182,11 @@ class Sharing:
             frame.wire = session.wire
             self._tell_main(frame, payload)
 
+    def is_led_in(self, key: Key) -> bool:
+        """Whether the main worker has steps of a pass."""
+        pass_ = self._leases.passes.get(key)
+        return self._is_led and pass_ is not None and pass_.leased > 0
+
     def is_over(self, key: Key) -> bool:
         """Whether the main worker will give out no more jobs in a pass."""
         leases = self._leases
