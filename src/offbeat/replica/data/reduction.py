@@ -89,7 +89,7 @@ def _combined(passes: Passes, share: Share, own: Tensor, reduction: Reduction, n
 def _gathered(passes: Passes, part: Part, wait: float | None) -> Whole:
     """The sum of ``part`` and those of other workers, once no further one can come, or after ``wait`` seconds."""
     if wait is None:
-        wait = PATIENCE if _may_wait(passes) else IN_ROUNDS
+        wait = PATIENCE if may_wait(passes) else IN_ROUNDS
     began, pause, reminder = passes.worker.now(), PAUSE, REMINDER
     while True:
         whole, waited = passes.request(AddPart(part)).whole, passes.worker.now() - began
@@ -102,13 +102,13 @@ def _gathered(passes: Passes, part: Part, wait: float | None) -> Whole:
         pause = min(1.2 * pause, LONGEST_PAUSE)
 
 
-def _may_wait(passes: Passes) -> bool:
+def may_wait(passes: Passes) -> bool:
     """Whether the other workers get through their minibatches while this one takes no step."""
     return passes.worker.may_pause or passes.worker.is_clocked
 
 
 def _warn_of_estimate(passes: Passes, share: Share, whole: Whole) -> None:
-    if whole.awaited and not _may_wait(passes):
+    if whole.awaited and not may_wait(passes):
         why = f"{passes.worker.terms.method.name} lets no worker wait for {_named(whole.awaited)} between two steps"
     elif workers := whole.awaited or whole.absent:
         why = f"no value has come from {_named(workers)}"
