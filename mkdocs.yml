@@ -101,10 +101,12 @@ nav:
       - recipes/internet.md
       - recipes/groups.md
       - recipes/finetune.md
+      - recipes/ddp.md
       - recipes/programs.md
       - recipes/huggingface.md
       - recipes/lightning.md
       - recipes/fabric.md
+      - recipes/processes.md
   - API: [api/index.md, compatibility.md]
   - Results: [evidence.md, performance.md]
   - Project: [design.md, protocol.md, contributing.md, security.md, changelog.md]

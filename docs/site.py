@@ -166,7 +166,7 @@ def api_pages() -> Iterator[tuple[str, str]]:
         text += [f"::: {left[name].__module__}.{left.pop(name).__name__}\n" for name in names]
         text += ["::: offbeat.simulator.presets\n"] if page == "simulation" else []
         yield f"api/{page}.md", "\n".join(text)
-    trainers = ("accelerate.Accelerator", "huggingface.distribute", "lightning.OffbeatStrategy")
+    trainers = ("accelerate.Accelerator", "fabric.Fabric", "huggingface.distribute", "lightning.OffbeatStrategy")
     text = [f"::: offbeat.integrations.{name}\n" for name in trainers]
     yield "api/integrations.md", "\n".join(["# Trainers", "", "Training loops of other libraries.", "", *text])
     assert not left, f"API lacks a page for these names: {', '.join(left)}"

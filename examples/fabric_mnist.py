@@ -10,12 +10,12 @@ import argparse
 
 import torch
 from data import mnist
-from lightning_fabric import Fabric
 from mnist_plain import Net, accuracy
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
 import offbeat as ob
+from offbeat.integrations.fabric import Fabric
 
 
 def main() -> None:

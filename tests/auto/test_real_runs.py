@@ -13,6 +13,7 @@ from offbeat.core import compression
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.census import use_small_blocks
+from tests.support.optimizers import watch_steps
 from tests.support.small import vector
 from tests.support.virtual_runs import compute
 
@@ -269,7 +270,7 @@ def test_the_optimizer_steps_at_the_tempo_of_the_run_and_keeps_its_own_settings_
     def work(worker):
         replica, _, optimizer = joined(run, worker, barrier, kind=kind)
         own, used, count = copy.deepcopy(optimizer.state_dict()["param_groups"]), [], 0
-        optimizer.register_step_pre_hook(lambda *_: used.append(dict(optimizer.param_groups[0])))
+        watch_steps(optimizer, lambda: used.append(dict(optimizer.param_groups[0])))
         for _ in range(4):
             for _ in steps(replica):
                 assert optimizer.state_dict()["param_groups"] == own

@@ -27,6 +27,7 @@ from offbeat.runtime.protocol.accounts.leases import Pass
 from offbeat.runtime.protocol.config import RunConfig
 from tests.integrations.main_worker import begin_and_go
 from tests.support.cases import matrix_except
+from tests.support.optimizers import watch_steps
 from tests.support.runs import ServerThread
 
 transformers = pytest.importorskip("transformers")
@@ -497,7 +498,7 @@ def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serv
         time.sleep(0.02)
 
     def begin() -> None:
-        ours.replica._binding.given.register_step_pre_hook(record)
+        watch_steps(optimizer := ours.replica._binding.given, lambda: record(optimizer))
         begun.set()
 
     ours = distribute(trainer(tmp_path, callbacks=[At(1, begin)], **args), rendezvous=run.rendezvous(0))

@@ -29,6 +29,7 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.integrations.main_worker import begin_and_go
 from tests.support.cases import matrix_except
+from tests.support.optimizers import watch_steps
 from tests.support.runs import ServerThread
 from tests.support.virtual_runs import Clock
 
@@ -489,7 +490,7 @@ def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
             optimizer = trainer.strategy.replica._binding.given
             self.rate = optimizer.param_groups[0]["lr"]
             if not begun.is_set():
-                optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"] / self.rate))
+                watch_steps(optimizer, lambda: rates.append(optimizer.param_groups[0]["lr"] / self.rate))
                 begun.set()
             time.sleep(0.02)
 

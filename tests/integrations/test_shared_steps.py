@@ -16,7 +16,8 @@ from offbeat.runtime.protocol.config import RunConfig
 from tests.support.world import World
 
 transformers, L = pytest.importorskip("transformers"), pytest.importorskip("lightning")
-from accelerate.state import AcceleratorState, GradientState  # noqa: E402
+from accelerate.state import AcceleratorState, GradientState, PartialState  # noqa: E402
+from lightning.pytorch.utilities import rank_zero_only  # noqa: E402
 
 from offbeat.integrations.accelerate import Accelerator  # noqa: E402
 from offbeat.integrations.huggingface import distribute  # noqa: E402
@@ -29,6 +30,8 @@ STALLS = pytest.mark.parametrize("stalls", [(), (5,)], ids=["calm", "a guest sta
 
 class PCs:
     """Two PCs that need a virtual second for a micro-batch. The guest needs ten for those that it ``stalls`` in."""
+
+    second = 1.0  # a shorter one spares heartbeats
 
     def __init__(self, clock) -> None:
         self.clock, self.computed, self.stalls = clock, Counter(), ()
@@ -44,7 +47,7 @@ class PCs:
         def compute(module, args):
             if module.training and torch.is_grad_enabled():
                 self.computed[worker] += 1
-                self.clock.sleep(10.0 if worker and self.computed[worker] in self.stalls else 1.0)
+                self.clock.sleep(self.second * (10 if worker and self.computed[worker] in self.stalls else 1))
 
         model.register_forward_pre_hook(compute)
         return model
@@ -59,12 +62,17 @@ def pcs(clock, monkeypatch):
     suspend, shared = World.suspend, GradientState._shared_state
 
     def with_own_state(world):
-        """Each process has its own state of accelerate."""
+        """Each process has its own state of accelerate, and its own rank in Lightning."""
         own = {name: copy.copy(value) for name, value in shared.items()}
+        partial_state = dict(PartialState._shared_state)
+        rank = rank_zero_only.rank
         suspend(world)
         shared.update(own)
+        PartialState._shared_state.update(partial_state)
+        rank_zero_only.rank = rank
 
     monkeypatch.setattr(World, "suspend", with_own_state)
+    monkeypatch.setattr(rank_zero_only, "rank", 0)
     yield PCs(clock)
     AcceleratorState._reset_state(True)
 
@@ -140,6 +148,7 @@ def test_the_tokens_and_metrics_of_trl_cover_the_whole_step_of_uneven_texts(pcs,
     alone, main, guest = pcs.train(program)
     assert pcs.have_shared()
     assert_same(alone.model, main.model, guest.model)
+    assert not any("covers only" in text for text in pcs.run.notices())
     assert "num_tokens" in figures(alone)[0]
     assert figures(main) == [pytest.approx(line, rel=1e-4, abs=1e-5) for line in figures(alone)]
 

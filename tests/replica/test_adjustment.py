@@ -1,5 +1,6 @@
 """The settings with which any optimizer steps at a tempo, also if its step is compiled."""
 
+import contextlib
 import copy
 from types import SimpleNamespace
 
@@ -200,3 +201,23 @@ def test_a_compiled_step_follows_the_tempo_without_being_compiled_again(kind, by
     torch.compiler.reset()
     assert 0 < counts[2] == counts[-1]
     torch.testing.assert_close(*(each.param_groups[0]["params"] for each in (ours, plain)))
+
+
+@pytest.mark.parametrize("rate", [float, torch.tensor])
+@pytest.mark.parametrize("is_own", [False, True], ids=["the replica steps", "the script steps"])
+@pytest.mark.parametrize("place", ["closure", "pre", "post"])
+def test_code_of_the_script_within_a_step_reads_and_sets_its_own_rate(place, is_own, rate):
+    optimizer = optim.SGD(parameters := weights(), rate(1.0))
+    group, seen = optimizer.param_groups[0], []
+
+    def halve(*_):
+        seen.append(float(group["lr"]))
+        group["lr"] *= 0.5
+
+    if place != "closure":
+        getattr(optimizer, f"register_step_{place}_hook")(halve)
+    adjustment, *_ = adjusted(optimizer)
+    with contextlib.nullcontext() if is_own else adjustment.applied():
+        optimizer.step(halve if place == "closure" else None)
+    assert (seen, float(group["lr"])) == ([1.0], 0.5)
+    assert parameters[0][0, 0] == 1 - TEMPO.rate * (1.0 if place == "post" else 0.5)

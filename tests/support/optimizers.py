@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -87,3 +87,8 @@ class WithoutRate(torch.optim.Optimizer):
             if p.grad is not None:
                 self.state[p]["step"] = step = self.state[p].get("step", 0) + 1
                 p.sub_(p.grad, alpha=0.05 / step**0.5)
+
+
+def watch_steps(optimizer: Any, look: Callable[[], object]) -> None:
+    """Call ``look`` inside of each step, where the optimizer has the run's settings. A hook would see the script's."""
+    optimizer._optimizer_step_code = look

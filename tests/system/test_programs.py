@@ -112,3 +112,44 @@ def test_the_command_of_trl_runs_unchanged(processes: Processes) -> None:
     adapter, result = load_file(folder / "out/adapter_model.safetensors"), torch.load(folder / "run/model.pt")
     assert all(torch.equal(x, result[name.replace(".weight", ".default.weight")]) for name, x in adapter.items())
     assert all(x.any() for x in adapter.values())
+
+
+PREPARING = """
+import os, pathlib
+from accelerate import PartialState
+from accelerate.utils import broadcast_object_list
+
+state, worker = PartialState(), os.environ["OFFBEAT_WORKER"]
+with state.local_main_process_first():
+    if state.is_main_process:
+        pathlib.Path("data").write_text(worker)
+    data = pathlib.Path("data").read_text()
+(name,) = broadcast_object_list([worker if state.is_main_process else None])
+
+import torch, transformers
+
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+class Caching(transformers.Trainer):
+    def _precompute_ref_logps(self):
+        return self.accelerator.is_main_process
+
+args = transformers.TrainingArguments("out", use_cpu=True, save_strategy="no", report_to="none")
+trainer = Caching(Net(1, 1), args, train_dataset=[{"x": torch.ones(1)}] * 64)
+caches = trainer._precompute_ref_logps()
+trainer.train()
+if is_main := trainer.accelerator.is_main_process:
+    pathlib.Path("merged").write_text(worker)
+trainer.accelerator.wait_for_everyone()
+pathlib.Path(f"seen-{worker}").write_text(f"{data} {name} {caches} {is_main} {pathlib.Path('merged').read_text()}")
+"""
+
+
+def test_an_unchanged_trainer_prepares_and_merges_at_one_worker_and_the_other_waits(processes: Processes) -> None:
+    pytest.importorskip("transformers")
+    (processes.folder / "train.py").write_text(PREPARING)
+    process = processes.offbeat("launch", "--workers", "2", "--restarts", "0", "--trainer", "train.py")
+    assert processes.wait(process) == 0, processes.output(process)
+    assert [(processes.folder / f"seen-{k}").read_text() for k in range(2)] == ["0 0 True True 0", "0 0 True False 0"]

@@ -13,11 +13,9 @@ loops over the training loader get this worker's minibatches: see `accelerate_tr
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import os
 import re
-import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,7 +24,6 @@ import torch
 
 from .._base.json import dumps
 from ..core.method import Method
-from ..replica.first import main_process_first
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .accelerate_count import StepCount
@@ -35,8 +32,9 @@ from .trainers import DATA_STATE, extend
 
 try:
     import accelerate
-    from accelerate.state import PartialState
     from accelerate.utils import recursively_apply
+
+    from .accelerate_state import GatheringAccelerator, answer_for
 except ImportError as error:
     raise ImportError(f"{error}: this Accelerator needs pip install accelerate") from error
 
@@ -234,10 +232,6 @@ class _Worker(AcceleratorBase):
 
     _offbeat: AccelerateTraining
 
-    @property
-    def is_last_process(self) -> bool:
-        return bool(self.is_main_process)
-
     # the steps
 
     @contextlib.contextmanager
@@ -272,18 +266,7 @@ class _Worker(AcceleratorBase):
             return super().skip_first_batches(dataloader, num_batches)
         return dataloader.skipping(num_batches, super().skip_first_batches(dataloader.prepared, num_batches))
 
-    def main_process_first(self) -> Any:
-        return main_process_first()
-
-    local_main_process_first = main_process_first
-
     # tasks of worker 0
-
-    def on_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:  # type: ignore[override]
-        return _only_if(lambda: self.is_main_process, function)
-
-    def on_local_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:  # type: ignore[override]
-        return _only_if(lambda: self.is_local_main_process, function)
 
     def init_trackers(self, *args: Any, **kwargs: Any) -> None:
         if self.is_main_process:
@@ -296,16 +279,6 @@ class _Worker(AcceleratorBase):
         if self.is_main_process:
             super().log(values, step, *args, **kwargs)
 
-    # values of one worker
-
-    def gather(self, tensor: Any) -> Any:
-        self._offbeat.note_gather()
-        return super().gather(tensor)
-
-    def gather_for_metrics(self, *args: Any, **kwargs: Any) -> Any:
-        self._offbeat.note_gather()
-        return super().gather_for_metrics(*args, **kwargs)
-
     # checkpoints
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -317,7 +290,7 @@ class _Worker(AcceleratorBase):
             return output_dir
         if self.project_configuration.automatic_checkpoint_naming and self._offbeat.has_resumed:
             _count_on(self.project_configuration, Path(self.project_dir))
-        with self._offbeat.saving():
+        with self._offbeat.saving(), self._offbeat.process.as_if_alone():  # without its barrier
             return super().save_state(output_dir, *args, **kwargs)
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
@@ -347,6 +320,7 @@ class _Worker(AcceleratorBase):
     def wait_for_everyone(self) -> None:
         self._offbeat.end_if_due()
         self._offbeat.show_after_break()
+        super().wait_for_everyone()
 
     def end_training(self) -> None:
         self._offbeat.end()
@@ -362,31 +336,11 @@ def _make_worker(accelerator: Accelerator, options: dict[str, Any]) -> None:
             "launch, without torchrun, accelerate launch or a plugin"
         )
     training = AccelerateTraining(accelerator, options)
+    extend(accelerator, GatheringAccelerator)
     extend(accelerator, _Worker)._offbeat = training
-    _let_workers_decide_who_is_main()
-    vars(PartialState())["_offbeat"] = weakref.ref(training)
+    answer_for(training)
     if accelerator.project_dir is not None and training.worker:  # scripts expect that the main process has made it
         os.makedirs(accelerator.project_dir, exist_ok=True)
-
-
-@functools.cache
-def _let_workers_decide_who_is_main() -> None:
-    """accelerate derives these properties from the index of the process, which is 0 at every worker. Its logger and its
-    ``save`` ask a new ``PartialState`` for them, so they are wrapped in that class."""
-
-    def wrapped(own: property, name: str) -> property:
-        def get(state: Any) -> bool:
-            training = vars(state).get("_offbeat", lambda: None)()
-            return bool(own.__get__(state) and (training is None or getattr(training, name)))
-
-        return property(get, doc=own.__doc__)
-
-    for name in "is_main_process", "is_local_main_process":
-        setattr(PartialState, name, wrapped(getattr(PartialState, name), name))
-
-
-def _only_if(condition: Callable[[], bool], function: Callable[..., Any]) -> Callable[..., Any]:
-    return functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs) if condition() else None)
 
 
 def _count_on(configuration: Any, folder: Path) -> None:

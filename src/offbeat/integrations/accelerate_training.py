@@ -11,7 +11,6 @@ import contextlib
 import copy
 import json
 import math
-import os
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from itertools import islice
@@ -26,6 +25,7 @@ from .._base.json import dumps_note
 from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
 from ..replica.harness import Harness
+from ..replica.process import process_of
 from ..replica.replica import Replica
 from ..runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from .accelerate_count import StepCount
@@ -36,15 +36,16 @@ PLACE = "place of the loaded checkpoint"
 """The note with the place at which the script of worker 0 has begun."""
 RHYTHM = "rhythm of the script's epochs"
 """The note with a `Rhythm`."""
-LOCAL_WORKER = "OFFBEAT_LOCAL_WORKER"
-"""The variable with a worker's number on its machine, if that is not its number in the run."""
 HABIT = 3
 """After this many steps in a row, what a script does is taken for its habit."""
 MAX_NAMED = 5
 """How many missed checkpoints a worker names."""
-CYCLING, MAX_EMPTY = 10_000, 100_000
-"""A script that begins `CYCLING` loops after the end of the training cycles over its loader, and needs the rest of its
-step to get on. It may begin `MAX_EMPTY`."""
+MAX_FILLERS = 100_000
+"""How many loops a script may begin after the end of the training."""
+IN_PASS = (
+    "add up sums and counts in the loop, and call `total = accelerator.reduce(total)` right after it, at every worker. "
+    "For the loss of a step, log accelerator.step_loss"
+)
 OWN_COUNT = (
     "its script does not read accelerator.global_step. A counter of its own sees only this worker's steps, so its "
     "checkpoints, logs and limits would be wrong: replace `global_step += 1` by `global_step = accelerator.global_step`, "
@@ -137,6 +138,7 @@ class AccelerateTraining(StepCount):
         """``options`` are arguments of `Replica`."""
         super().__init__(accelerator)
         self.options = options
+        self.process = process_of(options["rendezvous"])
         self._harness: Harness | None = None
         self.is_counted = False
         """Whether the script takes its step count from the run."""
@@ -163,14 +165,16 @@ class AccelerateTraining(StepCount):
         self._knows_step_loss = False  # whether the script reads it
         self._minibatches = 0  # with a gradient since the last step
         self._is_new = self._has_stepped = False  # about the present minibatch
-        self._gradients = self._taken = self._irregular = self._empty = 0  # counts of this process
+        self._gradients = self._taken = self._irregular = 0  # counts of this process
         self._has_intervals = self._has_epochs = False  # whether the script calls `every`, and `epochs`
         self._has_effects = False  # whether it does anything between two passes that the accelerator sees
         self._is_unseen = False  # whether a step was taken since the last call of `every`
         self._may_skip = False  # whether it may skip minibatches of its next pass by itself, after loading a checkpoint
         self._own = self._whole = 0.0  # steps of the last pass: this worker's, and those of all
         self._is_summed = self._has_evaluated = False  # since that pass
-        self._fillers = 0  # minibatches after the end of the training: see `CYCLING`
+        self._fillers = 0  # see `_filler`
+        self._is_filled = False  # whether the last loop has got one
+        self._has_filler = False  # whether the script still works on it
         self._is_last = self._is_broken = self._is_over = False
 
     @property
@@ -192,10 +196,6 @@ class AccelerateTraining(StepCount):
     @property
     def is_main_process(self) -> bool:
         return not (self.worker or self._is_catching_up)
-
-    @property
-    def is_local_main_process(self) -> bool:
-        return not int(os.environ.get(LOCAL_WORKER, self.worker))
 
     @property
     def _is_catching_up(self) -> bool:
@@ -244,6 +244,7 @@ class AccelerateTraining(StepCount):
         self._harness = harness_of(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
         accelerator.replica = replica = self.harness.replica
         self._identity = run_identity(self.harness)
+        self.harness.advise_on_metrics(IN_PASS)
         self.harness.report_unknown_schedulers()
         replica.share_steps(accelerator.scaler)
         self.harness.give_out_jobs(False)
@@ -344,7 +345,7 @@ class AccelerateTraining(StepCount):
         else:
             trains = may_train and (_shuffles(loader.prepared) or loader.prepared is self._usual_loader())
         if trains and self._steps is None and self.accelerator._optimizers:
-            return self._shared(loader)
+            return self._training(loader)
         self.note_effect()
         self._has_evaluated = True
         return self._beside_training(loader) if may_train else self._evaluated(loader)
@@ -366,13 +367,18 @@ class AccelerateTraining(StepCount):
         finally:
             self._beside.remove(loader.prepared)
 
+    def _training(self, loader: SharedLoader) -> Iterator[Any]:
+        with self.process.looping():
+            yield from self._shared(loader)
+
     def _shared(self, loader: SharedLoader) -> Iterator[Any]:
         """This worker's minibatches of one pass."""
         from accelerate.utils import send_to_device
 
         if self._is_over:
-            yield from self._after_end(loader)
+            yield from self._filler(loader)
             return
+        self._is_filled = False
         accelerator, prepared, replica = self.accelerator, loader.prepared, self._join().replica
         size, harness, length = accelerator.gradient_accumulation_steps, self.harness, self._steps_in(prepared)
         if self._loaded is not None:
@@ -405,6 +411,7 @@ class AccelerateTraining(StepCount):
                         minibatch = send_to_device(minibatch, prepared.device, accelerator.non_blocking)  # type: ignore[no-untyped-call]
                     self._is_new = True
                     self._has_stepped = False
+                    self._has_evaluated = False
                     count += 1
                     self.has_read_length = False
                     yield minibatch
@@ -423,6 +430,8 @@ class AccelerateTraining(StepCount):
             # after a long absence
             self.is_behind |= not harness.is_near(steps.end, steps.end - steps.first, harness.replica.global_step)
             self.end_if_due()
+        if not count and not self._has_epochs:
+            yield from self._filler(loader)
 
     def _close(self, steps: Steps, length: int | None, is_used: bool) -> None:
         """End a pass. The garbage collector may call this, also after an error, so nothing is sent."""
@@ -435,18 +444,29 @@ class AccelerateTraining(StepCount):
             self._is_broken = False
             self.harness.repeat_epoch()
 
-    def _after_end(self, loader: SharedLoader) -> Iterator[Any]:
-        """The minibatches of a loop that begins after the training. They change no weight."""
-        self._empty += 1
-        if self._empty == CYCLING:
-            for minibatch in islice(loader.rest, self.accelerator.gradient_accumulation_steps - 1):
-                self._fillers += 1
-                yield minibatch
-        if self._empty > MAX_EMPTY:
+    def _filler(self, loader: SharedLoader) -> Iterator[Any]:
+        """One minibatch for a loop that the run has none for. It changes no weight.
+
+        Alone, no loop is empty. So a script may call ``next`` on a new iterator, or cycle over its loader, until it looks
+        at the step again.
+        """
+        self._fillers += 1
+        self._is_filled = True
+        if self._fillers > MAX_FILLERS:
             raise RuntimeError(
                 f"the training has ended at step {self.steps}, and the script keeps asking for minibatches: "
                 "end its loop when accelerator.global_step reaches accelerator.max_steps"
             )
+        with contextlib.closing(iter(loader.prepared)) as minibatches:
+            first = list(islice(minibatches, 1))
+        loader.prepared.end()  # accelerate does so only after a whole loop
+        self._has_filler = True
+        try:
+            yield from first
+        finally:
+            self._has_filler = False
+        for optimizer in self.accelerator._optimizers:
+            optimizer.optimizer.zero_grad()
 
     # steps
 
@@ -469,7 +489,9 @@ class AccelerateTraining(StepCount):
             self.end_if_due()
 
     def add_loss(self, loss: Tensor) -> None:
-        self._gradients, self._minibatches, self._is_new = self._gradients + 1, self._minibatches + self._is_new, False
+        self._gradients += 1
+        self._minibatches += self._is_new
+        self._is_new = False
         if self._steps is not None and self._feed is not None and loss.numel() == 1:
             super().add_loss(loss)
             self._feed.step.record(loss=loss)
@@ -490,7 +512,9 @@ class AccelerateTraining(StepCount):
 
     def step(self, optimizer: Any, own_step: Callable[..., None], closure: Any) -> None:
         """Take the step of a prepared ``optimizer``, which accelerate would take by ``own_step``."""
-        if self._fillers:
+        if self._is_filled:
+            if optimizer.scaler is not None:  # the script may unscale again
+                optimizer.scaler._per_optimizer_states.clear()
             return
         self._check_step()
         replica, optimizers = self._join().replica, self.accelerator._optimizers
@@ -587,7 +611,8 @@ class AccelerateTraining(StepCount):
 
     @property
     def _is_between_passes(self) -> bool:
-        return bool(self._own or self._whole) and (self._steps is None or self._is_over)
+        is_in_loop = self._has_filler or (self._steps is not None and not self._is_over)
+        return bool(self._own or self._whole) and not is_in_loop
 
     def note_effect(self) -> None:
         """Record that the script evaluates, logs or saves."""
@@ -600,9 +625,15 @@ class AccelerateTraining(StepCount):
         if self.has_read_length and not self._is_summed:
             self._warn_of_own_share("reads len(loader) and logs")
 
-    def note_gather(self) -> None:
-        if not self._has_evaluated:
-            self._warn_of_own_share("gathers")
+    def note_gather(self, call: str) -> None:
+        """Record that the script wants to combine values of all processes by this ``call``."""
+        if self._has_evaluated or self.replica is None:
+            return
+        if self._is_between_passes:
+            if call != "accelerator.reduce":
+                self._warn_of_own_share(f"calls {call}")
+        elif self._steps is not None:
+            self.process.note_own_minibatches(call, IN_PASS)
 
     def reduced(self, value: Tensor, reduction: str) -> Tensor:
         """The sum of all workers' ``value``, if that is asked for right after a pass. Otherwise ``value`` itself."""
@@ -614,7 +645,7 @@ class AccelerateTraining(StepCount):
             return value
         self._is_summed = True
         if not self._is_over:
-            return replica.reduce(value)
+            return replica.reduce(torch.zeros_like(value) if self._is_filled else value)
         if not 0 < self._own < self._whole:
             return value
         text = (

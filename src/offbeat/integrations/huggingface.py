@@ -8,13 +8,14 @@ loop, arguments, data loader and samplers. It gets the minibatches that the run 
 its optimizer, and the run's step count. A callback could not do any of this.
 
 Scripts prepare their data before they have a trainer. So importing this module also lets
-``TrainingArguments.main_process_first`` wait for the other workers of a machine, as it does for the ranks of DDP.
+``TrainingArguments.main_process_first`` and accelerate's state know of the other workers of a machine.
 """
 
 from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import json
 import os
 import sys
@@ -32,7 +33,6 @@ from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
 from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.data.sources import inner_loader
-from ..replica.first import main_process_first
 from ..replica.joining import ONE_MODEL
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
@@ -52,6 +52,7 @@ try:
         require_supported(transformers.__version__)
     from transformers.trainer_utils import has_length
 
+    from .accelerate_state import GatheringAccelerator, answer_for, present_process
     from .huggingface_run import TrainerRun
 except ImportError as error:
     raise ImportError(f"{error}: the integration of Trainer needs pip install transformers accelerate") from error
@@ -117,7 +118,14 @@ def distribute(
     run = TrainerRun(trainer, options | {"rendezvous": rendezvous or Rendezvous.read()})
     vars(extend(trainer, _Distributed))["_offbeat"] = run
     vars(extend(trainer.callback_handler, RunHandler))["_offbeat"] = run.flow
+    _adapt_accelerator(run)
     return trainer
+
+
+def _adapt_accelerator(run: TrainerRun) -> None:
+    if run.options["rendezvous"].servers:
+        extend(run.trainer.accelerator, GatheringAccelerator)
+        answer_for(run)
 
 
 def distribute_by_default(trainer: transformers.Trainer) -> None:
@@ -128,12 +136,37 @@ def distribute_by_default(trainer: transformers.Trainer) -> None:
 @contextlib.contextmanager
 def _main_process_first(args: Any, *more: Any, **named: Any) -> Iterator[None]:
     """``TrainingArguments.main_process_first``, which by itself knows only the ranks of a process group."""
-    with _among_ranks(args, *more, **named) if args.world_size > 1 else main_process_first():
+    with _among_ranks(args, *more, **named) if args.world_size > 1 else present_process().main_first():
         yield
 
 
 _among_ranks = transformers.TrainingArguments.main_process_first
 transformers.TrainingArguments.main_process_first = _main_process_first  # type: ignore[method-assign, assignment]
+
+
+class _Precomputing:
+    """A mixin for TRL's trainers. Their main process caches the reference model's results in a folder of its own."""
+
+    def _precompute_ref_logps(self, *args: Any, **kwargs: Any) -> Any:
+        with present_process().as_if_alone():
+            return super()._precompute_ref_logps(*args, **kwargs)  # type: ignore[misc]
+
+
+def _watch_constructor(kind: Any) -> None:
+    """Let trainers of a ``kind`` be `_Precomputing` in their constructor, before a script can `distribute` them."""
+    create = kind.__init__
+
+    @functools.wraps(create)
+    def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
+        create(trainer, *args, **kwargs)
+        if hasattr(trainer, "_precompute_ref_logps"):
+            extend(trainer, _Precomputing)
+
+    kind.__init__ = __init__
+
+
+if os.environ.get("OFFBEAT_SERVER"):
+    _watch_constructor(transformers.Trainer)
 
 
 class _Distributed(TrainerBase):
@@ -157,6 +190,7 @@ class _Distributed(TrainerBase):
     def train(self, *args: Any, **kwargs: Any) -> Any:
         run = self._offbeat
         run.result = None
+        _adapt_accelerator(run)  # other arguments may have reset its state
         run.asked_for = args[0] if args else kwargs.get("resume_from_checkpoint")
         if run.asked_for and run.options["rendezvous"].servers:
             if args:
@@ -268,6 +302,8 @@ class _Distributed(TrainerBase):
             resumed = run.origin if is_first else None
             is_within = plan.start % kwargs["num_update_steps_per_epoch"] > 0
             super()._load_rng_state(None if is_within else resumed)
+            if run.harness.is_helper:
+                run.flow.begin_ahead()
             head = list(islice(steps, 1))
             super()._load_rng_state(resumed if is_within else None)
             if head:
@@ -281,6 +317,8 @@ class _Distributed(TrainerBase):
 
     def get_batch_samples(self, epoch_iterator: Iterator[MicroBatches[Any]], num_batches: int, device: Any) -> Any:
         run = self._offbeat
+        if run.harness.is_helper and run.flow.steps.has_more():
+            run.flow.begin_ahead()
         step = next(epoch_iterator, None)
         if step is None:
             self.control.should_epoch_stop = True
@@ -288,7 +326,8 @@ class _Distributed(TrainerBase):
         steps, position = run.flow.steps, run.harness.position
         if follows(self.lr_scheduler):
             advance(self.lr_scheduler, position - 1)  # by the steps of the other workers
-        minibatches, items = super().get_batch_samples(iter(step.all), len(step), device)
+        with run.process.complete():
+            minibatches, items = super().get_batch_samples(iter(step.all), len(step), device)
         is_shared = step.part.is_shared and len(minibatches) == len(step)
         run.shared_step = SharedStep(self, step, minibatches) if is_shared else None
         run.step_length = len(minibatches)
@@ -304,10 +343,11 @@ class _Distributed(TrainerBase):
             return super().training_step(model, inputs, *args, **kwargs)
         self.current_gradient_accumulation_steps = run.step_length
         compute = super().training_step
-        if run.shared_step is None:
-            loss = compute(model, inputs, *args, **kwargs)
-        else:
-            loss = run.shared_step.training_step(lambda own: compute(model, own, *args, **kwargs))
+        with run.computing():
+            if run.shared_step is None:
+                loss = compute(model, inputs, *args, **kwargs)
+            else:
+                loss = run.shared_step.training_step(lambda own: compute(model, own, *args, **kwargs))
         run.losses.append(loss.detach())
         return loss
 
@@ -320,7 +360,8 @@ class _Distributed(TrainerBase):
     def _track_num_input_tokens(self, inputs: Any) -> None:
         if inputs is not FILLER:
             before = self.state.num_input_tokens_seen
-            super()._track_num_input_tokens(inputs)
+            with self._offbeat.process.complete():
+                super()._track_num_input_tokens(inputs)
             self._offbeat.harness.add_work(tokens=self.state.num_input_tokens_seen - before)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
@@ -421,11 +462,11 @@ class _Distributed(TrainerBase):
         return self.is_world_process_zero()
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        with self._offbeat.shipped():
+        with self._offbeat.shipped(), self._offbeat.process.complete():
             return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        with self._offbeat.shipped():
+        with self._offbeat.shipped(), self._offbeat.process.complete():
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:

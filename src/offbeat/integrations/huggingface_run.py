@@ -17,6 +17,7 @@ from transformers.trainer_callback import ExportableState
 
 from ..replica.data.passes import PassPlan
 from ..replica.harness import Harness
+from ..replica.process import process_of
 from ..replica.replica import Replica
 from ..replica.result import Result
 from .huggingface_checkpoints import (
@@ -33,6 +34,8 @@ from .huggingface_logs import RunLogs
 from .huggingface_sharing import SharedStep
 from .trainers import extend, join
 
+USE_EVALUATION = "measure it in an evaluation. The logged loss covers all workers"
+
 
 class TrainerRun:
     """The run of a ``trainer``. ``options`` are arguments of `Replica`."""
@@ -40,6 +43,7 @@ class TrainerRun:
     def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
         self.trainer = trainer
         self.options = options
+        self.process = process_of(options["rendezvous"])
         self.flow = RunFlow(trainer, lambda: self.harness, self._after_step)
         self.own_optimizer: Any = None
         self.asked_for: Any = None  # the script's ``resume_from_checkpoint``
@@ -74,6 +78,24 @@ class TrainerRun:
     def is_in_run(self) -> bool:
         """Whether the worker has joined, and has not left."""
         return self._harness is not None and not self._harness.has_left
+
+    @property
+    def is_main_process(self) -> bool:
+        """What accelerate's state says."""
+        return self.process.is_main_process
+
+    def note_gather(self, call: str) -> None:
+        """Record that the program wants to combine values of all processes by this ``call``."""
+        if self.trainer.is_in_train:
+            self.process.note_own_minibatches(call, USE_EVALUATION)
+
+    def computing(self) -> contextlib.AbstractContextManager[None]:
+        """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `SharedStep` completes."""
+        if not type(self.trainer).compute_loss.__module__.startswith("trl."):
+            return contextlib.nullcontext()
+        if self.shared_step is None and self.harness.others.steps:
+            self.process.note_own_minibatches("with whole steps, each metric that TRL gathers", USE_EVALUATION)
+        return self.process.complete()
 
     @property
     def logs(self) -> RunLogs:
@@ -157,6 +179,8 @@ class TrainerRun:
             self.own_optimizer = self.trainer.optimizer
             self._harness = join(self.trainer.model, [self.trainer.optimizer], self.options)
             self.trainer.optimizer = replica = self._harness.replica
+            self._harness.expect_waits(in_any_step=True)  # callbacks see each step at each worker
+            self._harness.advise_on_metrics(USE_EVALUATION)
             self.losses = []
             replica.register_step_pre_hook(partial(_add_loss, self.losses))
             if not replica.main:
@@ -215,6 +239,7 @@ class TrainerRun:
                 and self.trainer.state.global_step < self.trainer.state.max_steps
             ):
                 replica.stop()  # a callback has ended the training early
+            self.ending.enter_context(self.process.looping())
             self.result = self.ending.enter_context(replica.finishing())
         return self.result
 

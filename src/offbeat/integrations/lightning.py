@@ -9,6 +9,7 @@ package the script has imported: ``lightning`` or ``pytorch_lightning``.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from importlib import import_module
@@ -20,10 +21,12 @@ from ..core.method import Method
 from ..replica.data.following import can_advance
 from ..replica.first import main_process_first
 from ..replica.harness import Harness
+from ..replica.process import process_of
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .lightning_callbacks import KEY, CallbackStates
-from .lightning_loops import LightningFit, attach, stand_in
+from .lightning_logs import LOG_SUMS, USE_SUMS, syncs_at_end
+from .lightning_loops import LightningFit, attach, is_setting_up, stand_in
 from .trainers import extend, join
 
 if TYPE_CHECKING:
@@ -46,6 +49,8 @@ else:
 
 SEARCHES = {"LearningRateFinder": "lr_find", "BatchSizeFinder": "scale_batch_size"}
 """Callbacks that train before the training, and the methods of the ``Tuner`` that add them."""
+OWN_BARRIERS = "pre_setup", "post_setup", "_dataloader()", "run-stage", ".resume_end", "_from_registry"
+"""The ends of the names of the Trainer's own barriers. A worker needs none of them."""
 
 
 class OffbeatStrategy(SingleDeviceStrategy):
@@ -57,8 +62,8 @@ class OffbeatStrategy(SingleDeviceStrategy):
       optimizers manually, like a GAN, needs a method of the first kind. Its worker calls `Replica.exchange` after each
       ``training_step``.
     - *Steps.* Epochs, ``max_steps``, ``limit_train_batches``, ``val_check_interval`` and schedulers count the steps of
-      all workers together. ``trainer.global_step`` counts only this worker's steps, and so do the intervals for logging
-      and saving.
+      all workers together. Unless they share their steps, ``trainer.global_step`` counts only this worker's, and so do
+      the intervals for logging and saving.
     - *Worker 0* validates, logs and saves, using the run's current model. If it stops early, the run ends for all
       workers. ``trainer.is_global_zero`` is True only on this worker. The others validate on one minibatch, so that
       callbacks find their metrics.
@@ -93,6 +98,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
             "buffers": buffers,
             "watchdog": watchdog,
         }
+        self._process = process_of(rendezvous)
         self._is_searching = False
         self._harness: Harness | None = None
         self._states: CallbackStates | None = None  # of the last call of ``fit``
@@ -125,6 +131,44 @@ class OffbeatStrategy(SingleDeviceStrategy):
         assert self.lightning_module is not None
         return self.lightning_module.trainer
 
+    # other processes
+
+    @property
+    def is_distributed(self) -> bool:
+        """Otherwise the Trainer would drop the ``sync_dist`` of each log."""
+        return self._harness is not None and self._harness.has_several
+
+    def barrier(self, name: str | None = None) -> None:
+        if name == "run-stage" and self._is_searching:  # the search is over, and the training begins
+            self._is_searching = False
+            self._join(self._trainer)
+        if name is not None and name.endswith(OWN_BARRIERS):
+            return
+        is_saving = name == "Trainer.save_checkpoint" and self.fit is not None  # which only worker 0 may come to
+        if not is_saving:
+            self._process.wait("strategy.barrier")
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        if not isinstance(obj, bool | str | os.PathLike):  # the Trainer's folders and decisions are each worker's own
+            self._process.note_own_value("strategy.broadcast")
+        return obj
+
+    def all_gather(self, tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+        self._note_gather("all_gather")
+        return tensor
+
+    def reduce(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
+        is_log = kwargs.keys() == {"reduce_op", "group"}  # see `EpochLogs`
+        if not is_log:
+            self._note_gather("strategy.reduce")
+        elif self.fit is not None and syncs_at_end(self._trainer):
+            self._note_gather("sync_dist=True in on_train_epoch_end")
+        return tensor
+
+    def _note_gather(self, call: str) -> None:
+        if self.fit is not None and self._trainer.training and not is_setting_up(self._trainer):
+            self._process.note_own_minibatches(call, LOG_SUMS)
+
     # the beginning
 
     def setup_environment(self) -> None:
@@ -145,11 +189,6 @@ class OffbeatStrategy(SingleDeviceStrategy):
         if not self._is_searching:
             self._join(trainer)
 
-    def barrier(self, name: str | None = None) -> None:
-        if name == "run-stage" and self._is_searching:  # the search is over, and the training begins
-            self._is_searching = False
-            self._join(self._trainer)
-
     def _join(self, trainer: Any) -> None:
         assert self.lightning_module is not None
         self._harness = harness = join(self.lightning_module, self.optimizers, self._replica_options)
@@ -157,6 +196,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         self.global_rank = rank_zero_only.rank = replica.id
         self.fit = fit = LightningFit(trainer, harness)
         self._states = fit.states
+        harness.advise_on_metrics(USE_SUMS)
         replica.share_steps(getattr(self.precision_plugin, "scaler", None))
         for config in self.lr_scheduler_configs:
             if config.reduce_on_plateau:  # worker 0 steps it, and its new learning rate becomes that of all workers
@@ -174,8 +214,14 @@ class OffbeatStrategy(SingleDeviceStrategy):
     def process_dataloader(self, dataloader: Any) -> Any:
         return stand_in(self._trainer, dataloader)
 
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        if (epoch := self._trainer.fit_loop.epoch_loop._offbeat) is not None:
+            epoch.check_rates()
+
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        output = super().training_step(*args, **kwargs)
+        epoch = self._trainer.fit_loop.epoch_loop._offbeat
+        with contextlib.nullcontext() if epoch is None else epoch.training_step():
+            output = super().training_step(*args, **kwargs)
         if (fit := self.fit) is not None and fit.is_training and len(self.optimizers) > 1:
             losses, fit.losses = fit.losses, []
             fit.harness.exchange(losses)
@@ -242,6 +288,9 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
 class _DataConnector(ConnectorBase):
     """A mixin for the part of a Trainer that prepares the data."""
+
+    def _requires_distributed_sampler(self, dataloader: Any) -> bool:
+        return False
 
     def prepare_data(self) -> None:
         """One worker of each machine prepares, while the others there wait. Machines share no disk."""

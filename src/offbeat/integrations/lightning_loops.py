@@ -21,6 +21,7 @@ from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.harness import Harness
 from ..replica.result import Result
 from .lightning_callbacks import CallbackStates
+from .lightning_logs import EpochLogs
 from .trainers import Steps, extend, run_identity
 
 if TYPE_CHECKING:
@@ -31,6 +32,14 @@ else:
     FitLoopBase = EpochLoopBase = OptimizationBase = object  # see `extend`
 
 NOTE = "callbacks"
+OWN_STEPS = (
+    "with whole steps, Lightning's global_step, batch_idx, log_every_n_steps and every_n_train_steps count only this "
+    "worker's. If a warm-up or an interval depends on them, read trainer.strategy.replica.global_step, which counts all"
+)
+HELPERS_RATE = (
+    "its module sets the learning rate for a micro-batch, and in a shared step that counts only if the main worker computes "
+    "that one. Unless each micro-batch sets it, do so in optimizer_step or on_train_epoch_start"
+)
 
 
 def attach(trainer: Any) -> None:
@@ -75,6 +84,7 @@ class LightningFit:
         self._validation = trainer.limit_val_batches, trainer.num_sanity_val_steps
         if len(self._optimizers) == 1:
             trainer.strategy.optimizers = [replica]
+            harness.act_as_wrapper(self._optimizers[0])  # for the names that LearningRateMonitor logs
         if not replica.main:
             trainer.limit_val_batches, trainer.num_sanity_val_steps = min(1, trainer.limit_val_batches), 0
             for callback in trainer.early_stopping_callbacks:
@@ -137,6 +147,7 @@ class LightningFit:
     def finish(self) -> Result:
         """Wait for the other workers, and put the result of the run into the model, unless that is done."""
         if self._result is None:
+            self._ending.enter_context(self.harness.process.looping())
             self._result = self._ending.enter_context(self.replica.finishing())
             self.trainer.strategy.optimizers = self._optimizers
         return self._result
@@ -169,9 +180,14 @@ class _Setup:
     loaded: dict[str, int] | None = None  # the fields of the `FitPlace` in a checkpoint
 
 
+def is_setting_up(trainer: Any) -> bool:
+    """Whether the ``trainer`` measures its training data."""
+    return bool(trainer.fit_loop._offbeat.is_running)
+
+
 def stand_in(trainer: Any, loader: Any) -> Any:
     """What the ``trainer`` is to set up in the place of ``loader``."""
-    return _Unread(loader) if trainer.fit_loop._offbeat.is_running else loader
+    return _Unread(loader) if is_setting_up(trainer) else loader
 
 
 class _FitLoop(FitLoopBase):
@@ -300,6 +316,9 @@ class _Epoch:
         self.step: MicroBatches[Any] | None = None  # the present one
         if type(fetcher).__name__ == "_DataLoaderIterDataFetcher":
             fit.harness.keep_whole_steps("training_step reads its minibatches itself")
+        self._logs = EpochLogs(trainer, fit.harness)
+        self._is_shared = False  # whether any step was
+        self._rates: list[float] = []  # before a hook of a minibatch
         self._minibatches = self._read()
 
     def __iter__(self) -> Iterator[tuple[Any, int, int]]:
@@ -311,6 +330,12 @@ class _Epoch:
             fit.advance_schedulers()
             fit.place = FitPlace(steps.epoch, steps.first, max(steps.done, fit.place.done))
             self.step = step
+            self._is_shared |= step.part.is_shared
+            if (
+                not step.part.is_shared
+                and fit.harness.position > fit.trainer.fit_loop.epoch_loop._batches_that_stepped + 1
+            ):
+                fit.harness.process.tell_at_main("own steps", OWN_STEPS)
             while (index := step.part.next()) is not None:
                 self.ends_step = not step.part.has_queued
                 k = len(step) if self.ends_step else index + 1
@@ -321,7 +346,24 @@ class _Epoch:
                 is_end = reached == self.length or (self.ends_step and steps.first + steps.done == self.plan.stop)
                 if steps.exhausted or not is_end:  # else minibatches follow that another worker has left
                     self.reached = max(self.reached, reached)
+                self._note_rates()
                 yield step.all[index], self.fetcher.fetched, 0
+
+    @contextlib.contextmanager
+    def training_step(self) -> Iterator[None]:
+        """The context of that hook."""
+        self._note_rates()
+        with self._logs.training_step():
+            yield
+        self.check_rates()
+
+    def _note_rates(self) -> None:
+        self._rates = self.fit.harness.rates() if self.fit.harness.is_helper else []
+
+    def check_rates(self) -> None:
+        """Warn if a hook of a minibatch has set a rate at a helper, whose optimizer takes no step."""
+        if self._rates and self._rates != self.fit.harness.rates():
+            self.fit.harness.warn_host("helper's rate", HELPERS_RATE)
 
     def _count_to(self, index: int, is_begun: bool = False) -> None:
         """Bring the Trainer's counts to the micro-batch ``index`` of a shared step, as if it had computed all before."""
@@ -352,13 +394,16 @@ class _Epoch:
         if fit.place.done > steps.done:
             self.reached = max(self.reached, min(fit.place.done * self.accumulate, self.length))
         fit.is_over = is_stopped or steps.end in (steps.first, self.plan.stop)
-        if fit.is_over or steps.epoch + 1 >= fit.epochs:
+        is_last = fit.is_over or steps.epoch + 1 >= fit.epochs
+        summable = {} if is_stopped else self._logs.summable(self._is_shared)
+        if summable or not is_last:
+            next(steps, None)  # the pass ends, and the model gets the shipped parameters
+            self._logs.add_up(summable)
+        if is_last:
             steps.close()
             fit.finish()
             for callback in fit.trainer.checkpoint_callbacks if fit.harness.has_several else ():
                 callback._last_global_step_saved = -1  # the model has changed without a step of this worker
-        else:
-            next(steps, None)  # the pass ends, and the model gets the shipped parameters
 
 
 class _EpochLoop(EpochLoopBase):

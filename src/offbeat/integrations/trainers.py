@@ -72,6 +72,7 @@ def harness_of(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[
         )
     whole = {"model": model, "outside": nn.ParameterList(outside)} if outside else model
     harness = Harness(Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers)))
+    harness.expect_waits()
     if left_out := [name for name, p in model.named_parameters() if p.requires_grad and p not in stepped]:
         harness.warn_once(
             "left out",

@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from ..core.descent import Tempo
 from .data.passes import Passes
@@ -32,6 +33,8 @@ LR = Setting("lr")
 
 class Adjustment:
     """Adjusts one optimizer inside `applied`, and through hooks also in the steps that the script takes itself.
+
+    The script's closure and its own hooks run with its own settings, and may change them.
 
     A setting that is a tensor is changed in place, because a compiled step or a CUDA graph refers to that tensor.
     A compiled step is compiled again for each new number in its settings. So it gets its learning rate as a tensor,
@@ -49,6 +52,7 @@ class Adjustment:
         self._restored = restored
         self._joins = 0  # those of the worker at its last step
         self._undo: list[Callable[[], object]] = []  # each brings back one of the script's settings
+        self._present = Tempo()  # of the step
         self._depth = 0  # the step of a subclass calls that of its base
         self._is_applied = self._is_compiled = self._has_warned = False
         self._rates: dict[int, Tensor] = {}  # for a compiled step, by the number of the group
@@ -59,26 +63,66 @@ class Adjustment:
         if hasattr(optimizer, "_optimizer_step_pre_hooks"):
             enter, leave = _not_compiled(self._enter), _not_compiled(self._exit)
             self._hooks = [
-                optimizer.register_step_pre_hook(partial(self._hook, enter)),
+                optimizer.register_step_pre_hook(partial(self._pre_hook, enter)),
                 optimizer.register_step_post_hook(partial(self._hook, leave)),
             ]
+        self.order_hooks()
+
+    def order_hooks(self) -> None:
+        """Let the hooks that the script has registered so far run outside of those that change the settings."""
+        if self._hooks:
+            before, after = self._hooks
+            self.optimizer._optimizer_step_pre_hooks.move_to_end(before.id)
+            self.optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)
+
+    def _has_other_hooks(self) -> bool:
+        """Whether a step calls hooks of the script. One in each table is offbeat's."""
+        if not self._hooks:
+            return False
+        own = self.optimizer._optimizer_step_pre_hooks, self.optimizer._optimizer_step_post_hooks
+        return any(len(table) > 1 for table in (*own, _global_optimizer_pre_hooks, _global_optimizer_post_hooks))
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Inside of ``with``, the optimizer has the settings of the next step. They end even if the step raises."""
+        """Inside of ``with``, the optimizer takes its next step with the changed settings. They end even if the step raises."""
         self._restore()
         try:
-            self._enter()
-            self._is_applied = True
+            if self._has_other_hooks():
+                self.order_hooks()
+            else:
+                self._enter()
+                self._is_applied = True
             yield
         finally:
             self._restore()
+
+    def shielded(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """``closure``, during which the optimizer has the script's settings."""
+
+        def evaluate() -> Any:
+            if not self._undo:
+                return closure()
+            self._take_back()
+            loss = closure()
+            self._change()
+            return loss
+
+        return evaluate
 
     def close(self) -> None:
         """Leave the optimizer as it was."""
         self._restore()
         for hook in self._hooks:
             hook.remove()
+
+    def _pre_hook(self, enter: Callable[[], None], _: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Returns the arguments of the step, if it has a closure. The first is the optimizer."""
+        self._hook(enter)
+        if callable(kwargs.get("closure")):
+            return args, kwargs | {"closure": self.shielded(kwargs["closure"])}
+        if len(args) == 2 and callable(args[1]):
+            return (args[0], self.shielded(args[1])), kwargs
+        return None
 
     def _hook(self, action: Callable[[], None], *_: Any) -> None:
         """The compiler traces this as a part of the step, so it reads nothing that changes between steps."""
@@ -89,15 +133,22 @@ class Adjustment:
 
     def _enter(self) -> None:
         self._depth += 1
-        if self._depth == 1 and (tempo := self._tempo()) != Tempo():
-            if self._is_compiled:
-                tempo = tempo._replace(size=2.0 ** round(math.log2(tempo.size)))
-            groups = self.optimizer.param_groups
-            changes = [self._settings(k, tempo) for k in range(len(groups))]  # first, as groups may share a tensor
-            written: dict[int, float | Tensor] = {}
-            for number, (group, settings) in enumerate(zip(groups, changes, strict=True)):
-                for setting, value in settings.items():
-                    self._set(number, group, setting, value, written)
+        if self._depth == 1:
+            self._present = self._tempo()
+            self._change()
+
+    def _change(self) -> None:
+        """Turn the script's settings into those of the present step."""
+        if (tempo := self._present) == Tempo():
+            return
+        if self._is_compiled:
+            tempo = tempo._replace(size=2.0 ** round(math.log2(tempo.size)))
+        groups = self.optimizer.param_groups
+        changes = [self._settings(k, tempo) for k in range(len(groups))]  # first, as groups may share a tensor
+        written: dict[int, float | Tensor] = {}
+        for number, (group, settings) in enumerate(zip(groups, changes, strict=True)):
+            for setting, value in settings.items():
+                self._set(number, group, setting, value, written)
 
     def _set(
         self, number: int, group: Group, setting: Setting, value: float | Tensor, written: dict[int, float | Tensor]
@@ -126,9 +177,13 @@ class Adjustment:
             self._restore()
 
     def _restore(self) -> None:
+        self._take_back()
+        self._depth = 0
+        self._is_applied = False
+
+    def _take_back(self) -> None:
         while self._undo:
             self._undo.pop()()
-        self._depth, self._is_applied = 0, False
 
     def _tempo(self) -> Tempo:
         """The tempo of the step which begins now."""

@@ -54,7 +54,7 @@ def main_process_first(timeout: float = 3600.0) -> Iterator[bool]:
         yield True
         return
     # runs in different folders may share a cache, but each has its own files too
-    busy, done = _lock(run.token, number), _lock(run.token, number, os.getcwd())
+    busy, done = machine_lock(run.token, number), machine_lock(run.token, number, os.getcwd())
     _acquire(busy, number, timeout)
     try:
         done.acquire(blocking=False)
@@ -73,7 +73,8 @@ def main_process_first(timeout: float = 3600.0) -> Iterator[bool]:
     yield False
 
 
-def _lock(*key: object) -> FileLock:
+def machine_lock(*key: object) -> FileLock:
+    """The lock that all of this user's processes on this machine get for a ``key``."""
     from filelock import FileLock  # it takes long to import, and few scripts need it
 
     name = hashlib.sha256(repr((Path.home(), *key)).encode()).hexdigest()[:32]

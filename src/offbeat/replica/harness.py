@@ -14,7 +14,10 @@ from torch import Tensor
 
 from ..runtime.protocol.accounts.done import Tally
 from ..runtime.protocol.accounts.requests import AskTally
+from ..runtime.worker.rehearsals import Rehearsals
+from ..runtime.worker.sharing_worker import SharingWorker
 from .data.passes import PassPlan
+from .data.reduction import may_wait
 from .data.schedulers import StepsDue
 from .data.shard import Shard
 from .data.sharing.micro_batches import MicroBatches
@@ -26,6 +29,7 @@ class Harness:
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
+        self.process = replica._process
         self._worker = replica.worker
         self._passes = replica.passes
         self._cursor = replica.passes.cursor
@@ -48,6 +52,16 @@ class Harness:
     @property
     def has_left(self) -> bool:
         return self._worker.left
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether the other workers get through their minibatches while this one waits for them."""
+        return may_wait(self._passes)
+
+    @property
+    def is_helper(self) -> bool:
+        """Whether this worker only helps with the main worker's steps."""
+        return self._worker.is_to_help
 
     @property
     def method_name(self) -> str:
@@ -155,6 +169,11 @@ class Harness:
         """Say whether the main worker may give out micro-batches yet. Helpers wait meanwhile."""
         self._sharing.deals = gives
 
+    def expect_waits(self, in_any_step: bool = False) -> None:
+        """The script may wait for all workers in its first step of a pass, or ``in_any_step``: see `Rehearsals`."""
+        if isinstance(self._worker, SharingWorker):
+            self._worker.rehearsals = Rehearsals(in_any_step)
+
     def act_as_plain_optimizer(self) -> None:
         """Let the library unscale, clip, skip and clear gradients as it does for its own optimizer."""
         self.replica._step_supports_amp_scaling = False
@@ -193,7 +212,21 @@ class Harness:
         answer = self._passes.request(AskTally())
         return answer.tally, answer.bulletin.others
 
+    # metrics of torchmetrics
+
+    def advise_on_metrics(self, cure: str) -> None:
+        """Say what a script of this library writes in place of a metric that covers only one worker."""
+        self.replica._metrics.cure = cure
+
     # optimizers and schedulers
+
+    def rates(self) -> list[float]:
+        """The learning rates that the script's groups have now."""
+        return self.replica._present_rates()
+
+    def act_as_wrapper(self, optimizer: Any) -> None:
+        """Let a library that looks for the ``optimizer`` inside of a wrapper find it."""
+        vars(self.replica)["optimizer"] = optimizer
 
     def restore_optimizers(self, since: int) -> None:
         """Load the states that this worker has kept on its disk again, unless they are older than the step ``since``."""

@@ -8,6 +8,8 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from .._base.porting import FROM_DDP
+
 Model = nn.Module | Mapping[str, nn.Module] | Sequence[nn.Module]
 """Parameters of several modules are named ``name.weight`` in a mapping, and ``0.weight`` in a sequence."""
 
@@ -50,7 +52,7 @@ def _unwrapped(model: nn.Module, ranks: bool) -> nn.Module:
     if not ranks:
         raise ValueError(
             "the model is in DistributedDataParallel: if its ranks are to be one worker, pass their process group, as "
-            "in group=dist.group.WORLD; if each rank is to be a worker, pass and train the inner module"
+            "in group=dist.group.WORLD; if each rank is to be a worker, pass and train the inner module. " + FROM_DDP
         )
     inner: nn.Module = model.module
     return inner

@@ -7,6 +7,7 @@ import math
 import operator
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, SupportsFloat, TypeVar, overload
 
@@ -31,6 +32,7 @@ from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
 from .average import RunDecay
 from .buffers import RULES, BufferPolicy, Policy
+from .bystanders import MetricWatch, report_plain_fabric
 from .data.data_state import data_state, load_data_state
 from .data.drawn import require_same
 from .data.passes import Passes
@@ -61,6 +63,8 @@ from .optim.combined import CombinedOptimizer
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
 from .optim.scaling import ScalerReader
 from .prepared import EACH_IS_MAIN, is_prepared, require_step
+from .process import process_of
+from .process_group import GroupGuard, has_process_group, refuse_ranks
 from .result import Result
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
@@ -172,6 +176,10 @@ class Replica(Optimizer):
         self.model = module = one_module(model, ranks=group is not None)
         self._rendezvous = rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
         refuse_import(rendezvous)
+        is_tied = group is None and has_process_group()
+        if is_tied:
+            refuse_ranks(rendezvous)
+            rendezvous = replace(rendezvous, use_all=True)  # a worker that stands by would come to no collective
         wish = choose_method(method, default, optimizer is not None, rendezvous, 1 if group is None else group.size())
 
         # the script's model and optimizer
@@ -222,6 +230,15 @@ class Replica(Optimizer):
         guard.take_on(Departure(self._sync, passes, self._stepper, self._kept, self._intervals, self._files))
 
         register(worker, rendezvous)
+
+        # what the script asks of other libraries
+        self._process = process_of(rendezvous, has_barriers=False)
+        self._process.join(passes)
+        self._group_guard = GroupGuard(passes, rendezvous.patience) if is_tied else None
+        self._metrics = MetricWatch(self._process)
+        if self.main and worker.terms.has_several:
+            passes.before_minibatch.append(self._metrics.before_minibatch)
+            report_plain_fabric(self._process)
         if self.id and is_prepared(module) and not binding.optional:  # an integration passes an optional one
             passes.warn_host("accelerate", EACH_IS_MAIN)
         for one in schedulers:
@@ -451,9 +468,21 @@ class Replica(Optimizer):
         scaling = self._scaler_reader.read(self, self._binding.all_given, grad_scaler)
         if is_void or self._sync.is_step_void():  # its minibatch is repeated, with the rest of its round
             return None if closure is None else torch.enable_grad()(closure)()
-        loss = self._stepper.step(loss, closure, scaling)
+        loss = self._stepper.step(loss, closure and partial(self._evaluate, closure), scaling)
         self._end_step()
         return None if closure is None else loss
+
+    def _evaluate(self, closure: Closure) -> Loss:
+        """Call the ``closure`` of a step. A rate that it sets counts for that step, as in Lightning's ``training_step``."""
+        before = self._present_rates()
+        loss = closure()
+        if self._present_rates() != before:
+            self._rates.before_step()
+            self._share_groups()
+        return loss
+
+    def _present_rates(self) -> list[float]:
+        return [float(group["lr"]) for group in self.param_groups if group.get("lr") is not None]
 
     def _prepare_step(self) -> None:
         """Agree with the run on the settings of this step, and look at what the script has done since the last one."""

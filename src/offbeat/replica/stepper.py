@@ -101,6 +101,8 @@ class Stepper:
         """Continue from a step that the script has taken itself."""
         self.passes.skips.before_step(is_own=True)
         self.sync.steps_itself = True
+        for adjustment in self._adjustments:
+            adjustment.order_hooks()
         remarks = self._remarks(False, None, own_steps=True)
         has_dropped = self.passes.ranks.any(self.binding.monitor.take_dropped())
         self._advance((lambda: NOT_FINITE) if has_dropped else None, _number(loss), remarks)
@@ -140,12 +142,18 @@ class Stepper:
             numbers.rate, numbers.scheduled, numbers.settings, is_unfinished, objective, vitals, self._shared
         )
 
+    def _with_present_numbers(self, remarks: Remarks) -> Remarks:
+        """``remarks`` after a closure, which may have set the rate."""
+        numbers = self.binding.numbers
+        return remarks._replace(rate=numbers.rate, scheduled=numbers.scheduled, settings=numbers.settings)
+
     def _give_gradient(
         self, loss: Loss | None, closure: Closure | None, scaling: GradientScaling, remarks: Remarks
     ) -> Loss | None:
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+            remarks = self._with_present_numbers(remarks)
         self.sync.pass_edits()
         filling = (math.nan if self._has_failed(loss) else 0.0) if scaling.has_overflowed else None
         self._advance(partial(self._gradient, filling, scaling.scale), _number(loss), remarks)
@@ -165,7 +173,10 @@ class Stepper:
                     result = self._step_optimizer(rule, closure, scaling.scale)
             except _NotFinite as failure:
                 result, gradient = failure.loss, lambda: NOT_FINITE
-            self._advance(gradient, number if closure is None else _number(result), remarks)
+            if closure is not None:
+                number = _number(result)
+                remarks = self._with_present_numbers(remarks)
+            self._advance(gradient, number, remarks)
         return result
 
     def _finds_gradients(self) -> bool:
@@ -209,9 +220,11 @@ class Stepper:
             require_finite()
         with contextlib.ExitStack() as stack:
             stack.enter_context(unscaling(self.binding.optimizers, scale))
+            shielded: Closure = checked_closure
             for adjustment in self._adjustments:
                 stack.enter_context(adjustment.applied())
-            return rule.take(None if closure is None else checked_closure)
+                shielded = adjustment.shielded(shielded)
+            return rule.take(None if closure is None else shielded)
 
     def _gradient(self, filling: float | None, scale: float | None) -> Tensor:
         """The gradient [d] of the model, divided by ``scale`` and with its `Passes.weight`. A step that is skipped has

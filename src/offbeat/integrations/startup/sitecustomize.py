@@ -1,7 +1,8 @@
 """Distributes each ``Trainer`` of a program that was launched with ``--trainer``.
 
 Python imports a module of this name when it starts. That also reaches the processes which a command starts, as
-``trl sft`` starts its script. Nothing else is imported until the program itself imports the Trainer.
+``trl sft`` starts its script. Nothing else is imported until the program itself imports the Trainer or
+accelerate.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from typing import Any
 
 
 class TrainerFinder:
-    """Lets the module of the Trainer load as usual, and then calls `distribute_trainers`."""
+    """Lets accelerate and the module of the Trainer load as usual, and then adapts them."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name != "transformers.trainer":
+        if name not in ("accelerate", "transformers.trainer"):
             return None
         others = (finder for finder in sys.meta_path if not isinstance(finder, TrainerFinder))
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
@@ -30,7 +31,10 @@ class TrainerFinder:
 
             def exec_module(module: ModuleType) -> None:
                 execute(module)
-                distribute_trainers(module.Trainer)
+                if name == "accelerate":
+                    importlib.import_module("offbeat.integrations.accelerate_state")
+                else:
+                    distribute_trainers(module.Trainer)
 
             loader.exec_module = exec_module
         return spec

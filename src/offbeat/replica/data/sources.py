@@ -21,6 +21,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler, Subset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from ..._base.porting import FROM_DDP
 from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.ranks import RankGroup
 from .orders import GeneratorStates, Order, digest
@@ -130,7 +131,10 @@ class LoaderSource(DataSource):
         self.sampler = samplers[self.batched]
         self.owners = [loader, *_nested_samplers(loader.sampler), *_nested_samplers(loader.batch_sampler)]
         if any(isinstance(owner, DistributedSampler) for owner in self.owners):
-            raise ValueError("the loader has a DistributedSampler: remove it, because `shard` already splits the data")
+            raise ValueError(
+                "the loader has a DistributedSampler: remove it, because `shard` already splits the data, and pass "
+                f"shuffle=True in its place. {FROM_DDP if ranks.size == 1 else ''}".rstrip()
+            )
         draws, self.most = _length(self.sampler), None
         if draws is None and type(loader).__iter__ is not DataLoader.__iter__:  # it may end an endless sampler's passes
             draws = self.most = _length(loader)

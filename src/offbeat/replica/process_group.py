@@ -1,0 +1,129 @@
+"""What is left of DDP in a script whose ranks are now workers: its process group, its wrapper and its collectives.
+
+Workers take different numbers of steps. A collective in the loop would wait for ever, or meet another one and abort the
+process. Scripts import these functions by name, so they are watched where all of them end: in ``ProcessGroup``.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from .._base.porting import FROM_DDP
+from ..runtime.rendezvous import Rendezvous
+from .data.passes import Passes
+from .data.reduction import may_wait
+
+COLLECTIVES = {
+    "all_reduce": ("allreduce", "allreduce_coalesced"),
+    "all_gather": ("allgather", "allgather_coalesced", "all_gather_single", "_allgather_base"),
+    "all_to_all": ("alltoall", "alltoall_base", "all_to_all_single"),
+    "barrier": ("barrier", "monitored_barrier"),
+    "broadcast": ("broadcast",),
+    "gather": ("gather",),
+    "reduce": ("reduce",),
+    "reduce_scatter": ("reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base"),
+    "scatter": ("scatter",),
+}
+"""The methods of ``ProcessGroup`` in any version of torch, by the name that a script knows."""
+TIED = (
+    "its script still has a process group. Collectives between two passes work, but they make all workers wait for the "
+    "slowest, and fail if one dies: remove init_process_group, as docs/recipes/ddp.md shows"
+)
+APART = (
+    "each rank of the script's process group trains its own model on all data, because no launcher has made them the "
+    f"workers of one run: start the script with offbeat launch. {FROM_DDP}"
+)
+
+_guards: weakref.WeakSet[GroupGuard] = weakref.WeakSet()
+
+
+def has_process_group() -> bool:
+    """Whether the script has joined a process group of several ranks."""
+    return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+
+
+def refuse_ranks(rendezvous: Rendezvous) -> None:
+    """Raise ``ValueError`` if the ranks of the script's process group would all join as the same worker."""
+    if not rendezvous.servers or rendezvous.worker is None or rendezvous.job is not None:
+        return
+    store = dist.distributed_c10d._get_default_store()
+    if int(store.compare_set(f"offbeat worker {rendezvous.worker}", "", str(dist.get_rank()))) != dist.get_rank():
+        raise ValueError(
+            f"several ranks of the script's process group are worker {rendezvous.worker}: if they are to be one worker, "
+            f"pass group=dist.group.WORLD. {FROM_DDP}"
+        )
+
+
+class GroupGuard:
+    """Keeps the script of these ``passes`` from hanging in its process group. ``patience`` is in seconds."""
+
+    def __init__(self, passes: Passes, patience: float) -> None:
+        self._passes = passes
+        self._patience = patience
+        self._calls = Counter[str]()  # by group
+        if passes.alone:
+            passes.warn_once("process group", APART)
+            return
+        if not passes.worker.terms.worker:
+            passes.warn_host("process group", TIED)
+        _watch_torch()
+        _guards.add(self)
+
+    def before(self, name: str, group: Any) -> None:
+        """Raise ``ValueError`` unless all ranks of a ``group`` can come to the collective of this ``name``."""
+        passes = self._passes
+        if passes.worker.left or group.size() == 1 or not passes.minibatches:
+            return
+        if not may_wait(passes):
+            self._meet(name, group)
+        elif passes.running:
+            raise ValueError(
+                f"the script calls {name} inside of its loop, which would hang, because workers take different numbers "
+                f"of steps. {FROM_DDP}"
+            )
+
+    def _meet(self, name: str, group: Any) -> None:
+        """A method with rounds may give all workers the same number of steps. If it has not, the others wait in a round."""
+        self._calls[group.group_name] += 1
+        key = f"offbeat {group.group_name} {self._calls[group.group_name]} {name} {self._passes.running}"
+        store = dist.distributed_c10d._get_default_store()
+        end = time.perf_counter() + self._patience
+        arrived = store.add(key, 1)
+        while arrived < group.size():
+            if time.perf_counter() > end:
+                raise ValueError(
+                    f"the other workers have not come to the script's {name} within {self._patience:g} s "
+                    f"(OFFBEAT_PATIENCE). Under {self._passes.worker.terms.method.name} they may be waiting for this "
+                    f"one's next step. {FROM_DDP}"
+                )
+            time.sleep(0.002)
+            arrived = store.add(key, 0)
+
+
+@functools.cache
+def _watch_torch() -> None:
+    for name, methods in COLLECTIVES.items():
+        for method in methods:
+            if hasattr(dist.ProcessGroup, method):
+                _watch(dist.ProcessGroup, method, f"torch.distributed.{name}", lambda group: group)
+    _watch(DistributedDataParallel, "forward", "a model in DistributedDataParallel", lambda model: model.process_group)
+
+
+def _watch(kind: type, method: str, name: str, group_of: Callable[[Any], Any]) -> None:
+    own = getattr(kind, method)
+
+    @functools.wraps(own)
+    def watched(self: Any, *args: Any, **kwargs: Any) -> Any:
+        for guard in _guards:
+            guard.before(name, group_of(self))
+        return own(self, *args, **kwargs)
+
+    setattr(kind, method, watched)
