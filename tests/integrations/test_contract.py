@@ -221,7 +221,8 @@ def test_each_call_means_what_it_means_alone_or_warns_once(pcs, tmp_path, librar
 
 
 def test_the_lists_and_the_manual_have_each_public_name_of_the_libraries():
-    pattern = r"(?<!post)process(es)?(_|$)|rank|world|zero$|gather|reduce|barrier|broadcast|everyone|_trigger"
+    pattern = r"(?<!post)process(es)?(_|$)|(?<!parallel_)(?<!shard_)rank|world|zero$"
+    pattern += "|gather|reduce|barrier|broadcast|everyone|_trigger"
     unrelated = {"destroy_process_group", "get_process_log_level", "process_dataloader", "eval_use_gather_object"}
     kinds = {
         "Trainer": (transformers.Trainer, transformers.TrainingArguments, transformers.TrainerState),

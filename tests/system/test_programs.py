@@ -150,6 +150,6 @@ pathlib.Path(f"seen-{worker}").write_text(f"{data} {name} {caches} {is_main} {pa
 def test_an_unchanged_trainer_prepares_and_merges_at_one_worker_and_the_other_waits(processes: Processes) -> None:
     pytest.importorskip("transformers")
     (processes.folder / "train.py").write_text(PREPARING)
-    process = processes.offbeat("launch", "--workers", "2", "--restarts", "0", "--trainer", "train.py")
+    process = processes.start("-m", "offbeat", "launch", "--workers", "2", "--trainer", "train.py", forked=False)
     assert processes.wait(process) == 0, processes.output(process)
     assert [(processes.folder / f"seen-{k}").read_text() for k in range(2)] == ["0 0 True True 0", "0 0 True False 0"]
