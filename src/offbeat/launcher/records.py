@@ -9,6 +9,8 @@ from enum import Enum, auto
 
 from .._base.last_words import LastWords, Status
 
+from .._base.porting import advice
+
 SHOWN_LINES = 8
 """Lines at the end of a process's output that are shown to the user."""
 HEALTHY = 60.0
@@ -81,7 +83,7 @@ class ProcessRecord:
     def output(self) -> str:
         """The `refusal`, or else the end of its output, to append to a message."""
         shown = [f"ValueError: {self.refusal}"] if self.refusal else self.lines[-SHOWN_LINES:]
-        lines = "".join(f"\n    {line}" for line in shown)
+        lines = "".join(f"\n    {line}" for line in (*shown, *advice(shown)))
         return lines or f" (it has printed nothing; its log is {self.log})"
 
     @property
