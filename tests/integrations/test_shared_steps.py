@@ -153,6 +153,21 @@ def test_the_tokens_and_metrics_of_trl_cover_the_whole_step_of_uneven_texts(pcs,
     assert figures(main) == [pytest.approx(line, rel=1e-4, abs=1e-5) for line in figures(alone)]
 
 
+def test_the_token_counts_of_axolotl_cover_the_whole_step(pcs, tmp_path):
+    class Counting(transformers.Trainer):
+        def compute_loss(self, *args, **kwargs):
+            counts = vars(self.state).setdefault("tokens", {"total": torch.zeros(1)})
+            counts["total"] = counts["total"] + 3
+            return super().compute_loss(*args, **kwargs)
+
+    def program(place, paced):
+        return trained(trainer(tmp_path, model=paced(Net()), kind=Counting, gradient_accumulation_steps=4), place)
+
+    alone, main, _ = pcs.train(program)
+    assert pcs.computed[1] > 4
+    assert main.state.tokens == alone.state.tokens
+
+
 def test_a_trainer_that_generates_for_several_micro_batches_keeps_whole_steps(pcs, tmp_path):
     class Generating(transformers.Trainer):
         _buffered_inputs = None

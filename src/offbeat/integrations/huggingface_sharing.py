@@ -15,8 +15,8 @@ from torch import Tensor
 
 from ..replica.data.sharing.micro_batches import MicroBatches
 
-LOSS, TOKENS, METRIC = "loss", "tokens", "metric "
-"""The names of the records of a micro-batch. The last is a prefix."""
+LOSS, TOKENS, METRIC, COUNT = "loss", "tokens", "metric ", "count "
+"""The names of the records of a micro-batch. The last two are prefixes."""
 
 
 def obstacle(trainer: Any) -> str:
@@ -57,21 +57,34 @@ class SharedStep:
         metrics = getattr(self._trainer, "_metrics", None)
         return metrics.get("train", {}) if isinstance(metrics, dict) else {}
 
+    @property
+    def _token_counts(self) -> dict[str, Any]:
+        """The sums to which a trainer of axolotl adds the tokens of each micro-batch."""
+        counts = getattr(self._trainer.state, "tokens", None)
+        return counts if isinstance(counts, dict) else {}
+
     def _recorded(self, compute: Callable[[Any], Tensor], inputs: Any) -> Tensor:
         counts = {name: len(values) for name, values in self._metrics.items()}
         tokens = getattr(self._trainer, "_total_train_tokens", 0)
+        before = self._counted()
         loss = compute(inputs)
+        self._step.record(**{COUNT + name: count - before.get(name, 0) for name, count in self._counted().items()})
         self._step.record(**{LOSS: loss, TOKENS: getattr(self._trainer, "_total_train_tokens", 0) - tokens})
         for name, values in self._metrics.items():
             for value in values[counts.get(name, 0) :]:
                 self._step.record(**{METRIC + name: value})
         return loss
 
+    def _counted(self) -> dict[str, float]:
+        return {name: float(count) for name, count in self._token_counts.items() if name in ("total", "trainable")}
+
     def _add_metrics(self, received: dict[str, list[float]]) -> None:
         metrics = self._metrics
         for name, values in received.items():
             if name.startswith(METRIC):
                 metrics.setdefault(name.removeprefix(METRIC), []).extend(values)
+        for name in self._counted():
+            self._token_counts[name] += round(sum(received[COUNT + name]))
         if tokens := round(sum(received[TOKENS])):
             self._trainer._total_train_tokens += tokens
             metrics["num_tokens"] = [self._trainer._total_train_tokens]

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from .._base.last_words import LastWords, Status
-
 from .._base.porting import advice
 
 SHOWN_LINES = 8

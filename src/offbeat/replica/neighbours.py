@@ -30,6 +30,8 @@ LIVES, TRAINS = "lives", "trains"
 """The names of the locks that are no barrier's."""
 ABSENCE = 120.0
 """Seconds for which a worker waits before its training, if the first one gives no sign of life."""
+PATIENCE = 86_400.0
+"""Seconds for which it waits for one that lives. That may prepare a large dataset."""
 PAUSE = 0.05
 
 
@@ -95,7 +97,7 @@ class Neighbours:
                 seen = now
             elif self._has_trained:  # its script has ended
                 return
-            elif now - seen >= ABSENCE:
+            if now - seen >= ABSENCE or now - began >= PATIENCE:
                 WORKER.warning(f"the first worker of this machine has not come to {name}: this one goes on")
                 return
             if now - began >= reminder:
