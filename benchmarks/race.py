@@ -137,7 +137,7 @@ USUAL = [
     Race(fleet, *job)
     for job in [("lora", "lora", 2400), ("llama", "gpt", 4800), ("lan", "gpt", 1200)]
     for fleet in ("two", "four")
-] + [Race(fleet, "accumulated", recipe, 80) for recipe in ("lora", "brief") for fleet in ("two", "uneven", "four")]
+] + [Race(fleet, "accumulated", recipe, 60) for recipe in ("lora", "brief") for fleet in ("two", "uneven", "four")]
 """The races without options: two typical jobs, a short run on the worst link, and two jobs that accumulate."""
 UNNAMED = {"fleet": ["two", "four"], "case": ["lan"], "recipe": ["gpt", "muon", "resnet"], "steps": [Race.steps]}
 """If one of these options is given, all their combinations are run, and the others have these values."""

@@ -39,7 +39,7 @@ def linked(seconds, *faults, speeds=(1.0,) * 2):
         (linked(0.01), 400, "the 2 workers have 2.0 times the throughput of the fastest one. The speed-up at"),
         (linked(0.01, speeds=(1.0, 30.0)), 400, "no faster than the fastest one alone: the others add only 3 %"),
         (linked(330, speeds=(0.1, 0.1)), 5000, "no faster than the fastest one alone: exchanges take too long"),
-        (linked(120), 20, "no faster than the fastest one alone: a run of 20 minibatches is too short"),
+        (linked(120), 20, "no faster than the fastest one alone: a run of 20 steps is too short"),
     ],
     ids=["gain", "machine", "link", "length"],
 )

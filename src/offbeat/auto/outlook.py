@@ -76,7 +76,7 @@ class Outlook:
         losses = {in_pass: figures["exchange"], total: LOST_ROUNDS * figures["round"]}  # seconds, by minibatches
         shares = {length: seconds / (length * max(event.compute, 1e-9)) for length, seconds in losses.items() if length}
         overall, length = 1 / (1 / overall + sum(shares.values())), max(shares, key=shares.__getitem__, default=0)
-        shortest = f"{'a run' if length == total else 'an epoch'} of {length:,} minibatches"
+        shortest = f"{'a run' if length == total else 'an epoch'} of {length:,} steps"
         seen, is_first = (figures["planned"], overall >= NO_GAIN), self._gains is None
         # a verdict that wavers must not put off the first one
         holds = self._seen is not None and seen[0] == self._seen[0] and (is_first or seen[1] == self._seen[1])

@@ -1,0 +1,51 @@
+"""The README's example, on a host and a guest, for a few steps."""
+
+import re
+
+import pytest
+
+from offbeat.cli.invitation import Invitation
+from tests import ROOT
+from tests.support.runs import wait_until
+
+peft, transformers = pytest.importorskip("peft"), pytest.importorskip("transformers")
+MODEL = "distilbert/distilgpt2"
+MEET = """
+import os, pathlib, time
+pathlib.Path(f"ready-{os.environ['OFFBEAT_WORKER']}").touch()
+while len(list(pathlib.Path().glob("ready-*"))) < 2:
+    time.sleep(0.1)
+"""
+
+
+def script(title):
+    return re.search(rf'```python title="{title}"\n(.*?)```', (ROOT / "README.md").read_text("utf-8"), re.S)[1]
+
+
+def test_two_pcs_fine_tune_a_pretrained_model_and_the_result_loads(processes, monkeypatch, capsys):
+    try:
+        transformers.AutoTokenizer.from_pretrained(MODEL)
+        transformers.AutoModelForCausalLM.from_pretrained(MODEL)
+    except OSError as error:
+        pytest.skip(f"{MODEL} cannot be downloaded: {error}")
+    monkeypatch.chdir(processes.folder)
+    short = re.sub(r"max_steps=\d+", "max_steps=8", script("lora.py")).replace("\nTrainer(", f"{MEET}Trainer(")
+    (processes.folder / "lora.py").write_text(short)
+
+    def start(*words):
+        return processes.offbeat(*words, "--trainer", "lora.py", forked=False, HF_HUB_OFFLINE="1")
+
+    host = start("launch", "--invite", "--advertise", "127.0.0.1", "--share-steps", "always")
+    wait_until(lambda: "invitation is only in" in processes.output(host), "the invitation")
+    guest = start("join", Invitation.stored(processes.folder / "runs/launch").word)
+    for process in host, guest:
+        assert processes.wait(process) == 0, processes.output(process)
+    assert "the run is complete: 8 of 8" in processes.output(guest)
+
+    exec(script("ask.py"), names := {})
+    assert "Send 12 chairs." in capsys.readouterr().out
+    model = names["model"]
+    tokens = names["tokenizer"]('Send 12 chairs. {"item": "chairs", "count": 12}', return_tensors="pt").input_ids
+    with model.disable_adapter():
+        before = model(tokens, labels=tokens).loss
+    assert model(tokens, labels=tokens).loss < 0.8 * before
