@@ -31,19 +31,12 @@ demo: .venv/demo
 	$(BIN)/python examples/demo.py --out runs/demo
 
 # The core, the laws of the methods, the simulator, the protocol, and the main job on real processes.
-# They take about 3 minutes on two idle cores.
-QUICK := tests/base tests/core tests/kernels tests/model tests/simulator tests/runtime/protocol tests/auto/test_watchdog.py \
-	tests/methods/test_conformance.py tests/methods/test_laws.py tests/replica/test_replica.py tests/system/test_examples.py \
-	tests/system/test_ledger.py tests/replica/test_custody.py
-# The default method, how a worker leaves, and scripts on unreliable PCs. They would take too long under Wine, or need signals.
-DEFAULT := tests/methods/added_moves tests/replica/test_exit.py tests/system/test_home.py tests/system/test_world.py
 test: .venv/test
-	$(BIN)/python -m pytest $(PARALLEL) $(QUICK) $(DEFAULT) tests/project/test_matrix.py -m "not matrix and not further"
+	$(BIN)/python -m pytest $(PARALLEL) -m "quick and not further and not matrix"
 
 # All other tests and cases. The two targets together check every fact once.
 test-system: install
-	$(BIN)/python -m pytest $(PARALLEL) $(addprefix --ignore ,$(QUICK) $(DEFAULT)) -m "not matrix"
-	$(BIN)/python -m pytest $(PARALLEL) $(QUICK) $(DEFAULT) -m "further and not matrix"
+	$(BIN)/python -m pytest $(PARALLEL) -m "(further or not quick) and not matrix"
 
 # The matrix has every method over every transport, and each port under each method. The commit chooses a share of it.
 test-matrix: install
@@ -70,12 +63,8 @@ build/wine/installed: pyproject.toml constraints.txt tests/system/wine/install.s
 	PATH="$(abspath $(BIN)):$$PATH" tests/system/wine/install.sh build/wine
 	touch $@
 
-SOCKETS := $(addprefix tests/runtime/io/test_,chunks.py selector.py stream.py)
-KERNELS := $(addprefix tests/kernels/test_,background.py cache.py cores.py)
-PORTABLE := tests/base tests/model tests/core/test_core.py tests/simulator/test_simulation.py tests/replica/test_replica.py \
-	tests/replica/test_custody.py tests/system/test_every_system.py $(SOCKETS) $(KERNELS)
 test-windows: install build/wine/installed
-	build/wine/python -m pytest $(PARALLEL) $(PORTABLE) -m "not matrix" </dev/null
+	build/wine/python -m pytest $(PARALLEL) -m "portable and not matrix" </dev/null
 	$(BIN)/python -m pytest $(SHARE) tests/system/wine
 
 # On a machine with a GPU: see docs/gpus.md.

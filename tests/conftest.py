@@ -7,6 +7,7 @@ import gzip
 import math
 import os
 import random
+import re
 import signal
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -31,7 +32,7 @@ from tests.support.runs import (
     time_limit,
     wait_for_threads,
 )
-from tests.support.sweeps import SLOW, in_matrix
+from tests.support.sweeps import in_matrix
 from tests.support.virtual_runs import Clock
 from tests.support.world import Process
 
@@ -51,6 +52,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--shares", type=int, default=16, help="how many shares --share-of chooses from")
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Import no file that lacks the marker with which ``-m`` begins. It may need packages that are not installed."""
+    wanted = re.fullmatch(r"(quick|portable)( and not \w+)*", config.getoption("markexpr"))
+    if wanted is None or not collection_path.match("test_*.py"):
+        return None
+    return f"pytest.mark.{wanted[1]}" not in collection_path.read_text("utf-8") or None
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Collect the tests without garbage collection, which would take a third of that time and free next to nothing."""
@@ -64,12 +73,11 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     config.stash[COLLECTED] = list(items)
-    swept = in_matrix(item.nodeid for item in items if not item.get_closest_marker("matrix"))
+    sweeps = (item for item in items if item.get_closest_marker("sweep"))
+    swept = in_matrix(item.nodeid for item in sweeps if not item.get_closest_marker("matrix"))
     for item in items:
         if item.nodeid in swept:
             item.add_marker(pytest.mark.matrix)
-        if item.nodeid.startswith(SLOW):
-            item.add_marker(pytest.mark.further)
     if commit := config.getoption("--share-of"):
         items[:] = share_of(commit, items, config.getoption("--shares"))
     items.sort(key=lambda item: item.path.name not in SLOW_FILES)

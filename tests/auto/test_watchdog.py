@@ -9,6 +9,8 @@ import torch
 import offbeat as ob
 from offbeat.auto.watchdog import PATIENCE, Vitals, Watchdog
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 STEPS = 4000
 
 

@@ -12,6 +12,8 @@ import pytest
 from offbeat._base import awake
 from tests.support.runs import wait_until
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 FAKE = """#!/bin/sh
 case "$*" in *{denied}*) exit 1;; esac
 echo "$*" > {log}; cat; echo released >> {log}

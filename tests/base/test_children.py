@@ -17,6 +17,8 @@ from offbeat._base.children import KILLED, TERMINATED, Child
 from offbeat._base.stopping import MAX_UNKNOWN, VARIABLE, WORD, Request, Requests, follow_parent
 from tests.support.runs import is_alive, wait_until
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 PREAMBLE = """
 import os, queue, signal, subprocess, sys, time
 from pathlib import Path

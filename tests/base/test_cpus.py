@@ -14,6 +14,8 @@ import pytest
 
 from offbeat._base.cpus import IdleCpus, cpus, memory, memory_in_use
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 MB = 1 << 20
 
 

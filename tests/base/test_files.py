@@ -14,6 +14,8 @@ import pytest
 from offbeat._base import files
 from offbeat._base.files import replace_text, whole_file
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 def refuse_replacing(monkeypatch: pytest.MonkeyPatch, times: int, winerror: int | None) -> list[Path]:
     """Let ``os.replace`` fail so many ``times``, as on Windows. Returns the list of its attempts."""

@@ -36,6 +36,8 @@ from tests import ROOT
 from tests.project.promises import RELEASES
 from tests.support.runs import ServerThread, connect_worker, make_logger, wait_until
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 def test_check_accepts_its_format_refuses_other_versions_and_rejects_the_rest() -> None:
     assert check("offbeat trace 3", "offbeat trace 3", "x")

@@ -11,6 +11,8 @@ import pytest
 
 from offbeat._base import interfaces
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 def addresses_of(monkeypatch: pytest.MonkeyPatch, listed: dict[str, str], temporary: str = "") -> list[str]:
     """The addresses of a machine whose interfaces have those ``listed``. The interface "unplugged" is down."""

@@ -16,6 +16,8 @@ from offbeat.cli.board import board, headline
 from offbeat.cli.run import _print_status
 from offbeat.launcher.local_run import LocalRun
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 STATUS = {
     "made": 1.0,
     "joins": {},

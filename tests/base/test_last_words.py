@@ -7,6 +7,8 @@ from offbeat._base.last_words import LastWords, Status
 from offbeat.errors import LinkLost
 from offbeat.runtime.protocol.accounts.samples import Samples
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 def fail(error):
     raise error

@@ -13,6 +13,8 @@ import pytest
 
 from offbeat._base.log import SERVER, STAMPED, TREE, WORKER, Lines, Unconfigured, lines_to, show_by_default
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 @contextmanager
 def without_configuration() -> Iterator[None]:

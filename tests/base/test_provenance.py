@@ -7,6 +7,8 @@ import pytest
 
 from offbeat._base.provenance import checkout
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_only_a_checkout_of_offbeat_has_a_commit_and_changes_to_its_source_are_named(tmp_path):

@@ -12,6 +12,8 @@ from offbeat._base.throughput import Names, Throughput, method_text
 from offbeat.trace import Incident, Load, count
 from tests.support.traces import HEADER, in_rounds
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 def free_running(*workers: Sequence[float]) -> ob.Trace:
     """Workers that never wait, with the seconds of each of their steps."""

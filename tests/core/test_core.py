@@ -24,6 +24,8 @@ from offbeat.core.values import parse, refuse, unknown
 from tests.support.bowl import Bowl
 from tests.support.cases import matrix_pairs
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 STEPS = 400
 few_examples = settings(deadline=None, max_examples=40, derandomize=True)
 

@@ -13,6 +13,8 @@ import offbeat as ob
 from offbeat.core.membership import FreeMembership, Membership, RoundMembership, membership
 from offbeat.core.topology import Members, Ring
 
+pytestmark = pytest.mark.quick
+
 
 @dataclass(eq=False)
 class Peer:
@@ -296,7 +298,7 @@ class MembershipRules(RuleBasedStateMachine):
 
 
 MembershipRules.TestCase.settings = settings(max_examples=200, stateful_step_count=40, deadline=None)
-TestMembership = MembershipRules.TestCase
+TestMembership = pytest.mark.further(MembershipRules.TestCase)
 
 
 @pytest.mark.parametrize("lags", [False, True])

@@ -20,6 +20,8 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.admission import Admission, Refusal
 from offbeat.runtime.protocol.wire.frames import Hello
 
+pytestmark = pytest.mark.quick
+
 OWNERS = {
     base.__name__: base
     for module in (ob, ob.methods, ob.tasks)

@@ -13,6 +13,8 @@ import offbeat as ob
 from offbeat.core.server import Handler, NotFinite, ParameterServer
 from offbeat.core.tree import leaves
 
+pytestmark = pytest.mark.quick
+
 X0 = torch.linspace(-1, 1, 5, dtype=torch.float64)
 METHODS: list[ob.ServerMethod] = [
     ob.methods.ASGD(0.5),

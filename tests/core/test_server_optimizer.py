@@ -13,6 +13,8 @@ from offbeat.kernels.vector import Vector, dense, evaluate, vectors
 from offbeat.kernels.visits import transaction
 from offbeat.names import read
 
+pytestmark = pytest.mark.quick
+
 TASK = ob.tasks.Digits(hidden=6, dtype="float64")
 
 

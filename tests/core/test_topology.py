@@ -37,6 +37,8 @@ from offbeat.core.topology import (
 from offbeat.methods import ADPSGD, DPSGD, OSGP, SGP, GoSGD, LocalSGD, PullGossip, SlowMo
 from tests.support.bowl import Bowl
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 16)
 EPS = 1e-12
 

@@ -13,6 +13,8 @@ from offbeat.kernels.vector import Vector, evaluate
 from tests.kernels.test_vector import random
 from tests.support.runs import wait_until
 
+pytestmark = pytest.mark.portable
+
 
 def test_jobs_are_done_in_turn_by_another_thread_and_keep_their_errors():
     seen = []

@@ -11,6 +11,8 @@ from numba.core import caching
 
 from offbeat.kernels import cache
 
+pytestmark = pytest.mark.portable
+
 
 @pytest.fixture
 def load(tmp_path, monkeypatch):

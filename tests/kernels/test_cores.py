@@ -15,6 +15,8 @@ from offbeat.kernels.vector import Vector, dense
 from offbeat.runtime.protocol.wire.form import Form
 from tests.kernels.test_vector import home_of, random, served
 
+pytestmark = pytest.mark.portable
+
 
 @pytest.fixture(autouse=True)
 def three_cores(monkeypatch, small_blocks):

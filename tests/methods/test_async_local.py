@@ -55,6 +55,8 @@ from tests.methods.test_peer_laws import (
 from tests.support.bowl import differ, same
 from tests.support.cases import matrix_except_every, matrix_pairs
 
+pytestmark = pytest.mark.sweep
+
 N, H = 4, 5  # workers, local steps
 EVEN, UNEVEN = ob.Fixed(1.0), ob.Gamma(cv=0.4, machine_cv=0.6)
 each_setting = pytest.mark.parametrize(

@@ -26,6 +26,8 @@ from offbeat.core.values import parse
 from tests.support.bowl import Bowl
 from tests.support.cases import matrix_pairs
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 METHODS = ob.methods.all_methods()
 SERVER = [cls for cls in METHODS if issubclass(cls, ob.ServerMethod)]
 VALUES = [cls for cls in vars(ob.methods).values() if isinstance(cls, type) and dataclasses.is_dataclass(cls)]

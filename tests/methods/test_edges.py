@@ -60,6 +60,8 @@ from tests.simulator.test_population import random_events, tensors
 from tests.support.bowl import Bowl, differ, same
 from tests.support.cases import matrix_except_every, matrix_pairs
 
+pytestmark = pytest.mark.sweep
+
 
 def in_turn(n: int, times: int) -> Iterator[Any]:
     """``times`` crashes, of one worker after the other. Each rejoins before the next one crashes."""

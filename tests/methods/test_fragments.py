@@ -24,6 +24,8 @@ from tests.support.host_machine import HostHarness
 from tests.support.runs import connect_worker
 from tests.support.virtual_runs import Clock, VirtualRun
 
+pytestmark = pytest.mark.sweep
+
 BOWL = ob.tasks.Quadratic(d=10, noise=0.3)
 
 

@@ -52,6 +52,8 @@ from offbeat.methods import (
 from tests.support.bowl import Bowl, differ, same
 from tests.support.cases import matrix_except_every, matrix_pairs
 
+pytestmark = pytest.mark.quick
+
 BOWL = Bowl()
 X0, ZERO = BOWL.x0(), torch.zeros(7, dtype=torch.float64)
 STEPS = 160

@@ -66,6 +66,8 @@ from offbeat.methods import (
 from offbeat.simulator.simulation import Simulation
 from tests.support.bowl import differ, same
 
+pytestmark = pytest.mark.sweep
+
 X0 = torch.linspace(-1, 1, 7, dtype=torch.float64) + 0.15
 ZERO = torch.zeros(7, dtype=torch.float64)
 N, STEPS, TAU = 4, 80, 5  # peers, steps of each, steps in a block

@@ -15,6 +15,8 @@ from offbeat.names import method_of, read
 from tests.methods.test_conformance import checked
 from tests.support.bowl import Bowl, same
 
+pytestmark = pytest.mark.sweep
+
 BOWL = Bowl()
 SCHEDULED = ob.Local(ob.SGD(0.02 * ob.Warmup(6) * ob.Cosine(60), momentum=0.5))
 KINDS = LocalSGD, SlowMo, BMUF, NesterovBMUF, DiLoCo, GroupSGD

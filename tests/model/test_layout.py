@@ -21,6 +21,8 @@ from tests.support.peer_runs import PROBLEM as QUADRATIC
 from tests.support.peer_runs import Run, start_run  # noqa: F401
 from tests.support.runs import ServerThread, make_logger, remote_server
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 PROBLEM = ob.tasks.Quadratic(d=11)
 SGD = ob.methods.ASGD(lr=0.1)
 

@@ -15,6 +15,8 @@ import offbeat as ob
 from offbeat.model.block_parameters import COLUMNS, _fingerprint
 from offbeat.model.parameters import Parameters
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 def net() -> nn.Sequential:
     torch.manual_seed(0)

@@ -6,6 +6,8 @@ import torch
 from offbeat.model import witness
 from offbeat.model.witness import Witness
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 
 def parameters():
     matrix = torch.nn.Parameter(torch.randn(30, 40).T)

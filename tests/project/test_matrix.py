@@ -8,7 +8,7 @@ import pytest
 
 from tests import ROOT
 from tests.support.cases import COLLECTED, share_of
-from tests.support.sweeps import SWEEPS, in_matrix
+from tests.support.sweeps import in_matrix
 
 TESTS = ROOT / "tests"
 
@@ -63,10 +63,8 @@ def test_uncovered_tests_and_files_are_reported() -> None:
 
 
 def test_of_a_sweep_make_test_keeps_one_case_in_five_and_those_of_the_default_method() -> None:
-    assert [path for path in SWEEPS if not (ROOT / path.partition("::")[0]).exists()] == []
     sweep, pair = ([f"tests/simulator/test_a.py::test_{n}[{k}]" for k in range(n)] for n in (20, 2))
     kept = ["tests/simulator/test_a.py::test_20[3-AddedMoves]", "tests/simulator/test_a.py::test_single"]
-    kept += [f"tests/replica/test_exit.py::test_b[{k}]" for k in range(20)]
     left_out = in_matrix([*sweep, *pair, *kept])
     assert [len(left_out.intersection(cases)) for cases in (sweep, pair, kept)] == [16, 1, 0]
 

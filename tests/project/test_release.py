@@ -55,8 +55,8 @@ def test_the_full_matrix_runs_once_a_day_and_on_request() -> None:
     assert re.search(r'^  schedule:\n    - cron: "\d+ \d+ \* \* \*"', workflow, re.M)
     assert re.search(r"^  workflow_dispatch:", workflow, re.M)
     assert "&& 'matrix or not matrix' || 'not matrix'" in workflow
-    assert re.search(r'^test: .venv/test\n\t.*-m "not matrix and not further"$', makefile, re.M)
-    assert re.search(r'^test-system: install\n\t.*-m "not matrix"\n\t.*-m "further and not matrix"$', makefile, re.M)
+    assert re.search(r'^test: .venv/test\n\t.*-m "quick and not further and not matrix"$', makefile, re.M)
+    assert re.search(r'^test-system: install\n\t.*-m "\(further or not quick\) and not matrix"$', makefile, re.M)
     assert re.search(r"^test-all: install\n\t.*pytest \$\(PARALLEL\) --hypothesis-profile fresh$", makefile, re.M)
 
 

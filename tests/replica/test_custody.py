@@ -18,6 +18,8 @@ from offbeat.replica.last_values import WATCHED
 from offbeat.runtime.protocol.config import RunConfig
 from tests.replica.optim.test_scaling import Operations
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 STEPS = 12
 LONG = ob.AddedMoves(seconds=1000.0)
 """After its first round, which has one step, a worker sends only when it must."""

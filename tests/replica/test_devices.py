@@ -454,6 +454,7 @@ def stepped(model: nn.Module, replica: ob.Replica, steps: int = 9, scale: float 
 @pytest.mark.usefixtures("each_size")
 @pytest.mark.parametrize("rule", RULES, ids=repr)
 @pytest.mark.parametrize("buffering", ["maintain", "reset"])
+@pytest.mark.sweep
 def test_a_fused_rule_takes_the_steps_of_the_rule(rule: Any, buffering: Any) -> None:
     def trained(device: torch.device) -> tuple[Tensor, list[Tensor]]:
         model = nn.Sequential(net(device), nn.Linear(3, 40).double().to(device))
@@ -467,6 +468,7 @@ def test_a_fused_rule_takes_the_steps_of_the_rule(rule: Any, buffering: Any) -> 
 
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("method", STEPPING, ids=lambda method: method.name)
+@pytest.mark.sweep
 def test_each_method_goes_on_from_the_steps_of_a_fused_rule(method: ob.Method) -> None:
     def trained(device: torch.device) -> Tensor:
         model = nn.Sequential(net(device), nn.Linear(3, 40).double().to(device))
@@ -486,6 +488,7 @@ def test_each_method_goes_on_from_the_steps_of_a_fused_rule(method: ob.Method) -
     ],
     ids=lambda method: method.name,
 )
+@pytest.mark.sweep
 def test_a_fused_rule_keeps_steps_that_half_precision_would_round_off(method: ob.Method) -> None:
     model = nn.Linear(100, 2, bias=False).to(DEVICE, torch.bfloat16)
     nn.init.ones_(model.weight)

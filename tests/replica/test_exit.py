@@ -28,6 +28,8 @@ from offbeat.runtime.protocol.config import RunConfig
 from tests.support.runs import TEST_TIMEOUT, Processes, ServerThread, is_alive, wait_until
 from tests.support.virtual_runs import Clock, VirtualRun
 
+pytestmark = pytest.mark.quick
+
 Serve = Callable[..., ServerThread]
 BOOM = RuntimeError("boom")
 
@@ -122,6 +124,7 @@ for what in (dropped, thread, failed):
 """
 
 
+@pytest.mark.further
 def test_the_end_of_python_waits_for_threads_that_free_their_objects() -> None:
     """A replica that is freed at the very end leaves its run in a thread, and other threads may still free tensors.
 
@@ -598,6 +601,7 @@ def test_a_worker_leaves_after_sigterm_while_its_replica_is_made(processes: Proc
     assert done_after_leaving(run) == 0
 
 
+@pytest.mark.further
 def test_a_replica_does_not_import_the_compiler() -> None:
     """``torch._dynamo`` takes as long to import as torch, and other workers would wait for this one meanwhile."""
     script = SCRIPT + 'print("torch._dynamo" in sys.modules)'

@@ -24,6 +24,8 @@ from tests.support.runs import TOKEN, Processes
 from tests.support.small import LR, SGD, Serve, config, each_method, net, random_inputs, vector, wait_for_end
 from tests.support.virtual_runs import Clock
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
 # a Replica in a user's loop
 
 

@@ -14,6 +14,8 @@ from offbeat.reproduce.paper_study import ONE, seconds_to
 from offbeat.reproduce.tasks import Controlled, counted
 from offbeat.reproduce.verdicts import FAILS, HOLDS, UNDECIDED, Claim, Criterion
 
+pytestmark = pytest.mark.sweep
+
 MISS = math.inf
 
 

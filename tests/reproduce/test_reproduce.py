@@ -25,6 +25,8 @@ from offbeat.tasks import Digits, MnistMLP
 from offbeat.tasks.recipe import OnDevice
 from tests.support.cases import matrix_except
 
+pytestmark = pytest.mark.sweep
+
 SMALL = Digits(hidden=4)
 
 

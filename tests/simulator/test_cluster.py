@@ -13,6 +13,8 @@ from offbeat.cli import main
 from offbeat.names import read
 from offbeat.simulator.presets import PRESETS
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 TIME_ONLY = ob.tasks.TimeOnly(1_000_000)  # messages of 4 MB
 TRUE_CLUSTER = ob.Cluster(8, ob.Gamma(0.25, 0.1), network=ob.Network(1e-3, 125e6))
 METHODS = [ob.ASGD(), ob.AllReduce(), ob.PushGossip(), ob.SGP(), ob.PullGossip(), ob.EASGD(), ob.LocalSGD()]  # type: ignore[attr-defined]

@@ -31,6 +31,8 @@ from offbeat.simulator.simulation import Simulation
 from tests.support.bowl import Bowl
 from tests.support.cases import matrix_except_every, matrix_pairs
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 BOWL = Bowl()
 SPEED = ob.Gamma(cv=0.4, machine_cv=0.3)
 NET = Network(0.2, 200.0, duplex="half")  # a message of a bowl has 56 bytes

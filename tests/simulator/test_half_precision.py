@@ -17,6 +17,8 @@ from offbeat.simulator.replay import replay
 from tests import ROOT
 from tests.support.runs import TOKEN, Processes, ServerThread, load_model
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 DANA = ob.methods.DanaZero(lr=1e-4)
 MOVED = pytest.approx(0.909, abs=1e-3)
 MODULE = f"""

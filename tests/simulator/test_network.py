@@ -32,6 +32,8 @@ from offbeat.simulator.transport import Transport
 from tests.support.bowl import Bowl, same
 from tests.support.cases import matrix_except_every, matrix_pairs
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 BOWL = Bowl()
 UNEVEN = ob.Gamma(cv=0.4, machine_cv=0.3)
 METHODS = ob.methods.all_methods()

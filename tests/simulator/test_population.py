@@ -37,6 +37,8 @@ from offbeat.simulator.simulation import Simulation
 from tests.methods.test_peer_laws import DISH, JUMP, Scatter, close
 from tests.support.cases import matrix_pairs
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 EVEN, UNEVEN = ob.Fixed(1.0), ob.Gamma(cv=0.4, machine_cv=0.4)
 PEERS = [cls for cls in ob.methods.all_methods() if not issubclass(cls, ob.ServerMethod)]
 each_method = pytest.mark.parametrize("cls", PEERS, ids=lambda cls: cls.__name__)

@@ -8,6 +8,8 @@ import offbeat as ob
 from offbeat.core.clocked import Costs
 from offbeat.simulator.replay import replay
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 
 def test_an_automatic_run_of_release_0_4_replays_to_its_model():
     """Three workers ran over TCP. The run has tried other codecs, with and without overlap."""

@@ -38,6 +38,8 @@ from offbeat.core.loops import (
 from offbeat.methods import ASGD, GEM, DanaZero, Downpour
 from tests.support.bowl import Bowl, same
 
+pytestmark = [pytest.mark.quick, pytest.mark.portable, pytest.mark.sweep]
+
 BOWL = Bowl()
 METHOD = DanaZero(0.01)
 

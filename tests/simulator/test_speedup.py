@@ -14,6 +14,8 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.simulator.speedup import Speedup, fastest_step, recipe_of, speedup_at, stretched
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 BOWL = ob.tasks.Quadratic()
 RULE = ob.SGD(0.004 * ob.Cosine(160))
 

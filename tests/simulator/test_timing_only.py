@@ -13,6 +13,8 @@ from offbeat.simulator import simulation
 from offbeat.simulator.timing_only import timing_only
 from tests.support.cases import matrix_pairs
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 METHODS = [m for cls in all_methods() if not isinstance(m := cls(), Local)]
 METHODS += [ob.methods.SlowMo(ob.methods.SGP()), ob.methods.DanaZero(lr=0.1 * ob.Warmup(20))]
 CLUSTERS = {

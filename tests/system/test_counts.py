@@ -142,6 +142,7 @@ def count(start: Callable[..., Run], method: ob.Method, workers: int = 2, device
 
 
 @pytest.mark.parametrize("case", cases(*CASES))
+@pytest.mark.sweep
 def test_a_method_holds_and_sends_what_its_formulas_say(
     case: Case, start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from tests.support import fake_device
 from tests.support.peer_runs import Run
 
 DEVICE, M = fake_device.install(), ob.methods
-pytestmark = pytest.mark.skipif(not fake_device.AVAILABLE, reason=fake_device.WHY_NOT)
+pytestmark = [pytest.mark.sweep, pytest.mark.skipif(not fake_device.AVAILABLE, reason=fake_device.WHY_NOT)]
 PIECES = len(devices.ranges(10**9))
 BLOCK, PIECE, PERIOD = 256, 16, 2
 CASES = {  # the method, whether the script has an optimizer, and the dtype

@@ -14,6 +14,7 @@ SEEDS, CHUNK = 250, 50
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+@pytest.mark.sweep
 def test_a_ported_script_is_right_or_refused(first: int) -> None:
     broken = {seed: violations for seed in range(first, first + CHUNK) if (violations := play(seed))}
     assert not broken

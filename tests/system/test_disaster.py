@@ -24,6 +24,7 @@ CHUNK = 100
 
 
 @pytest.mark.parametrize("first", range(0, 2000, CHUNK))
+@pytest.mark.sweep
 def test_every_promise_is_kept(first: int) -> None:
     """Waits end, minibatches are used once, weights are conserved over living workers, and errors are explained."""
     broken = {seed: failure for seed in range(first, first + CHUNK) if (failure := play(seed))}

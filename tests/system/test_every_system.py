@@ -17,6 +17,8 @@ from tests.support.gate import Gate
 from tests.support.runs import is_alive, wait_until
 from tests.support.terminals import Terminal
 
+pytestmark = pytest.mark.portable
+
 MINIBATCHES = 60
 SCRIPT = f"""
 import os, sys

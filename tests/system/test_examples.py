@@ -20,6 +20,8 @@ import offbeat as ob
 from tests import ROOT
 from tests.support.runs import ForkServer
 
+pytestmark = pytest.mark.quick
+
 EXAMPLES = ROOT / "examples"
 
 

@@ -10,6 +10,8 @@ from tests.system.home.regressions import REGRESSIONS
 from tests.system.home.schedule import Schedule, play, playing
 from tests.system.home.script import Traits
 
+pytestmark = pytest.mark.quick
+
 CHUNK = 5
 MEETINGS = {
     "a spare has read ahead": Schedule(

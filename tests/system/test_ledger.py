@@ -30,6 +30,8 @@ from tests.system.ledger.audit import Fault
 from tests.system.ledger.plan import Plan
 from tests.system.ledger.real import AccountedRun, fork_server_for, violations
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 CHUNK = 12
 Machine = Callable[[Plan], Processes]
 
@@ -61,6 +63,7 @@ def machine(forks: Callable[[bool], ForkServer], tmp_path: Path) -> Iterator[Mac
 
 
 @pytest.mark.parametrize("seed", cases([1, 2], range(24)))
+@pytest.mark.further
 def test_the_ledger_holds_on_real_processes(machine: Machine, seed: int) -> None:
     plan = Plan.drawn(seed)
     assert not violations(machine(plan), plan), plan

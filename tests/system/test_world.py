@@ -7,6 +7,8 @@ import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import Clock
 
+pytestmark = pytest.mark.quick
+
 
 def train(clock, method):
     run = clock.serve(RunConfig(method, workers=2))

@@ -11,6 +11,8 @@ from offbeat.methods.added_moves.times import ExchangeTimes, Pace
 from offbeat.methods.added_moves.timetable import RoundPlan, Row, Situation, Timetable
 from tests.methods.added_moves.test_method import MODEL, cluster, slide
 
+pytestmark = pytest.mark.quick
+
 
 def fleets(run):
     """The number of workers in the plan of each round."""

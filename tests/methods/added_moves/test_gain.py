@@ -8,6 +8,8 @@ import torch
 from offbeat.core.sketch import SKETCH
 from offbeat.methods.added_moves.gain import LATE, RAMP, STRAINED_RATE, WARM_UP, Changes, Feedback, whole_workers
 
+pytestmark = pytest.mark.quick
+
 TWO, EIGHT = (2.0, 2.0), (8.0, 8.0)
 """So many equal workers."""
 

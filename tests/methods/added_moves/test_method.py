@@ -17,6 +17,8 @@ from offbeat.methods.added_moves.messages import header_of
 from offbeat.methods.added_moves.timetable import FIRST_OVERLAP
 from tests.support.bowl import Bowl
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 D = 8192
 MODEL = 8 * D
 NOISE = torch.randn(D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

@@ -18,6 +18,8 @@ from offbeat.methods.added_moves.plan import Choice, Pinned, Planner
 from offbeat.methods.added_moves.times import Bottleneck, ExchangeTimes, Pace
 from offbeat.trace import Load
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 ENCODE, DECODE = (2.0, 1.5, 1.0, 4.0, 4.0), (2.0, 0.9, 0.4, 0.5, 0.5)
 """Nanoseconds per parameter, for each codec. The first two are mostly for copying and encrypting bytes."""
 SEEDS = range(10)

@@ -16,6 +16,8 @@ from tests.support.census import use_small_blocks
 from tests.support.runs import connect_worker
 from tests.support.virtual_runs import compute
 
+pytestmark = pytest.mark.quick
+
 COPIES, STEPS = 192, 64
 METHOD = ob.AddedMoves(bits=2)
 

@@ -24,7 +24,7 @@ from offbeat.runtime.protocol.wire.framing import PayloadPlace, encode, encode_c
 from tests.support.endpoints import connected_pair, each_transport, serve_until
 from tests.support.runs import connect_worker, wait_until
 
-pytestmark = pytest.mark.usefixtures("small_blocks")
+pytestmark = [pytest.mark.portable, pytest.mark.usefixtures("small_blocks")]
 X = torch.randn(301, generator=torch.Generator().manual_seed(0))
 FORM = Form.of(X)
 

@@ -14,6 +14,8 @@ import pytest
 from offbeat.runtime.io import sockets
 from offbeat.runtime.io.selector import Bell, Idle, SocketIdle, SocketSelector, make_selector
 
+pytestmark = pytest.mark.portable
+
 FOREVER = 1000.0
 Waiting = tuple[BaseSelector, Idle, Bell]
 

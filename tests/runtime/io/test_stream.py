@@ -26,6 +26,8 @@ from tests.support.cases import matrix_except
 from tests.support.endpoints import TOKEN, Endpoint, connected_pair, linux_only, serve_until
 from tests.support.proxy import Proxy, make_proxy
 
+pytestmark = pytest.mark.portable
+
 __all__ = ["make_proxy"]
 MIB = 1 << 20
 DATA = torch.randint(256, (12 * MIB,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))

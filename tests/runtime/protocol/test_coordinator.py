@@ -20,6 +20,8 @@ from offbeat.runtime.protocol.wire.events import Closed, Received
 from offbeat.runtime.protocol.wire.form import Form
 from tests.support.peer_machines import NOTHING, TIMEOUT, X0, End, Peer, World
 
+pytestmark = pytest.mark.quick
+
 METHODS: dict[str, ob.Method] = {
     "rounds": ob.methods.DPSGD(topology=Ring()),
     "averages": ob.methods.LocalSGD(period=2),
@@ -355,4 +357,4 @@ class AnyOrder(RuleBasedStateMachine):
 
 
 AnyOrder.TestCase.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
-TestAnyOrder = AnyOrder.TestCase
+TestAnyOrder = pytest.mark.further(AnyOrder.TestCase)

@@ -17,6 +17,8 @@ from offbeat.runtime.protocol.wire.framing import DTYPES
 from offbeat.trace import Notice, Operations
 from tests.support.host_machine import HostHarness
 
+pytestmark = pytest.mark.quick
+
 PASS = Opening(COUNTED, 0, 4, "sequence a")
 LINGER = 60.0
 

@@ -23,6 +23,8 @@ from tests.support.cases import matrix_except, matrix_except_every
 from tests.support.peer_machines import PROBLEM, TIMEOUT, X0, End, Peer, World
 from tests.support.peer_runs import PEERS, with_short_blocks
 
+pytestmark = pytest.mark.quick
+
 FREE = [ob.methods.ADPSGD, ob.methods.GoSGD, ob.methods.PushGossip]
 
 

@@ -21,6 +21,8 @@ from tests.support.host_machine import HostHarness, constant_payload, decode_fra
 from tests.support.hostile import corrupted_bytes
 from tests.support.peer_machines import X0, End, Peer, World
 
+pytestmark = pytest.mark.quick
+
 KINDS: dict[str, ob.Method] = {
     "rounds": ob.methods.DPSGD(topology=Ring()),
     "pushes": ob.methods.GoSGD(),

@@ -15,6 +15,8 @@ from offbeat.runtime.protocol.wire.events import Closed, Received
 from tests.support.cases import matrix_except
 from tests.support.peer_machines import Peer, World
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 
 class Ledger:
     """The weight of each peer: of its state, and of messages that it has received, or sent without success so far."""

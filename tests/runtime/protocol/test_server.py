@@ -27,6 +27,8 @@ from offbeat.runtime.protocol.wire.events import (
 )
 from tests.support.host_machine import HostHarness
 
+pytestmark = pytest.mark.quick
+
 X0 = torch.ones(4)
 NOTHING = torch.empty(0, dtype=torch.uint8)
 

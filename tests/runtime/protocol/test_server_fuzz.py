@@ -28,6 +28,8 @@ from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
 from tests.support.hostile import EXAMPLES, corrupted_bytes, flip_bits
 from tests.support.runs import ServerThread, connect_worker
 
+pytestmark = pytest.mark.quick
+
 PROBLEM = ob.tasks.Quadratic(d=64, noise=0.3)
 STRANGERS, STREAMS, ATTEMPTS = 10_000, 10_000, 3_000
 

@@ -7,6 +7,8 @@ from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.runtime.protocol.config import RunConfig
 
+pytestmark = pytest.mark.quick
+
 LINGER = 30.0
 
 

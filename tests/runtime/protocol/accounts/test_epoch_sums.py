@@ -1,7 +1,11 @@
 """For whom a sum over a pass waits."""
 
+import pytest
+
 from offbeat.runtime.protocol.accounts.epoch_sums import EpochSums, Part
 from offbeat.runtime.protocol.accounts.minibatches import PassKey
+
+pytestmark = pytest.mark.quick
 
 
 def test_a_sum_does_not_wait_for_a_worker_that_waits_in_a_later_one() -> None:

@@ -27,6 +27,8 @@ from offbeat.runtime.protocol.accounts.requests import (
     StopRun,
 )
 
+pytestmark = pytest.mark.quick
+
 
 def pass_(number: int, length: int | None = 4, order: str = "loader a", series: int = COUNTED) -> Opening:
     return Opening(series, number, length, order)

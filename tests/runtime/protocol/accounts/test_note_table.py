@@ -8,6 +8,8 @@ from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.notes import Notes
 
+pytestmark = pytest.mark.quick
+
 STORED = {
     "sharing of steps": ["8", "whole"],
     "steps of the run": ["60"],

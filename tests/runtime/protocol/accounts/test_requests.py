@@ -20,6 +20,8 @@ from offbeat.runtime.protocol.accounts.shared_rates import SharedRates
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.host_link import checked_answer
 
+pytestmark = pytest.mark.quick
+
 PASS = Opening(0, 0, 4, "sequence a")
 REQUESTS = (
     r.CheckIn(), r.LeaseRequest(PASS, 2), r.AskPlace(PASS), r.EndPass(PASS, 3), r.SkipFirst(PASS, 1), r.KeepLast(PASS),

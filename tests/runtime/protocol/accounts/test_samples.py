@@ -1,6 +1,10 @@
 """Whose data a host takes for the run's."""
 
+import pytest
+
 from offbeat.runtime.protocol.accounts.samples import Column, Samples
+
+pytestmark = pytest.mark.quick
 
 INDICES = Column(0, 0.0, [1.0, 2.0])
 RIGHT, OTHER = ([INDICES, Column(1, 0.0, numbers)] for numbers in ([3.0, 4.0], [5.0, 6.0]))

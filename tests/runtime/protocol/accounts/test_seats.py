@@ -6,6 +6,8 @@ import pytest
 
 from offbeat.runtime.protocol.accounts.seats import Program, Seats, options_of
 
+pytestmark = pytest.mark.quick
+
 RUN = Program("1.0", "train.py", "digest", options_of(["data", "--lr", "0.1", "--shift", "-1", "--fast"]))
 
 

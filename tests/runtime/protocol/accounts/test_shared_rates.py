@@ -12,6 +12,8 @@ from offbeat.runtime.protocol.accounts.requests import AskEpoch, CheckIn, ShareR
 from offbeat.runtime.protocol.accounts.shared_rates import SharedRates
 from offbeat.runtime.protocol.wire import frames as f
 
+pytestmark = pytest.mark.quick
+
 EARLY, LATE = SharedRates(1, 30, 7, 1, (0.1,), (1.0,)), SharedRates(2, 0, 1, 0, (0.01,), (0.1,))
 
 

@@ -10,6 +10,8 @@ from offbeat.core.membership import Membership, membership
 from offbeat.runtime.protocol.hosting.averages import Averages, KnownPeer
 from tests.support.peer_machines import World
 
+pytestmark = pytest.mark.quick
+
 
 def begun_run(*workers: int) -> tuple[Membership[KnownPeer], Averages]:
     """The members and the averages of a run that these workers have begun."""

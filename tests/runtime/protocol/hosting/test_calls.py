@@ -14,6 +14,8 @@ from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Splice, Unsplice
 from tests.support.host_machine import HostHarness
 
+pytestmark = pytest.mark.quick
+
 X = torch.zeros(2)
 
 

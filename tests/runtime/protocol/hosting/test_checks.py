@@ -17,6 +17,8 @@ from offbeat.runtime.protocol.wire.frames import Progress
 from offbeat.trace import Load
 from tests.auto.test_real_runs import DATA, make, together
 
+pytestmark = [pytest.mark.quick, pytest.mark.sweep]
+
 FULL = Progress(
     losses=[1.0],
     compute=[0.1],

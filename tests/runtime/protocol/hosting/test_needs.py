@@ -18,6 +18,8 @@ from offbeat.runtime.protocol.wire.events import Effect, Log, Opened, Received, 
 from offbeat.runtime.protocol.wire.framing import DTYPES
 from tests.support.runs import Processes, ServerThread, connect_worker, run_workers
 
+pytestmark = pytest.mark.quick
+
 PROBLEM, DANA = ob.tasks.Quadratic(), ob.methods.DanaZero()
 
 
@@ -92,6 +94,7 @@ def test_a_resumed_host_says_what_it_needs_or_refuses(serve: Callable[..., Serve
     assert serve(RunConfig(DANA, 6), resume=True).log_lines[0] == run.log_lines[0]
 
 
+@pytest.mark.further
 def test_a_launch_ends_with_the_refusal_and_restarts_no_worker(processes: Processes, tmp_path: Path) -> None:
     launch = processes.offbeat("launch", "--task", "quadratic", "--workers", "2", "--memory", "0.1", "--out", "run")
     assert processes.wait(launch) == 3

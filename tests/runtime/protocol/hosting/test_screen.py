@@ -12,6 +12,8 @@ from offbeat.kernels.vector import Vector
 from offbeat.runtime.protocol.hosting.screen import DOUBT, HOUR, KNOWN, STRIKES, Screen, Verdict, length_of
 from offbeat.runtime.protocol.wire.frames import Progress
 
+pytestmark = pytest.mark.quick
+
 USUAL, BOTH = Extent(0.1, 10), (0, 1)
 
 

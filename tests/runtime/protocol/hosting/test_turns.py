@@ -14,6 +14,8 @@ from offbeat.runtime.protocol.hosting.turns import LARGE, TRIAL, Turns
 from offbeat.simulator.replay import replay
 from tests.support.runs import connect_worker
 
+pytestmark = pytest.mark.quick
+
 SIZE = 8 * LARGE
 
 

@@ -11,6 +11,8 @@ from offbeat.runtime.protocol.peers.delivery import Delivery
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Connect, Effect, Transmit
 
+pytestmark = pytest.mark.quick
+
 PART = f.AveragePart(1, 0)
 
 

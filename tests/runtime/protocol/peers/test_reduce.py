@@ -15,6 +15,8 @@ from offbeat.runtime.protocol.peers.reduce import WHOLE_VECTOR_BYTES, Reducer
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Effect, Transmit
 
+pytestmark = pytest.mark.quick
+
 
 class Member:
     """One of the `Peers`: a reducer, and the frames on their way to it."""

@@ -6,6 +6,8 @@ import pytest
 
 from offbeat.runtime.protocol.wire.progress import INTERVAL, TransferProgress, describe
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("done", "total", "seconds", "text"),
