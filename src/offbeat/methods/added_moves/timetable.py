@@ -32,7 +32,7 @@ FIRST_OVERLAP = 8
 """The steps that are expected during an exchange that may take long, until one has been timed."""
 FIRST_QUEUE = 10.0
 """The most seconds for which the first round waits for a message that is next in the queue at the host's link."""
-SAVED = {name: name for name in ("version", "now", "began", "changed", "crowding")} | {"total": "minibatches"}
+SAVED = {name: name for name in ("version", "now", "began", "changed", "total", "crowding")} | {"total": "minibatches"}
 """The numbers of a timetable that a snapshot has, and their names there."""
 NO_COSTS = Costs(0.0, 0.0, 0.0, 0.0)
 
