@@ -118,6 +118,7 @@ DIGITS = ob.tasks.Digits()
     [ob.DanaZero(), ob.DanaSlim(), ob.AsyncLocalSGD(), ob.FedBuff(), ob.DyLU()],
     ids=lambda method: method.name,
 )
+@pytest.mark.further
 def test_default_rates_train_32_workers_without_an_alarm(method):
     run = ob.simulate(method, DIGITS, ob.Cluster(32), gradients=2400, batched=32)
     assert run.figures["accuracy"] > 0.85
@@ -133,6 +134,7 @@ def test_default_rates_train_32_workers_without_an_alarm(method):
     ],
     ids=lambda part: getattr(part, "name", ""),
 )
+@pytest.mark.further
 def test_a_simulated_failure_is_told_with_its_cause_and_keeps_the_best_model(method, cause, caplog, tmp_path):
     run = ob.simulate(method, DIGITS, ob.Cluster(32), gradients=2400, batched=32)
     assert run.figures["accuracy"] < 0.6

@@ -247,6 +247,7 @@ def test_the_shared_states_of_methods_are_those_that_snapshots_have() -> None:
         assert state_paths(read(text).for_probe(64).init_server(torch.zeros(64))) == paths.split(), text
 
 
+@pytest.mark.further
 def test_an_automatic_run_of_format_4_resumes_with_its_agreement_and_a_gentle_gain(
     serve: Callable[..., ServerThread],
 ) -> None:

@@ -100,6 +100,7 @@ def test_the_headline_of_a_run_shows_its_progress() -> None:
     )
 
 
+@pytest.mark.further
 def test_only_one_module_writes_json() -> None:
     root, writers = Path(offbeat.__file__).parent, set()
     for path in root.rglob("*.py"):

@@ -375,6 +375,7 @@ values = st.recursive(
 
 @few_examples
 @given(values)
+@pytest.mark.further
 def test_parse_reads_back_any_literal(value: Any) -> None:
     assert parse(repr(value), {}) == value
 

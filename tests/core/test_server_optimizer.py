@@ -68,6 +68,7 @@ EXACT = [
 
 
 @pytest.mark.parametrize(("method", "name"), EXACT, ids=lambda part: getattr(part, "name", part))
+@pytest.mark.further
 def test_one_worker_equals_the_optimizer_and_its_scheduler(method, name):
     def schedule(optimizer):  # it begins at 0
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(step / 3, 0.9**step))

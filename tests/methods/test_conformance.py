@@ -198,6 +198,7 @@ def test_no_method_is_a_bundle_of_flags(cls: type) -> None:
 
 
 @each_method
+@pytest.mark.further
 def test_a_run_has_the_same_bits_each_time_and_others_with_another_seed(cls: type[ob.Method]) -> None:
     a, b, other = (simulate(with_rate(cls(), 0.01), gradients=100, seed=seed) for seed in (3, 3, 4))
     assert torch.equal(a.x, b.x)
@@ -211,6 +212,7 @@ def test_a_run_has_the_same_bits_each_time_and_others_with_another_seed(cls: typ
 
 
 @each_method
+@pytest.mark.further
 def test_every_method_converges(cls: type[ob.Method]) -> None:
     """With four uneven workers on a noisy convex problem, the loss falls below a tenth of its first value."""
     run = simulate(with_rate(cls(), 0.02), gradients=800)
@@ -235,6 +237,7 @@ def test_a_schedule_changes_the_result(cls: type[ob.Method]) -> None:
 
 
 @each_method
+@pytest.mark.further
 def test_workers_may_join_leave_and_crash(cls: type[ob.Method]) -> None:
     """The run takes all its gradients, and ends with a lower loss than at its start."""
     events = (ob.Join(3, 5.5), ob.Leave(1, 10.0), ob.Crash(0, 20.0), ob.Join(0, 30.0), ob.Crash(2, 40.0))

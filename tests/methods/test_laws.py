@@ -876,6 +876,7 @@ CORRECTIONS = [
 
 
 @pytest.mark.parametrize(("cls", "correction"), matrix_pairs(MASTERS, [Uncorrected, *CORRECTIONS], every=3))
+@pytest.mark.further
 def test_every_correction_works_with_every_master(cls: type[Master], correction: type[Correction]) -> None:
     """Each pair runs with a schedule and weight decay, stays finite and reduces the loss."""
     method = cls(lr=0.003 * ob.Warmup(20), correction=correction(), weight_decay=1e-3)

@@ -138,6 +138,7 @@ MANY = [
 ]
 
 
+@pytest.mark.further
 def test_a_model_with_many_tensors_can_be_trained_with_a_server(serve: Callable[..., ServerThread]) -> None:
     run = serve(RunConfig(SGD, 5, 1))
     train(worker_with_layout(run, 0, MANY), PROBLEM)

@@ -89,6 +89,7 @@ def test_a_tiny_automatic_run_has_the_path_of_a_large_one(named):
 @pytest.mark.parametrize("way", ["exception", "stop", "leave"])
 @pytest.mark.parametrize("method", [LONG, NAMED], ids=["automatic", "named"])
 @pytest.mark.usefixtures("each_size")
+@pytest.mark.further
 def test_other_weights_are_not_sent_and_the_round_is_repeated(clock, data, way, method, caplog, monkeypatch):
     first = Script(run := start(clock, method))
 
@@ -221,6 +222,7 @@ def test_one_evaluation_does_not_slow_down_later_steps():
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("bits", [32, 5])
 @pytest.mark.parametrize("workers", [2, 4, 8])
+@pytest.mark.further
 def test_steps_of_one_unit_arrive_as_in_float32(dtype, bits, workers):
     """Each worker moves other weights. It gets back a share of its step that its weights cannot hold."""
 

@@ -571,6 +571,7 @@ def test_an_invalid_stop_status_is_refused_when_the_replica_is_made(monkeypatch:
         ob.Replica(torch.nn.Linear(1, 1), ob.methods.ASGD())
 
 
+@pytest.mark.further
 def test_a_worker_that_takes_no_steps_leaves_after_sigterm(processes: Processes, serve: Serve) -> None:
     """Without a next step the worker still leaves in good order, and then the signal ends the process."""
     run = start_server(serve)
@@ -593,6 +594,7 @@ torch.optim.Optimizer.__init__ = slow
 """
 
 
+@pytest.mark.further
 def test_a_worker_leaves_after_sigterm_while_its_replica_is_made(processes: Processes, serve: Serve) -> None:
     """The worker has joined by then, and a busy machine can take seconds for the rest."""
     run = start_server(serve)

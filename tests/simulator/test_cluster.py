@@ -149,6 +149,7 @@ def test_each_of_many_learners_is_as_fast_as_one_learner_with_as_many_chips() ->
     assert rates[1] == pytest.approx(goodput(ob.Chips(200_000)) / ob.Chips.seconds, rel=0.03)
 
 
+@pytest.mark.further
 def test_a_preset_can_have_arguments_on_the_command_line(tmp_path: Path) -> None:
     line = "simulate --preset chips(chips=2400000,workers=4) --task timeonly --method async-local-sgd --gradients 400 --out"
     assert main([*line.split(), str(tmp_path)]) == 0

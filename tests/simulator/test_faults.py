@@ -86,6 +86,7 @@ FAULTS["all, and often"] = (
 
 
 @pytest.mark.parametrize(("cls", "name"), matrix_pairs(METHODS, FAULTS, every=3))
+@pytest.mark.further
 def test_a_run_survives_faults(cls: type[ob.Method], name: str) -> None:
     """It takes all its gradients, in order of time and on different minibatches, stays finite and can be repeated."""
     run, again = simulate(stable(cls), *FAULTS[name]), simulate.__wrapped__(stable(cls), *FAULTS[name])
@@ -338,6 +339,7 @@ def test_only_one_way_messages_are_lost(cls: type[ob.Method]) -> None:
     assert equal(lossy, whole) == (cls not in ONE_WAY)
 
 
+@pytest.mark.further
 def test_messages_are_lost_at_the_given_rate() -> None:
     for rate in (0.05, 0.3):
         run = simulate(PushGossip(), Loss(rate), gradients=1000)

@@ -155,6 +155,7 @@ def test_a_run_continues_through_each_scenario(cls: type[ob.Method], scenario: s
 
 
 @pytest.mark.parametrize("name", NESTED)
+@pytest.mark.further
 def test_a_run_of_a_composed_method_continues_through_each_scenario(name: str) -> None:
     for events in list(SCENARIOS.values())[list(NESTED).index(name) % 2 :: 2]:
         check(NESTED[name], events, UNEVEN)

@@ -905,6 +905,7 @@ def resident_bytes() -> int:
     return psutil.Process().memory_info().rss
 
 
+@pytest.mark.further
 def test_memory_does_not_grow_during_a_run() -> None:
     """In the second half of a run with 8,000 gradients only the trace grows, by about 100 bytes for each event."""
     measured: dict[int, tuple[int, int, int]] = {}

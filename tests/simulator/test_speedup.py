@@ -93,6 +93,7 @@ def test_bad_requests_are_refused_before_the_run() -> None:
         ob.simulate(ob.ASGD(), BOWL, gradients=10, speedup=4)
 
 
+@pytest.mark.further
 def test_the_command_prints_and_stores_the_speedup(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = "--method asgd --lr 0.002 --task quadratic --workers 4 --gradients 160 --speedup"
     assert cli.main(["simulate", *flags.split(), "--out", str(tmp_path)]) == 0

@@ -34,6 +34,7 @@ def run(method: ob.Method, cluster: ob.Cluster) -> ob.Run:
 
 
 @pytest.mark.parametrize(("method", "cluster"), matrix_pairs(METHODS, CLUSTERS))
+@pytest.mark.further
 def test_a_timing_only_method_takes_the_time_of_the_method(
     method: ob.Method, cluster: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -58,6 +59,7 @@ class OperationCounter(TorchDispatchMode):
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
+@pytest.mark.further
 def test_a_longer_timing_only_run_needs_no_more_operations_on_tensors(method: ob.Method) -> None:
     """Except for methods whose arithmetic decides which workers wait."""
     calls = []

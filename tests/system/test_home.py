@@ -51,11 +51,13 @@ MEETINGS = {
 
 
 @pytest.mark.parametrize("name", MEETINGS)
+@pytest.mark.further
 def test_where_two_features_meet_the_run_is_as_alone(name):
     assert not play(MEETINGS[name])
 
 
 @pytest.mark.parametrize("first", matrix_except_every(3, range(0, 150, CHUNK)))
+@pytest.mark.further
 def test_drawn_schedules_are_as_alone(first):
     assert not {seed: found for seed in range(first, first + CHUNK) if (found := play(Schedule.drawn(seed)))}
 
@@ -66,10 +68,12 @@ def test_drawn_schedules_of_peers_are_as_alone(seed):
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
+@pytest.mark.further
 def test_a_schedule_that_has_found_a_fault_is_as_alone(name):
     assert not play(REGRESSIONS[name])
 
 
+@pytest.mark.further
 def test_a_schedule_is_repeated_bit_for_bit():
     diaries = []
     for _ in range(2):

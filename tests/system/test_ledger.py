@@ -70,6 +70,7 @@ def test_the_ledger_holds_on_real_processes(machine: Machine, seed: int) -> None
 
 
 @pytest.mark.parametrize("seed", cases(list(range(12)), range(100)))
+@pytest.mark.further
 def test_the_ledger_holds_whatever_happens_in_a_script(tmp_path: Path, seed: int) -> None:
     plan = Plan.drawn_for_threads(seed)
     if plan.device == "fake" and not fake_device.AVAILABLE:
@@ -79,6 +80,7 @@ def test_the_ledger_holds_whatever_happens_in_a_script(tmp_path: Path, seed: int
 
 
 @pytest.mark.parametrize("first", cases([0], range(0, 50 * CHUNK, CHUNK)))
+@pytest.mark.further
 def test_the_ledger_holds_in_disasters(first: int) -> None:
     assert not {seed: found for seed in range(first, first + CHUNK) if (found := accounted.play(seed))}
 
@@ -181,6 +183,7 @@ def test_a_wrong_merge_is_found(
     assert fault in faults_in_dense_schedules()
 
 
+@pytest.mark.further
 def test_a_last_message_that_is_not_sent_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Worker, "_hand_in", lambda worker: None)
     assert any("count as used" in violation for seed in range(100) for violation in accounted.play(seed))

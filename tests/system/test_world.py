@@ -38,6 +38,7 @@ def train(clock, method):
 
 
 @pytest.mark.parametrize("method", [ob.AddedMoves(), ob.ASGD(), ob.LocalSGD(period=2)], ids=lambda method: method.name)
+@pytest.mark.further
 def test_a_run_of_replicas_is_repeated_bit_for_bit(clock, tmp_path, method, each_size):
     x, seconds = train(clock, method)
     again = Clock(tmp_path / "again")

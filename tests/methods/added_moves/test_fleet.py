@@ -23,6 +23,7 @@ def stepped(run, start=0.0):
     return {event.worker for event in run.trace if event.seconds > start}
 
 
+@pytest.mark.further
 def test_on_a_slow_link_further_machines_change_almost_nothing():
     few, many = (slide(cluster(*[1] * n, model=35.0), 800) for n in (6, 32))
     assert max(fleets(many)) == max(fleets(few)) == len(stepped(many)) < 6
@@ -43,12 +44,14 @@ def test_use_all_lets_no_worker_stand_by():
     assert stepped(run, run.seconds / 2) == set(range(8))
 
 
+@pytest.mark.further
 def test_on_a_fast_link_all_of_a_few_machines_take_part_after_the_first_step():
     run = slide(cluster(*[1] * 8, model=0.01), 400)
     assert set(fleets(run)) == {8}
     assert run.seconds < 1.05 * 400 / 8
 
 
+@pytest.mark.further
 def test_more_machines_are_called_as_a_run_gets_older():
     sizes = fleets(slide(cluster(*[1] * 8, model=7.0), 2500))
     assert sizes == sorted(sizes)
@@ -62,6 +65,7 @@ def test_the_fastest_machines_are_chosen_although_they_have_joined_last():
 
 @pytest.mark.parametrize("event", [ob.Leave, ob.Crash])
 @pytest.mark.parametrize("gone", [1, 3], ids=["one goes", "all go"])
+@pytest.mark.further
 def test_a_worker_that_stands_by_takes_over_from_one_that_goes(event, gone):
     undisturbed = slide(cluster(*[1] * 8, model=70.0), 900)
     active = sorted(stepped(undisturbed))
@@ -77,6 +81,7 @@ def test_a_worker_may_go_while_it_stands_by(event):
     assert [(each.seconds, each.worker, each.lost, each.undone) for each in run.trace.incidents] == [(30.0, 7, 0, 0)]
 
 
+@pytest.mark.further
 def test_a_worker_whose_link_does_harm_hands_in_its_steps_and_gets_another_chance(monkeypatch):
     network = ob.Network(bandwidth=MODEL / 0.1, links=(ob.Link(1, bandwidth=MODEL / 800),))
 

@@ -81,6 +81,7 @@ def test_a_pass_is_flushed_where_that_is_cheap(clock, monkeypatch):
     ],
     ids=["model_state", "shipped", "not asked for"],
 )
+@pytest.mark.further
 def test_on_a_slow_link_a_pass_is_flushed_if_the_script_asks_for_the_model(clock, monkeypatch, read, flushes):
     monkeypatch.setattr(leaving, "CHEAP_SECONDS", -1e9)
     monkeypatch.setattr(leaving, "CHEAP_SHARE", -1e9)

@@ -74,6 +74,7 @@ def test_one_worker_takes_the_steps_of_its_rule_bit_for_bit(rule, model, problem
 
 @pytest.mark.parametrize("speeds", [(1, 1), (1,) * 8, (1, 3), (1, 1, 2, 5)], ids=str)
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
+@pytest.mark.further
 def test_on_a_steady_slope_each_minibatch_moves_the_model_as_far_as_alone(speeds, momentum):
     """The start and the end of a run cost the same, however long it is."""
     rule = ob.SGD(1 - momentum, momentum=momentum)
@@ -82,6 +83,7 @@ def test_on_a_steady_slope_each_minibatch_moves_the_model_as_far_as_alone(speeds
 
 
 @pytest.mark.parametrize(("bits", "overlap"), [(5, True), (2, False), (2, True), (1, False), (0.31, True)])
+@pytest.mark.further
 def test_codes_and_overlap_delay_moves_and_lose_none(no_warm_up, bits, overlap):
     start = 450 if bits >= 1 else 1800  # until then the errors that wait to be sent still grow
     method = ob.AddedMoves(ob.SGD(1.0), bits=bits, overlap=overlap, seconds=6.0, use_all=True)
@@ -143,6 +145,7 @@ def test_the_result_of_a_lone_worker_is_its_model_also_on_a_slow_link(monkeypatc
     assert torch.equal(server.x(), node.state.x)
 
 
+@pytest.mark.further
 def test_the_gain_follows_the_work_while_workers_come_and_go():
     events = ob.Join(2, 50.0), ob.Join(3, 50.0), ob.Crash(0, 100.0), ob.Leave(1, 150.0), ob.Leave(2, 150.0)
     run = slide(ob.Cluster(2, ob.Fixed(1.0), events), 700)
@@ -150,10 +153,12 @@ def test_the_gain_follows_the_work_while_workers_come_and_go():
     assert [(min(each), max(each)) for each in gains] == [pytest.approx((n, n), rel=0.02) for n in (2, 4, 3, 1)]
 
 
+@pytest.mark.further
 def test_the_gain_counts_work_in_units_of_the_fastest_worker():
     assert figure(slide(cluster(1, 3, 3)), "gain", 50)[-5] == pytest.approx(5 / 3)
 
 
+@pytest.mark.further
 def test_a_run_on_a_steep_slope_begins_with_a_warm_up():
     method, problem = ob.AddedMoves(ob.SGD(0.001), use_all=True), ob.tasks.Quadratic(d=200, noise=0.01)
     gains = figure(ob.simulate(method, problem, cluster(1, 1, 1, 1), gradients=1200), "gain", 8)
@@ -174,6 +179,7 @@ def test_the_gain_falls_where_the_sum_of_the_moves_would_overshoot(workers, no_w
     assert run.figures["loss"] < run.trace[0].loss / 100
 
 
+@pytest.mark.further
 def test_a_rate_at_the_edge_of_stability_is_lowered_and_the_gain_returns():
     """At the rate 1.9 one machine just converges. With 1.5 times that rate, each step would overshoot further."""
     problem, method = ob.tasks.Quadratic(d=200, noise=0.1), ob.AddedMoves(ob.SGD(1.9), bits=32, use_all=True)
@@ -317,6 +323,7 @@ def test_a_warm_up_is_not_taken_for_an_edit():
     assert run.figures["steps"] > 0.9 * alone.figures["steps"]
 
 
+@pytest.mark.further
 def test_a_move_that_jumps_gets_no_momentum():
     """Else eight workers would carry on one bad round's moves for many rounds, and eight times as far."""
 
@@ -339,6 +346,7 @@ def test_a_move_that_jumps_gets_no_momentum():
     ],
     ids=["slow steps", "slow link", "stalls"],
 )
+@pytest.mark.further
 def test_a_worker_that_would_slow_the_run_down_costs_the_other_nothing(others):
     settings = {"speed": ob.Fixed(1.0), "network": ob.Network(bandwidth=MODEL / 0.1)} | others
     run = slide(ob.Cluster(2, **settings), 1000)

@@ -100,6 +100,7 @@ def is_whole(w):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["float32", "bfloat16"])
 @pytest.mark.parametrize("in_blocks", [False, True], ids=["small", "in blocks"])
+@pytest.mark.further
 def test_a_worker_that_stands_by_loses_no_step_and_its_script_keeps_up(run, monkeypatch, dtype, in_blocks):
     if in_blocks:
         use_small_blocks(monkeypatch, 2048)

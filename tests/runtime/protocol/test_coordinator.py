@@ -113,6 +113,7 @@ def test_a_newcomer_begins_to_train(kind: str) -> None:
 
 
 @each_kind
+@pytest.mark.further
 def test_a_newcomer_begins_even_if_its_donor_crashes_at_any_moment(kind: str) -> None:
     """It begins with the state that it has received, or with that of another donor. No peer waits for the dead one."""
     for moment in range(0, 75, 3):
@@ -127,6 +128,7 @@ def test_a_newcomer_begins_even_if_its_donor_crashes_at_any_moment(kind: str) ->
 
 @each_kind
 @pytest.mark.parametrize("how", ["dies", "leaves", "finishes"])
+@pytest.mark.further
 def test_newcomers_begin_even_if_the_last_peer_ends_at_any_moment(how: str, kind: str) -> None:
     for moment in range(0, 60, 5):
         world, rng = begun_run(kind, 1), Random(moment)
@@ -148,6 +150,7 @@ def test_newcomers_begin_even_if_the_last_peer_ends_at_any_moment(how: str, kind
 # ---------------------------------------------------------------- averages
 
 
+@pytest.mark.further
 def test_an_average_is_taken_even_if_a_member_crashes_at_any_moment() -> None:
     for moment in range(0, 120, 3):
         world, rng = begun_run("averages", 3), Random(moment)
@@ -185,7 +188,7 @@ def test_a_peer_whose_loop_has_ended_stays_until_all_loops_have(kind: str) -> No
     world.run_until(lambda: first.may_leave)
     first.leave(True)
     world.run_until(lambda: 0 in world.coordinator.finished)
-    assert world.saves == 1
+    assert world.saves == 2  # the start, and this
     world.run_until(lambda: second.steps > 9)
     assert world.coordinator.sessions[0].state == State.DONE
     assert [(n.info.worker, n.info.status) for n in second.machine.delivery.alive.values()] == [(0, "done")]

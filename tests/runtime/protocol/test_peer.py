@@ -61,6 +61,7 @@ def check_replay(world: World) -> None:
 
 
 @pytest.mark.parametrize("cls", matrix_except_every(3, PEERS), ids=lambda cls: cls.__name__)
+@pytest.mark.further
 def test_a_replay_equals_the_run_even_if_connections_break(cls: type[ob.Method]) -> None:
     """One peer leaves, and two join late. (The trace may lack the last operations of a peer that crashes.)"""
     world, rng = founded(with_short_blocks(cls), 3), Random(cls.__name__)
@@ -398,6 +399,7 @@ def test_a_peer_whose_script_pauses_for_five_minutes_keeps_few_messages(monkeypa
 
 
 @pytest.mark.parametrize("visits", matrix_except([25_000, 1_000_000], 25_000))
+@pytest.mark.further
 def test_a_peer_goes_on_after_many_visits_during_one_gradient(visits: int) -> None:
     """It reports them in parts meanwhile, so neither its memory nor a frame grows with their number."""
     world = founded(ob.methods.ADPSGD(), 2)
@@ -440,6 +442,7 @@ def test_a_visited_peer_may_keep_the_message(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("cls", [ob.methods.SGP, ob.methods.OSGP])
 @pytest.mark.parametrize("period", [None, 100], ids=["alone", "in SlowMo"])
+@pytest.mark.further
 def test_a_peer_that_dead_ones_cut_off_keeps_enough_weight(
     cls: type[Any], period: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -462,6 +465,7 @@ def test_a_peer_that_dead_ones_cut_off_keeps_enough_weight(
 
 
 @pytest.mark.parametrize("cls", [ob.methods.DPSGD, ob.methods.ADPSGD, ob.methods.GoSGD])
+@pytest.mark.further
 def test_peers_proceed_for_some_rounds_without_asking_the_coordinator(
     cls: type[ob.Method], monkeypatch: pytest.MonkeyPatch
 ) -> None:

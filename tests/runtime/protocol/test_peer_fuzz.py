@@ -76,6 +76,7 @@ class Corruptor:
 
 
 @pytest.mark.parametrize(("kind", "part"), matrix_pairs(KINDS, range(PARTS)))
+@pytest.mark.further
 def test_damaged_frames_of_one_peer_do_not_disturb_the_others(
     kind: str, part: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

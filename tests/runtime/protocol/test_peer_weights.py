@@ -103,6 +103,7 @@ def cause_trouble(world: World, rng: Random) -> None:
 @pytest.mark.parametrize(
     "cls", matrix_except([ob.methods.SGP, ob.methods.OSGP, ob.methods.GoSGD], ob.methods.SGP, ob.methods.GoSGD)
 )
+@pytest.mark.further
 def test_no_weight_of_a_living_peer_is_lost_or_doubled(cls: type[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """Peers join, leave and crash. Connections break at any moment, and acknowledgements are lost with them."""
     welcome, created, sent = cls.welcome, list[float](), Counter[type[f.Frame]]()

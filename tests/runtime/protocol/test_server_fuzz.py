@@ -229,6 +229,7 @@ class Server(HostHarness):
         return bool(self.machine.records.refused > refused)
 
 
+@pytest.mark.further
 def test_damaged_frames_do_not_change_the_state_of_a_server() -> None:
     """Only intact gradients change it. Refused connections leave nothing behind; each refusal is counted and logged."""
     rng, server = Random(1), Server(ob.methods.DanaZero(lr=0.01))

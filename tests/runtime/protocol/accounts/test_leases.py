@@ -341,6 +341,7 @@ def schedule(seed: int, breaks: float) -> Counter[tuple[int, int]]:
 
 @given(st.integers(0, 2**32))
 @settings(max_examples=150, deadline=None)
+@pytest.mark.further
 def test_each_minibatch_of_each_pass_counts_once(seed: int) -> None:
     """This holds for any order in which workers join, crash and return, and hosts are killed."""
     assert schedule(seed, 0.0) == {(number, place): 1 for number in range(PASSES) for place in range(LENGTH)}
