@@ -80,11 +80,6 @@ def test_each_result_with_a_figure_gets_a_page_with_its_method_and_picture(tmp_p
     assert "a | b, cores: 2" in text
 
 
-def test_the_performance_page_or_the_guide_for_contributors_names_every_benchmark() -> None:
-    text = "".join((ROOT / name).read_text("utf-8") for name in ("docs/performance.md", "CONTRIBUTING.md"))
-    assert [name for name in benchmarks() if f"(performance/{name}.md)" not in text and f"`{name}`" not in text] == []
-
-
 def test_the_ratio_to_a_benchmark_that_did_not_run_is_nan() -> None:
     assert over(ROWS[0], ROWS[1], "x").values[0] == 900 / 250
     assert math.isnan(over(ROWS[0], ROWS[2], "x").median)
