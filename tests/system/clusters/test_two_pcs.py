@@ -29,8 +29,7 @@ PORT, STEPS = 7460, 50 * 64
 GATED = """        from offbeat.replica.exit import interrupted
         from tests.support.gate import Gate
         Gate({folder!r}).wait(replica.id, interrupted)
-        replica.step(loss)
-"""
+        replica.step("""
 
 
 Start = Callable[[str, str], Terminal]
@@ -44,7 +43,8 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     try:
         for name in made.names:
             (tmp_path / name).mkdir()
-            gated = script.replace("        replica.step(loss)\n", GATED.format(folder=str(tmp_path)))
+            gated = script.replace("        replica.step(", GATED.format(folder=str(tmp_path)))
+            assert gated != script
             (tmp_path / name / "train.py").write_text(gated)
         for name in GUESTS:
             made.allow_only(name, PORT)
