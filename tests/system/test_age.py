@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from offbeat.runtime.protocol.accounts import dispatcher, epoch_sums, leases
+from offbeat.runtime.protocol.accounts import dispatcher, epoch_sums, pass_table
+from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.protocol.hosting import checks, records, screen, sessions
 from offbeat.runtime.worker import lease_book
 from offbeat.runtime.worker.driver import Driver
@@ -56,7 +57,7 @@ class AgingRun(Run):
             self._start_worker(worker)
         assert self.world.run(lambda: self._pass >= OLD, 1e6, 10_000_000), self._status()
 
-    def _step(self, driver: Driver, process: Any, lease: leases.Lease) -> None:
+    def _step(self, driver: Driver, process: Any, lease: Lease) -> None:
         driver.step(*Slope().grad(driver.x, driver.terms.worker, driver.node.gradient))
         if not driver.terms.worker and lease.number > self._pass:
             self._pass = lease.number
@@ -77,7 +78,7 @@ class AgingRun(Run):
 @pytest.mark.parametrize("kind", ["automatic", "averages"])
 def test_nothing_grows_with_the_age_of_a_run(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # so that what is bounded is full in the young run
-    for module in checks, dispatcher, epoch_sums, leases, lease_book, records, screen, sessions:
+    for module in checks, dispatcher, epoch_sums, pass_table, lease_book, records, screen, sessions:
         monkeypatch.setattr(module, "KEPT", 4)
     monkeypatch.setattr("offbeat.auto.watchdog.WINDOW", 4)
     run = AgingRun(1, kinds=[kind])

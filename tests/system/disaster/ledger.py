@@ -74,7 +74,8 @@ class Ledger:
         def new_deliver(mailbox: Any, to: int, frame: Any, form: Any, msg: Any, returnable: Any = None) -> None:
             key = mailbox.worker, mailbox.incarnation, frame.number
             if not isinstance(frame, f.Inherit) or key not in self.sent:
-                self.sent[key] = type(frame), float(msg[1])
+                weighted = msg[0] if isinstance(frame, f.FirstState) else msg
+                self.sent[key] = type(frame), float(weighted[1])
             deliver(mailbox, to, frame, form, msg, returnable)
 
         def new_on_numbered_frame(
