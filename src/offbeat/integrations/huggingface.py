@@ -439,7 +439,7 @@ class _Distributed(TrainerBase):
         is_main = checkpoints is not None and self.is_world_process_zero()
         if checkpoints and is_main and self.args.load_best_model_at_end and state.best_model_checkpoint is None:
             run.replace_lost_best(checkpoints)
-        if best := result.share(BEST_CHECKPOINT, {name: getattr(state, name) for name in BEST}):
+        if best := result.share_note(BEST_CHECKPOINT, {name: getattr(state, name) for name in BEST}):
             vars(state).update({name: value for name, value in best.items() if name in BEST})
         own_loss = vars(self)["_total_loss_scalar"] + vars(self)["_tr_loss"].item()
         run.logs.before_end(result.ending.others if result.ending else None, own_loss, examples=args[1])

@@ -264,7 +264,7 @@ class _FitLoop(FitLoopBase):
                 callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
                 callback._save_last_checkpoint(trainer, metrics)
         super().on_run_end()
-        states = result.share(CALLBACKS, fit.states.dump()) or ""
+        states = result.share_note(CALLBACKS, fit.states.dump()) or ""
         if not fit.replica.main:
             fit.states.load(states, saves=False)
 

@@ -69,15 +69,22 @@ class Result:
                 x = self.sync.flat.read()
                 self.ending.set_result(x, self._fragments(len(x)))
 
-    def share(self, note: Note[T], value: T) -> T | None:
-        """The ``value`` of worker 0, which becomes that of a ``note``. Others wait until worker 0 has called `close`."""
+    def share(self, name: str, text: str) -> str:
+        """The ``text`` of worker 0, which becomes the note ``name``. Others wait until worker 0 has called `close`."""
         with self._connection("it does not know what worker 0 has saved"):
             if self.ending is not None and self.worker:
                 self.ending.wait("saved")
-                return note.value(self.ending.note(note.key))
+                return self.ending.note(name)
             if self.ending is not None:
-                self.ending.note(note.key, note.text(value))
-        return None if self.worker else value
+                self.ending.note(name, text)
+        return "" if self.worker else text
+
+    def share_note(self, note: Note[T], value: T) -> T | None:
+        """`share` for the ``value`` of one of offbeat's own notes."""
+        if self.worker:
+            return note.value(self.share(note.key, ""))
+        self.share(note.key, note.text(value))
+        return value
 
     def close(self) -> None:
         """Let the run end."""
