@@ -200,7 +200,7 @@ class TrainerRun:
         callbacks = dict[str, list[Any]]()
         for callback in (one for one in self.trainer.callback_handler.callbacks if isinstance(one, ExportableState)):
             callbacks.setdefault(type(callback).__name__, []).append(callback.state())
-        note = self.harness.notes.write if self.result is None else self.result.share
+        note = self.harness.notes.write if self.result is None else self.result.share_note
         self.checkpoints.record(step, self.trainer.state, callbacks, note)
 
     def keep_copy(self) -> None:
