@@ -21,7 +21,7 @@ class Usage(NamedTuple):
     steps: Steps
 
     def steps_for(self, minibatches: Minibatches | None) -> Steps:
-        """The steps that so many ``minibatches`` will lead to: one each, until the run has shown otherwise. 0 for None."""
+        """The steps that these ``minibatches`` will lead to: one each, until the run has shown otherwise. 0 for None."""
         if minibatches is None:
             return NO_STEPS
         if self.minibatches <= 0 or self.steps <= 0:

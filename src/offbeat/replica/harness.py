@@ -115,7 +115,7 @@ class Harness:
         return self._passes.attendance.is_near(due, interval, step)
 
     def expect_interval(self, steps: int) -> None:
-        """Let the other workers wait before the main one would miss what it does once in so many ``steps``."""
+        """Let the other workers wait before the main one would miss what it does every ``steps`` steps."""
         self._passes.attendance.expect_interval(steps)
 
     @property

@@ -19,7 +19,7 @@ from .times import Pace
 DELAY_COST, YOUTH_COST, YOUTH, MEMORY_POWER = 0.001, 3.0, 200, 0.75
 """See `delay_cost`."""
 GROWN = Steps(500)
-"""A `Choice` lasts, so it is made as if the run had taken at least so many steps."""
+"""A `Choice` lasts, so it is made as if the run had taken at least this number of steps."""
 FEW_OTHERS = 0.25
 """Rounds are planned as if the other workers did at least this fraction of the fastest worker's work. That keeps rounds
 short enough for a worker that joins."""

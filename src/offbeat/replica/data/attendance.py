@@ -36,7 +36,7 @@ class Attendance:
             self.tell_host()
 
     def expect_interval(self, steps: int) -> None:
-        """Record that the script acts once in so many ``steps``."""
+        """Record that the script acts every ``steps`` steps."""
         known = None if self._request is None else self._request.slack
         if known is None or tolerance(steps) < known:
             self._request = StayNear(tolerance(steps))

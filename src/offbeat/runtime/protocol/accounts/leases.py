@@ -326,7 +326,7 @@ class Leases:
     # giving leases
 
     def grant(self, worker: int, request: LeaseRequest, most: float = math.inf) -> Grant:
-        """Answer a request for minibatches of the worker's present pass, with at ``most`` so many."""
+        """Answer a request for minibatches of the worker's present pass. ``most`` limits their number."""
         current = self.roster.stay(worker).current
         if current is None:
             return Grant([])

@@ -164,7 +164,7 @@ class Records:
             self.warn(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
 
     def usage_with(self, worker: int, report: f.Progress, steps: int) -> Usage:
-        """That of the run, once it has recorded a ``report`` about so many ``steps``."""
+        """That of the run, once it has recorded a ``report`` that covers ``steps`` steps."""
         held = self.leases.roster.stay(worker).held  # the items of a partition are not counted
         used = self.leases.used + sum(lease in held for lease in report.used)
         return Usage(Minibatches(used), Steps(sum(self.steps.values()) + steps))
