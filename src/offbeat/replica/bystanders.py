@@ -76,4 +76,5 @@ def _instances(module: str, name: str) -> list[Any]:
     for kind in kinds:
         kinds += kind.__subclasses__()
     ids = set(map(id, kinds))
-    return [one for one in gc.get_objects() if id(type(one)) in ids]
+    # a list of all objects would hold the tuples that other threads are filling, and those would get a SystemError
+    return [one for one in gc.get_referrers(*kinds) if id(type(one)) in ids]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
 import pytest
@@ -64,7 +64,10 @@ def train_two(*runs: ServerThread, end: str = "finish") -> list[Tensor]:
         return train(replica, end)
 
     with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(work, range(2)))
+        tasks = [pool.submit(work, worker) for worker in range(2)]
+        for task in as_completed(tasks):  # the first error is the cause of the other
+            task.result()
+    return [task.result() for task in tasks]
 
 
 def shipped(run: ServerThread) -> Tensor:
