@@ -52,6 +52,7 @@ OF_ACCELERATE = {f"{one}.{call}": due for one in ("accelerator", "State()") for 
     "enters(accelerator.main_process_first())": SAME,
     "enters(accelerator.local_main_process_first())": SAME,
     "enters(accelerator.split_between_processes([1, 2]))": SAME,
+    "accelerator.process_index == 0": "accelerator.process_index is 0 at every worker",
     "accelerator.pad_across_processes(one)": SAME,
     "accelerator.gather(one)": "accelerator.gather covers only",
     "accelerator.gather_for_metrics(one)": "accelerator.gather_for_metrics covers only",
@@ -73,6 +74,7 @@ CALLS = {
         "trainer.is_local_process_zero()": MAIN,
         "trainer.state.is_world_process_zero": MAIN,
         "args.should_save": MAIN,
+        "args.process_index != 0": "args.process_index is 0 at every worker",
         "args.world_size, args.process_index, args.local_process_index, args.local_rank, args.should_log": SAME,
         "enters(args.main_process_first())": SAME,
         "trainer.state.max_steps, trainer.lr_scheduler.get_last_lr()": SAME,
@@ -300,7 +302,7 @@ def test_a_script_may_wait_for_a_late_helper_in_its_first_step(pcs, tmp_path, li
 
     assert_same(*pcs.train(program))
     assert pcs.have_shared()
-    assert not any("covers only" in text for text in pcs.run.notices())
+    assert not any(re.search("covers only|is 0 at every|its own value", text) for text in pcs.run.notices())
 
 
 @pytest.mark.parametrize("event", ["on_step_begin", "on_step_end"])
@@ -320,6 +322,21 @@ def test_a_callback_of_a_trainer_may_wait_for_all_workers_in_each_step(pcs, tmp_
 
     assert_same(*pcs.train(program))
     assert pcs.have_shared()
+
+
+@pytest.mark.parametrize("value", ["run-7", True, None])
+def test_lightning_warns_of_a_broadcast_of_the_script_and_not_of_its_own(pcs, tmp_path, value):
+    def in_step(strategy, trainer, **_):
+        assert trainer.log_dir
+        if value is not None:
+            assert strategy.broadcast(value) == value
+
+    def program(rendezvous, paced):
+        options = {"logger": L.pytorch.loggers.CSVLogger(tmp_path), "enable_checkpointing": True, "max_epochs": 1}
+        fitted(Asking(paced(Net()), in_step), rendezvous, max_time=None if value else {"days": 1}, **options)
+
+    pcs.train(program)
+    assert any("strategy.broadcast gives" in text for text in pcs.run.notices()) == (value is not None)
 
 
 def test_lightnings_own_fabric_is_named_and_offbeats_refuses_lockstep(pcs):

@@ -94,6 +94,12 @@ class GatheringAccelerator(AcceleratorBase):
     def is_last_process(self) -> bool:
         return bool(self.is_main_process)
 
+    @property
+    def process_index(self) -> int:
+        if (owner := _owner()) is None:
+            return int(super().process_index)
+        return owner.process.index("accelerator.process_index", "accelerator.is_main_process")
+
     def gather(self, *args: Any, **kwargs: Any) -> Any:
         with _gathering("accelerator.gather"):
             return super().gather(*args, **kwargs)

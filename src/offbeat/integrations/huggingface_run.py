@@ -21,6 +21,7 @@ from ..replica.process import process_of
 from ..replica.replica import Replica
 from ..replica.result import Result
 from ..runtime.protocol.accounts.note_values import TrainerStart
+from .accelerate_state import present_process
 from .huggingface_checkpoints import (
     EvaluatedCopies,
     RunCheckpoints,
@@ -284,6 +285,11 @@ class _NotSaving:
     """A mixin for the training arguments of all workers except 0, which then write and delete no files."""
 
     should_save = False
+    should_log = True  # as alone, but without a comparison of the index
+
+    @property
+    def process_index(self) -> int:
+        return present_process().index("args.process_index", "trainer.is_world_process_zero()")
 
     def __reduce__(self) -> tuple[Any, ...]:
         return object.__new__, (type(self).__bases__[1],), vars(self)  # pickle could not find the extended class

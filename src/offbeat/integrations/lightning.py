@@ -13,6 +13,7 @@ import contextlib
 import os
 import sys
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -49,6 +50,8 @@ else:
 
 SEARCHES = {"LearningRateFinder": "lr_find", "BatchSizeFinder": "scale_batch_size"}
 """Callbacks that train before the training, and the methods of the ``Tuner`` that add them."""
+DECIDERS = {"Timer", "SaveConfigCallback", "LearningRateFinder"}
+"""Lightning's callbacks that broadcast a boolean."""
 OWN_BARRIERS = "pre_setup", "post_setup", "_dataloader()", "run-stage", ".resume_end", "_from_registry"
 """The ends of the names of the Trainer's own barriers. A worker needs none of them."""
 
@@ -149,7 +152,8 @@ class OffbeatStrategy(SingleDeviceStrategy):
             self._process.wait("strategy.barrier")
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        if not isinstance(obj, bool | str | os.PathLike):  # the Trainer's folders and decisions are each worker's own
+        trainer = getattr(self.lightning_module, "_trainer", None)
+        if trainer is not None and self.global_rank and not _is_of_trainer(obj, trainer):
             self._process.note_own_value("strategy.broadcast")
         return obj
 
@@ -297,3 +301,18 @@ class _DataConnector(ConnectorBase):
         with main_process_first() as is_first:
             if is_first:
                 super().prepare_data()
+
+
+def _is_of_trainer(value: Any, trainer: Any) -> bool:
+    """Whether the ``trainer`` itself broadcasts such a ``value``. Its folders and decisions are each worker's own."""
+    savers = trainer.checkpoint_callbacks
+    if isinstance(value, bool):
+        kinds = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
+        saves_by_time = any(getattr(saver, "_train_time_interval", None) for saver in savers)
+        return saves_by_time or bool(kinds & DECIDERS)
+    if not isinstance(value, str | os.PathLike):
+        return False
+    folders = [trainer.default_root_dir]
+    folders += [getattr(saver, "dirpath", None) for saver in savers]
+    folders += [folder for logger in trainer.loggers for folder in (logger.save_dir, logger.log_dir)]
+    return value in folders or Path(value).name == "checkpoints"

@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
+from functools import partial
+from typing import Any, Self
 
 from .._base.log import WORKER, show_by_default
 from ..runtime.rendezvous import Rendezvous
@@ -28,6 +29,7 @@ OWN_VALUE = (
     "argument of the script. To end the training for all, stop it at the main worker"
 )
 OWN_MINIBATCHES = "{} covers only this worker's minibatches of the training, and not those of the others: {}"
+OWN_INDEX = "{} is 0 at every worker, so a comparison with it does not tell which one is the main one: use {}"
 USE_REDUCE = "add up sums and counts in the loop, and call `total = replica.reduce(total)` after it, at every worker"
 
 
@@ -83,6 +85,12 @@ class WorkerProcess:
     def is_local_main_process(self) -> bool:
         number = self.neighbours.number
         return self._is_alone or not (self.worker if number is None else number)
+
+    def index(self, call: str, cure: str) -> int:
+        """The index of the process. It stays 0, because libraries choose GPUs and slices of gathered values by it."""
+        if self.is_main_process:
+            return 0
+        return _Index(partial(self.tell, call, OWN_INDEX.format(call, cure)))
 
     @contextlib.contextmanager
     def as_if_alone(self) -> Iterator[None]:
@@ -165,6 +173,32 @@ class WorkerProcess:
         """`tell` what all workers would."""
         if not self.worker:
             self.tell(kind, text)
+
+
+class _Index(int):
+    """A 0 that calls ``warn`` when it is compared with a number."""
+
+    _warn: Callable[[], None]
+
+    def __new__(cls, warn: Callable[[], None]) -> Self:
+        index = super().__new__(cls)
+        index._warn = warn
+        return index
+
+    def __eq__(self, other: object) -> bool:
+        if type(other) is int:
+            self._warn()
+        return super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        if type(other) is int:
+            self._warn()
+        return super().__ne__(other)
+
+    __hash__ = int.__hash__
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return int, ()
 
 
 _processes = weakref.WeakValueDictionary[object, WorkerProcess]()
