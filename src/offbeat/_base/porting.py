@@ -12,8 +12,8 @@ FROM_DDP = (
 )
 NO_GROUP = f"offbeat starts each worker as a script of its own, without ranks or a process group. {FROM_DDP}"
 OWN_SHARE = (
-    "A worker gets only some minibatches of a pass, and none after the last step, so next() may find none even in a new "
-    "iterator: use a for loop over replica.shard, and end the training by Replica(max_steps=...)"
+    "A worker gets only some minibatches of a pass, and none after the last step, so next() may find none: use a for "
+    "loop over replica.shard, or make a new iterator after StopIteration and end the loop by replica.global_step"
 )
 ADVICE = {
     r"environment variable (RANK|WORLD_SIZE|MASTER_ADDR|MASTER_PORT) expected": NO_GROUP,

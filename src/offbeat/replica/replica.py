@@ -459,7 +459,7 @@ class Replica(Optimizer):
             loss, closure = None, loss
         require_step(self._binding.all_given)
         is_void = self._sync.recover()
-        if not self._sharing.takes_step(grad_scaler, closure is not None):
+        if self.passes.fillers.replaces_step() or not self._sharing.takes_step(grad_scaler, closure is not None):
             self._scaler_reader.read(self, self._binding.all_given, grad_scaler)  # the scaler expects its checks
             loss = self._stepper.leave_out(closure)
             self._end_step()
@@ -623,7 +623,8 @@ class Replica(Optimizer):
 
         ``break`` ends the pass for this worker only. Each worker gets at least one minibatch per pass, if there are
         enough. A worker that joins too late for a pass gets one minibatch of the run's current pass instead, so that
-        the loop body runs. If none is left there either, the loop is empty.
+        the loop body runs. If none is left there either, the loop is empty. But a script that makes a new iterator after
+        ``StopIteration``, or cycles over the result, gets a minibatch for which `step` changes no weight.
 
         After a pass, ``model`` holds the run's current model (see `model_state`), so you can evaluate it. The next pass
         restores this worker's own parameters.

@@ -29,6 +29,8 @@ class Cursor:
         """The position up to which all steps were taken before the run, according to a checkpoint."""
         self.max_steps = max_steps
         """The position at which the training ends, if the script has set one."""
+        self.own_limit = max_steps
+        """The `max_steps` with which the script has created its replica. That of the main worker may be another."""
         self.end: int | None = None
         """The position of the run's last step, once the worker has begun the pass that has it."""
         self.next_training: tuple[PassKey, int] = PassKey(EPOCHS, 0), 0
@@ -67,7 +69,7 @@ class Cursor:
 
     def end_pass(self, end: int, following: PassKey | None = None) -> None:
         """Complete a pass at the position ``end``. The training goes on with the ``following`` one, if there is one."""
-        self.reached = end
+        self.reached = end if self.own_limit is None else min(end, self.own_limit)  # later passes are empty
         if following is not None:
             self.next_training = following, end
 

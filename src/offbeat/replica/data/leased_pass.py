@@ -352,7 +352,8 @@ class LeasedPass:
                 return ticket, indices
             worker.book.move([ticket], Stage.VOID)
         self._exhausted = worker.book.voidings
-        if not self._served and not passes.stopped():
+        is_after_end = self.opening.limit == 0
+        if not (self._served or is_after_end or passes.stopped()):
             passes.warn_once(
                 "nothing",
                 f"shard: pass {self.opening.number} has nothing left for this worker, so the body of its loop does "

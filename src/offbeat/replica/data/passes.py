@@ -22,6 +22,7 @@ from ..exit import ExitGuard
 from ..model_sync import ModelSync
 from .attendance import Attendance
 from .cursor import Cursor, tolerance
+from .fillers import Fillers
 from .run_length import RunLength
 from .run_notes import RunNotes
 from .script_epoch import ScriptEpochs, script_epoch
@@ -84,6 +85,7 @@ class Passes:
         self.is_main = worker.terms.worker == 0
         self.notes = RunNotes(self.request, self.is_main)
         self.cursor = Cursor(max_steps)
+        self.fillers = Fillers(self.cursor)
         self.attendance = Attendance(worker, self.cursor, self.request)
         self.length = RunLength(self.notes, self.is_main, self.run_epoch, self.warn_host)
         self.clones: Clones = weakref.WeakKeyDictionary()

@@ -14,6 +14,10 @@ from .run_notes import RunNotes
 
 MAX_EMPTY = 1000
 """How many passes a script may begin after the run's last step, in order to come to its own."""
+ENDLESS = (
+    "its script keeps asking for minibatches after the run's last step: end the loop when replica.global_step reaches "
+    "max_steps. A counter of the script has only this worker's steps"
+)
 
 
 class RunLength:
@@ -69,14 +73,18 @@ class RunLength:
         return range(own.start, stop)
 
     def note_pass_after_end(self) -> None:
-        """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take."""
+        """Warn if the script keeps waiting for steps that the run will not take. Raises ``ValueError`` if that is
+        because its own limit is higher."""
         self._empty += 1
+        if self._empty <= MAX_EMPTY:
+            return
         for own, stop in self._stops.items():
-            if own != stop and self._empty > MAX_EMPTY:
+            if own != stop:
                 raise ValueError(
                     f"max_steps = {own}: the run has ended at step {stop}, as worker 0 has set it, and this script does "
                     "not leave its loop: give all machines the same settings"
                 )
+        self._warn("endless", ENDLESS)
 
 
 def _differs(what: str, own: int | None, main: int, stop: int, has_schedule: bool) -> str:

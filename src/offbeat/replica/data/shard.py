@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, nullcontext
+from itertools import islice
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -68,7 +69,10 @@ class Shard(Generic[T]):
         self._state = LoaderState.of(data, passes) if is_copied else None
 
     def __iter__(self) -> Iterator[T]:
-        return self._numbered(self._passes.label(self._epoch))
+        iterator = self._numbered(self._passes.label(self._epoch))
+        if not self._passes.running:
+            self._passes.fillers.note_iterator(iterator)
+        return iterator
 
     def _numbered(self, label: int | None) -> Generator[T]:
         """A pass gets its number when it is first read, so an iterator that is never read uses up none."""
@@ -80,7 +84,30 @@ class Shard(Generic[T]):
         else:
             key = self._state.begin(passes, self._epoch, label)
             skip = skip or math.ceil(self._state.done / (self._accumulate or 1))
+        begun = passes.minibatches
         yield from self._pass(key, skip)
+        if self._may_fill(key):
+            passes.fillers.note_pass(is_empty=passes.minibatches == begun)
+            if passes.fillers.is_due:
+                assert passes.share is not None
+                passes.share.strays += 1  # so that `reduce` leaves it out
+                yield from passes.fillers.hand_out(self._first_item())
+
+    def _may_fill(self, key: PassKey) -> bool:
+        """Whether a pass belongs to a script's own training loop without epochs, beside other workers."""
+        passes = self._passes
+        is_training = key.is_counted and not passes.running and torch.is_grad_enabled()
+        is_repeated = self._is_watched and not self._plan.is_whole_run
+        return is_training and is_repeated and passes.has_host and passes.worker.terms.has_several
+
+    def _first_item(self) -> list[Any]:
+        """The first item that a pass would have alone, or none if the data are empty."""
+        minibatches = list(islice(self._data, self._accumulate or 1))
+        if self._accumulate is None or not minibatches:
+            return minibatches
+        if self._sharing is not None and self._sharing.is_enabled:
+            return [MicroBatches(minibatches, StepPart(len(minibatches)))]
+        return [minibatches]
 
     def __len__(self) -> int:
         return math.ceil(len(self._data) / (self._accumulate or 1))  # type: ignore[arg-type]

@@ -1,0 +1,66 @@
+"""`Fillers`: minibatches for a script that cannot bear an empty pass.
+
+Alone, a pass before the last step is never empty. So a script may call ``next`` on a new iterator, or cycle over its
+loader, until it looks at ``global_step`` again. In a run, other workers may have taken all that was left. Such a script then
+gets a *filler*: the first minibatch of its data, for which no step is taken.
+"""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Any, TypeVar
+
+from .cursor import Cursor
+from .run_length import MAX_EMPTY
+
+T = TypeVar("T")
+
+CYCLING = 100
+"""After so many empty passes in a row, a script is taken to wait for a minibatch."""
+
+
+class Fillers:
+    """The fillers of the worker with this ``cursor``."""
+
+    def __init__(self, cursor: Cursor) -> None:
+        self._cursor = cursor
+        self._iterator: Callable[[], Generator[Any] | None] = lambda: None
+        self._is_remade = False
+        self._is_in_use = False
+        self._empty = 0
+
+    def note_iterator(self, iterator: Generator[Any]) -> None:
+        """Record a new ``iterator``. A script that uses ``next`` still holds the last one, which ``for`` would drop."""
+        last = self._iterator()
+        self._is_remade = last is not None and inspect.getgeneratorstate(last) == inspect.GEN_CLOSED
+        self._iterator = weakref.ref(iterator)
+        self._is_in_use = False
+
+    def note_pass(self, is_empty: bool) -> None:
+        self._empty = self._empty + 1 if is_empty else 0
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the pass that has just ended needs a filler."""
+        cursor = self._cursor
+        knows_of_end = cursor.own_limit is not None and cursor.stepped >= cursor.own_limit
+        if knows_of_end or not 0 < self._empty <= MAX_EMPTY:
+            return False
+        return self._is_remade or self._empty >= CYCLING
+
+    def hand_out(self, items: Iterable[T]) -> Iterator[T]:
+        self._is_in_use = True
+        try:
+            yield from items
+        finally:
+            self._is_in_use = False
+
+    def replaces_step(self) -> bool:
+        """Whether the step that the script asks for has only fillers. It then stands for the other workers' steps."""
+        cursor = self._cursor
+        if not self._is_in_use or cursor.is_before_step:
+            return False
+        cursor.skip_to(cursor.steps)
+        return True
