@@ -96,6 +96,7 @@ def test_an_edit_is_added_to_the_state_of_a_peer_that_was_visited_meanwhile() ->
 
 @pytest.mark.parametrize("own_optimizer", [True, False], ids=["torch.optim", "rule"])
 @pytest.mark.parametrize("cls", ob.methods.all_methods(), ids=lambda cls: cls.name)
+@pytest.mark.sweep
 def test_a_worker_without_a_run_begins_with_the_weights_that_its_script_loads(
     cls: type[ob.Method], own_optimizer: bool
 ) -> None:
@@ -114,6 +115,7 @@ def test_a_worker_without_a_run_begins_with_the_weights_that_its_script_loads(
 
 @pytest.mark.parametrize("own_optimizer", [True, False], ids=["torch.optim", "rule"])
 @pytest.mark.parametrize("cls", LOCAL_STEP_METHODS, ids=lambda cls: cls.name)
+@pytest.mark.sweep
 def test_weights_that_are_clipped_after_each_step_stay_clipped(cls: type[ob.Method], own_optimizer: bool) -> None:
     """So the model that is shipped after a pass and at the end is clipped as well."""
     model = net()
