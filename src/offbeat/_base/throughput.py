@@ -230,6 +230,8 @@ class Throughput:
                 least, most = min(shares, key=shares.__getitem__), max(shares, key=shares.__getitem__)
                 each = f"from {percent(shares[least])} of {names[least]} to {percent(shares[most])} of {names[most]}"
             whose = f"of a worker's time on average ({each})" if len(shares) > 1 else "of the worker's time"
+            if self.is_shared:
+                whose = "of the main worker's time"
             said["waiting"] = percent(figures["mean_waiting"]), whose
         if (last := self.round) and not self.is_shared:
             more = [f"gain {times(last['gain'])} from {times(last['size'])} times its steps"]

@@ -20,8 +20,9 @@ from ..runtime.host.model_file import BEST_MODEL, MODEL
 from ..trace import Trace, file_in
 from ..watch.status import RunStatus
 from . import comparison_pictures, run_pictures
-from .drawing import clock_name, final_name, finite_values, workers_text
+from .drawing import Array, clock_name, final_name, finite_values, workers_text
 from .markup import bullets, facts_list, note_lines, picture, table, tiles, write_page
+from .shares import is_about_sharing, shares_of, shares_over_time
 
 INCIDENTS = {
     "crashed": ("crash", "crashes"),
@@ -141,6 +142,8 @@ def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
 def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path:
     header, throughput, status = trace.header, trace.throughput(), RunStatus.read(Path(folder))
     names = status.names
+    shares = shares_of(trace)
+    workers = len(throughput.workers.keys() | shares.keys())
     said = [f"After {n.gradients:,} gradients: {n.text}" for n in trace.notices if n.what != "failed"]
     notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
     if isinstance(trace, Excerpt):
@@ -150,7 +153,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         "method": method_text(header),
         "task": _readable(header.get("problem") or ""),
         "cluster": header.get("cluster"),
-        "workers": "" if header.get("cluster") else len(throughput.workers) or "",
+        "workers": "" if header.get("cluster") else workers or "",
         "parameters": f"{header['parameters']:,}" if header.get("parameters") else "",
         "gradients": f"{trace.gradients:,} by all workers together",
         "seed": header.get("seed"),
@@ -166,17 +169,21 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         body.append(picture(folder, "loss", caption, lambda: run_pictures.progress(trace)))
     elif len(trace) and header.get("engine") == "runtime" and not header.get("problem"):
         body.append(note_lines(["To see the loss over time here, pass it to the step: replica.step(loss)"]))
+    if shares:
+        caption = "Who computed the micro-batches."
+        body.append(picture(folder, "shares", caption, lambda: shares_over_time(trace, shares, names)))
     if throughput.waiting:
-        caption = "When each worker computed and waited. Where both colours appear, they show the fraction of each."
+        who = "the main worker" if throughput.is_shared else "each worker"
+        caption = f"When {who} computed and waited. Where both colours appear, they show the fraction of each."
         body.append(picture(folder, "workers", caption, lambda: run_pictures.timeline(trace, throughput, names)))
     body += ["<h2>Setting</h2>", _facts(setting)]
-    if len(trace):
+    if len(trace) and not throughput.is_shared:  # shared steps follow no plan of the method, and are never stale
         stale = [
             column
             for column in ("lag", "gap")
             if len(finite_values(trace, column)) and (column == "gap" or counts_lag(trace))
         ]
-        if own := sorted(trace[0].extra):
+        if own := sorted(name for name in trace[0].extra if not is_about_sharing(name)):
             caption = "The method's own metrics at each exchange, as a running mean."
             body.append(picture(folder, "method", caption, lambda: run_pictures.method_figures(trace, own)))
         if stale:
@@ -186,13 +193,11 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         figures = [["metric", "value"], *entries(summary["figures"], trace)]
         body += ["<h2>All metrics</h2>", table(figures, set())]
     if throughput.workers:
-        body += ["<h2>Workers</h2>", table(_worker_lines(throughput, names, status.devices), set())]
+        body += ["<h2>Workers</h2>", table(_worker_lines(throughput, shares, names, status.devices), set())]
     method, task = (str(header.get(name) or "").partition("(")[0] for name in ("method", "problem"))
     if method == "Automatic" and header.get("optimizer"):
         method = " + ".join(part.partition("(")[0] for part in header["optimizer"].split(" + "))
-    title = (method or "A run") + (
-        f" on {task or workers_text(len(throughput.workers))}" if task or throughput.workers else ""
-    )
+    title = (method or "A run") + (f" on {task or workers_text(workers)}" if task or workers else "")
     return write_page(folder, title, body, {**header, "command": summary["command"]})
 
 
@@ -233,13 +238,24 @@ def _incidents(trace: Trace) -> str:
     return f"{text} since second {trace.incidents[0].seconds:,.0f}" if text and is_cut else text
 
 
-def _worker_lines(throughput: Throughput, names: Names, devices: dict[int, str]) -> list[list[str]]:
-    """The table of the workers, with its titles. It has a column of ``devices`` if there are any."""
-    lines = [["worker", "gradients", "seconds of a typical step", "waiting", "device"]]
-    for number, pace in sorted(throughput.workers.items()):
-        figures = f"{pace.gradients:,}", show("step", pace.usual()[0]), percent(pace.waiting)
-        lines.append([names.short(number), *figures, devices.get(number, "-")])
-    return lines if devices else [line[:-1] for line in lines]
+def _worker_lines(
+    throughput: Throughput, shares: dict[int, Array], names: Names, devices: dict[int, str]
+) -> list[list[str]]:
+    """The table of the workers, with its titles. It has columns of ``shares`` and ``devices`` if there are any."""
+    paces = throughput.workers.items()
+    step = "seconds of a step without helpers" if shares else "seconds of a typical step"
+    columns = {
+        "share of the work": {number: percent(share.mean()) for number, share in shares.items()},
+        "gradients": {number: f"{pace.gradients:,}" for number, pace in paces},
+        step: {number: show("step", pace.usual()[0]) for number, pace in paces},
+        "waiting": {number: percent(pace.waiting) for number, pace in paces},
+        "device": devices,
+    }
+    titles = [title for title, cells in columns.items() if cells]
+    lines = [["worker", *titles]]
+    for number in sorted(throughput.workers.keys() | shares.keys()):
+        lines.append([names.short(number), *(columns[title].get(number, "-") for title in titles)])
+    return lines
 
 
 def _provenance(header: dict[str, Any]) -> list[str]:

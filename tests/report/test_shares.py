@@ -1,0 +1,25 @@
+"""The page of a run with shared steps."""
+
+import pytest
+
+from offbeat.experiment.excerpt import read_bounded
+from offbeat.report import load, page
+from offbeat.report.shares import shares_of
+from offbeat.watch.status import RunStatus
+from tests.replica.test_sharing import Team
+
+
+@pytest.mark.parametrize("is_long", [False, True], ids=["whole", "excerpt"])
+def test_the_page_has_the_helpers_and_no_figures_of_whole_steps(clock, monkeypatch, is_long):
+    monkeypatch.setattr("offbeat.experiment.excerpt.is_long", lambda folder: is_long)
+    team = Team(clock)
+    clock.map(team.train, range(2))
+    shown = RunStatus(team.run.server.status()).shares
+    team.run.stop()
+    run = load(team.run.folder, read_bounded)
+    drawn = {worker: share.mean() for worker, share in shares_of(run.trace).items()}
+    assert drawn == pytest.approx(shown, abs=0.01)
+    text = page(run, team.run.folder).read_text("utf-8")
+    assert "SGD on 2 workers" in text
+    assert "share of the work" in text
+    assert {picture.stem for picture in team.run.folder.glob("*.png")} == {"shares", "workers"}
