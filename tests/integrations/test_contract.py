@@ -339,6 +339,11 @@ def test_lightning_warns_of_a_broadcast_of_the_script_and_not_of_its_own(pcs, tm
     assert any("strategy.broadcast gives" in text for text in pcs.run.notices()) == (value is not None)
 
 
+def test_lightning_warns_of_a_broadcast_before_fit(pcs, caplog):
+    assert OffbeatStrategy(rendezvous=pcs.run.rendezvous(1)).broadcast(7) == 7
+    assert "strategy.broadcast gives" in caplog.text
+
+
 def test_lightnings_own_fabric_is_named_and_offbeats_refuses_lockstep(pcs):
     fabric = L.Fabric(accelerator="cpu", devices=1)
     model = Net().to(fabric.device)

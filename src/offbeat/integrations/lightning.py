@@ -153,7 +153,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         trainer = getattr(self.lightning_module, "_trainer", None)
-        if trainer is not None and self.global_rank and not _is_of_trainer(obj, trainer):
+        if self.global_rank and not _is_of_trainer(obj, trainer):
             self._process.note_own_value("strategy.broadcast")
         return obj
 
@@ -305,6 +305,8 @@ class _DataConnector(ConnectorBase):
 
 def _is_of_trainer(value: Any, trainer: Any) -> bool:
     """Whether the ``trainer`` itself broadcasts such a ``value``. Its folders and decisions are each worker's own."""
+    if trainer is None:  # before ``fit``, it only passes its ``log_dir``
+        return isinstance(value, str | os.PathLike)
     savers = trainer.checkpoint_callbacks
     if isinstance(value, bool):
         kinds = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}

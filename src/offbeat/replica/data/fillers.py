@@ -18,7 +18,7 @@ from .run_length import MAX_EMPTY
 T = TypeVar("T")
 
 CYCLING = 100
-"""After so many empty passes in a row, a script is taken to wait for a minibatch."""
+"""The number of empty passes in a row after which a script that cycles over its loader gets a filler."""
 
 
 class Fillers:
